@@ -110,6 +110,7 @@ class Estimate:
         # What the present transaction has written: LMDB reuses those pages, but not the pages of an outer transaction.
         self._dirty: dict[Address, int] = {}
         self._dirty_pages: dict[Address, int] = {}
+        self._results: dict[Address, int] = {}  # the space for the results of combining commands
         self._rehearsed: defaultdict[str, _Totals] = defaultdict(_Totals)
         self._removal_us: dict[Address, int] = {}
         self._largest_command_bytes = self._longest_us = 0
@@ -255,19 +256,24 @@ class Estimate:
             case "set_many", _, pairs, _:
                 self.written.update({(database, key): (HEADER_BYTES + len(value[2]), 0, 0) for key, value in pairs})
             case ("delete" | "remove" | "delete_many", *_):
-                self.written.update({(database, key): _MISSING for key in named_keys(call) or ()})
+                for key in named_keys(call) or ():
+                    self._delete((database, key))
             case "cas", _, (_, key, *_), None, _:
                 self.written[database, key] = self._size((database, key), txn, store)
             case "rename", _, key, new_key:
                 if (moved := self._size((database, key), txn, store)) != _MISSING:
-                    self.written[database, key] = _MISSING
-                    self._dirty_pages.pop((database, key), None)
+                    self._delete((database, key))
+                    self._results.pop((database, key), None)
                     self._copy((database, new_key), moved)
             case "append", _, key, (_, _, payload), _:
                 old_bytes = self._size((database, key), txn, store)[0] or HEADER_BYTES
                 self._copy((database, key), (old_bytes + len(payload), 0, 0))
             case _, _, key, *_ if row.bounds.stores == "copy":
                 self._copy((database, key), self._size((database, key), txn, store))
+
+    def _delete(self, address: Address) -> None:
+        self.written[address] = _MISSING
+        self._dirty.pop(address, None)  # LMDB keeps the pages of a large record in memory, even after it is deleted
 
     def _copy(self, address: Address, size: _Size) -> None:
         # LMDB overwrites a record in place if this transaction wrote it, and it needs no more pages.
@@ -371,7 +377,11 @@ class Estimate:
             written_bytes, members = rehearsal.written_bytes, rehearsal.length
             member_bytes = written_bytes // copies
         self.written[target] = 0, member_bytes, members
-        self.added_bytes += self._write_pages(target, written_bytes)
+        self._dirty_pages.pop(target, None)  # an earlier result frees its space, but not its memory
+        self._write_pages(target, written_bytes)
+        earlier_bytes = self._results.get(target, 0)
+        self._results[target] = max(written_bytes, earlier_bytes)
+        self.added_bytes += self._results[target] - earlier_bytes
 
     def _rehearse_command(
         self, call: Call, bound_us: int, txn: Any, store: Environment
@@ -385,13 +395,12 @@ class Estimate:
             totals.written_bytes += rehearsal.written_bytes
         return rehearsal, time_us
 
-    def _write_pages(self, address: Address, size_bytes: int) -> int:
-        """Note that this many bytes of a collection's pages are now in memory. Returns how many of them are new."""
+    def _write_pages(self, address: Address, size_bytes: int) -> None:
+        """Note that this many bytes of a collection's pages are now in memory."""
         new_bytes = max(size_bytes - self._dirty_pages.get(address, 0), 0)
         self._dirty_pages[address] = self._dirty_pages.get(address, 0) + new_bytes
         self.copied_bytes += new_bytes
         self._largest_command_bytes = max(self._largest_command_bytes, new_bytes)
-        return new_bytes
 
 
 class _Copies(Estimate):

@@ -184,7 +184,7 @@ def test_non_evictable_records_are_removed_only_by_explicit_deletes(store_folder
     with failing_writes(cache):
         for write in DELETES.values():
             write(cache)
-    assert DELETES.keys() - cache.keys() == {"delete", "delete_many", "pop", "set", "touch"}
+    assert DELETES.keys() - cache.keys() == {"delete", "delete_many", "set", "touch"}
 
 
 @pytest.mark.parametrize(("evictable", "left"), [(True, []), (False, ["d", "e", "f"])])

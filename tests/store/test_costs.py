@@ -136,6 +136,18 @@ def test_one_command_is_exempt_from_the_limit_on_copies(store: Store) -> None:
     assert "combining collections" in str(estimate(store, ("batch", unions), SET_BYTES // 2).refusal())
 
 
+@pytest.mark.parametrize(
+    "calls",
+    [
+        [("rename", 0, samples.VALUE, b"moved"), ("rename", 0, b"moved", samples.VALUE)],
+        [command("sunionstore result set")],
+    ],
+    ids=["rename", "union"],
+)
+def test_what_a_block_writes_and_frees_again_still_takes_memory(store: Store, calls: list[Call]) -> None:
+    assert estimate(store, ("atomic", [], calls * 10), 4 * MIB).copies_too_much
+
+
 def test_each_atomic_block_makes_copies_of_its_own(store: Store) -> None:
     touch = ("touch", 0, samples.VALUE, None)
     assert not estimate(store, ("batch", [touch] * 10), 4 * MIB).copies_too_much

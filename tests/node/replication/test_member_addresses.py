@@ -43,9 +43,9 @@ def test_rule_43_waiting_for_disk_space_is_logged_once(caplog: pytest.LogCapture
 def test_rule_43_full_node_redirects_to_the_current_or_next_leader() -> None:
     bench = Bench()
     bench.directory.set_full(True)
-    assert isinstance(bench.directory.no_room(), NotLeader), "the others are electing one"
+    assert isinstance(bench.directory.no_room(()), NotLeader), "the others are electing one"
     bench.now_ms = PATIENCE_MS
-    assert isinstance(bench.directory.no_room(), NoSpace), "nobody was elected"
+    assert isinstance(bench.directory.no_room(()), NoSpace), "nobody was elected"
     bench.core.raft.leader = "n2.b"
-    error = bench.directory.no_room()
+    error = bench.directory.no_room(())
     assert isinstance(error, NotLeader) and error.leader == "n2.b" and "Its disk is full" in str(error)
