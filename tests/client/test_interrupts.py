@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
@@ -14,6 +15,7 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.alias import forget_runtimes
 from django_keyspace.client.sync_pool import BlockingPool
+from django_keyspace.redirects import sandboxes
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import running_cluster
 from tests.backend.lines import Interrupted, at_line, interrupt
@@ -21,6 +23,13 @@ from tests.backend.lines import Interrupted, at_line, interrupt
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 
 LARGE = "x" * 200_000
+
+
+@pytest.fixture(autouse=True)
+def _own_sandbox_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike a signal handler, a tracer can raise between a ``with`` block and its exit, which leaves the lock held."""
+    for sandbox in sandboxes:
+        monkeypatch.setattr(sandbox, "_lock", threading.RLock())
 
 
 @pytest.fixture(scope="module", params=["node", "cluster"])
