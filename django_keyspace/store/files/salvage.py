@@ -100,7 +100,10 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
             checkpoint = old.trusted_checkpoint(math.inf)
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
             map_bytes = 3 * os.path.getsize(old.file(DATA_FILE))
-            report = _Salvage(file, is_synced or checkpoint is not None, guesses_databases).into(new, map_bytes)
+            salvager = _Salvage(file, is_synced or checkpoint is not None, guesses_databases)
+            if old.lacks_state() and file.transaction <= 1:  # a compact copy, in which no page was ever reused
+                file.may_be_stale = False
+            report = salvager.into(new, map_bytes)
         is_empty = not (report.records or report.model_records)
         if report.database_assumed and not (is_empty or only_database_0 or guesses_databases):
             raise ConfigurationError(
