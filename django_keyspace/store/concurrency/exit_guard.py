@@ -101,6 +101,8 @@ def _after_checkpoints(leave: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(*arguments: Any, **keywords: Any) -> Any:
         try:
             exit_guard.before_exit()
+        except SystemExit:  # from a handler for SIGTERM, which a pool also sends to workers that are already exiting
+            exit_guard.before_exit()
         finally:
             # Even after an interrupt: a forked child must not return into its parent's code.
             leave(*arguments, **keywords)

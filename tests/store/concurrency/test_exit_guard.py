@@ -61,6 +61,11 @@ ENDINGS = {
         "save_all(); signal.signal(signal.SIGTERM, lambda *_: sys.exit(4)); store.shutdown(); terminate()",
         4,
     ),
+    "a handler that interrupts the last checkpoint": (
+        "signal.signal(signal.SIGTERM, lambda *_: sys.exit()); save_all()\n"
+        "store.take_checkpoint = lambda: (delattr(store, 'take_checkpoint'), terminate()); os._exit(5)",
+        5,
+    ),
     "SIGTERM to a child only": (
         "save_all(); child = fork.Process(target=terminate); child.start(); child.join(); sys.exit(-child.exitcode)",
         signal.SIGTERM,
