@@ -7,20 +7,17 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Self, TypeVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
-from django.db import connections
-from django.db.models import signals
-from django.db.models.fields.related import lazy_related_operation
 from django.http import HttpRequest, HttpResponseBase
 
-from django_keyspace._utils.quoting import shown
 from django_keyspace.aliases import keyspace_aliases, keyspace_cache
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations, transactions
 from django_keyspace.backend.tagging.computations import Computation, depends_on
-from django_keyspace.backend.tagging.names import instance_name, lineage, names_of
+from django_keyspace.backend.tagging.names import names_of
+from django_keyspace.backend.tagging.registry import Registry, is_key_value_model
 from django_keyspace.backend.waiting_steps import Waiting
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError
+from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store.tag_records import TAGS_MAX
 
 __all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register"]
@@ -28,8 +25,6 @@ __all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_o
 logger = logging.getLogger("django_keyspace.backend")
 
 ModelClass = TypeVar("ModelClass", bound=type)
-
-_registered: set[type] = set()
 
 computations.note_use()
 
@@ -114,70 +109,13 @@ def register(model: ModelClass, /, *more: type) -> ModelClass:
         InvalidArgument: an argument is not a concrete model class.
     """
     for each in (model, *more):
-        meta = getattr(each, "_meta", None)
-        if not isinstance(each, type) or meta is None or getattr(meta, "abstract", False):
-            raise InvalidArgument(f"tags.register() takes concrete model classes, not {shown(each, 80)}.")
-        _registered.update(lineage(each))
-        if not _is_key_value_model(each):
-            signals.class_prepared.connect(_watch)
-            for models in list(meta.apps.all_models.values()):
-                for other in list(models.values()):
-                    _watch(other)
-        else:
+        _registry.add(each)
+        if is_key_value_model(each):
             from django_keyspace.kv import signals as kv_signals
 
-            kv_signals.post_save.connect(_object_changed, each)
-            kv_signals.post_delete.connect(_object_changed, each)
+            kv_signals.post_save.connect(_registry.key_value_object_changed, each)
+            kv_signals.post_delete.connect(_registry.key_value_object_changed, each)
     return model
-
-
-def _is_key_value_model(model: type) -> bool:
-    return any(base.__module__ == "django_keyspace.kv.model" for base in model.__mro__)
-
-
-def _is_registered(model: type) -> bool:
-    return not _registered.isdisjoint(lineage(model))
-
-
-def _watch(sender: Any, **details: object) -> None:
-    """Connect the signals of a model that shares rows or a relation with a registered one.
-
-    Receivers without a sender would cost all other models their fast deletes.
-    """
-    if _is_key_value_model(sender):
-        return
-    if _is_registered(sender):
-        signals.post_save.connect(_object_changed, sender)
-        signals.post_delete.connect(_object_changed, sender)
-    for field in sender._meta.local_many_to_many:
-        if field.remote_field.through is not None:
-            lazy_related_operation(_watch_relation, sender, field.remote_field.model, field.remote_field.through)
-
-
-def _watch_relation(model: type, related: type, through: type) -> None:
-    if _is_registered(model) or _is_registered(related):
-        signals.m2m_changed.connect(_relation_changed, through)
-
-
-def _object_changed(sender: type, instance: object, using: str, **details: object) -> None:
-    _changed(names_of([sender, instance]), None if _is_key_value_model(sender) else connections[using])
-
-
-def _relation_changed(
-    sender: Any, instance: Any, action: str, model: Any, pk_set: Collection[object] | None, using: str, **details: Any
-) -> None:
-    if action == "pre_clear":  # afterwards, the related objects can no longer be found
-        is_reverse = details["reverse"]
-        fields = (model if is_reverse else type(instance))._meta.many_to_many
-        field = next(field for field in fields if field.remote_field.through is sender)
-        ends = [field.m2m_field_name(), field.m2m_reverse_field_name()]
-        own, other = ends[::-1] if is_reverse else ends
-        pk_set = list(sender._base_manager.using(using).filter(**{own: instance}).values_list(other, flat=True))
-    elif action not in ("post_add", "post_remove"):
-        return
-    if pk_set:
-        related = {instance_name(table, pk) for table in lineage(model) for pk in pk_set}
-        _changed(names_of([instance, type(instance), model]) | related, connections[using])
 
 
 def _changed(names: Collection[str], connection: Any) -> None:
@@ -213,3 +151,6 @@ def _invalidate(names: Collection[str]) -> bool:
 
 def _caches() -> list[KeyspaceCache]:
     return [cache for cache in map(keyspace_cache, keyspace_aliases()) if cache._alias_state.config.evictable]
+
+
+_registry = Registry(_changed)
