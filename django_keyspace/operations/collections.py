@@ -53,6 +53,7 @@ class Command:
         keys: the positions of the first and last key (-1: the last word), and the step between keys.
         words_per_member: how many words name one member.
         span: what limits its range: two ``ranks``, two ``values`` and perhaps a ``LIMIT``, a ``count``, or nothing.
+        since: the first version of log entries that may contain it.
     """
 
     name: str
@@ -66,6 +67,7 @@ class Command:
     keys: tuple[int, int, int] = (1, 1, 1)
     words_per_member: int = 1
     span: Span = "all"
+    since: int = 2
 
     @property
     def grows(self) -> bool:

@@ -17,12 +17,12 @@ import msgpack
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.node.raft import COMMANDS, BrokenInvariant, Entry
-from django_keyspace.operations import BLOCKS, OPERATIONS, Call, unwrap
+from django_keyspace.operations import BLOCKS, OPERATIONS, Call, collections, unwrap
 from django_keyspace.protocol.arriving import LONG_BYTES, ArrivingBody
 from django_keyspace.protocol.large_frames import packed_parts
 
-ENTRY_VERSION: Final = 2
-"""The newest version that this release writes and reads. Version 2 adds collections."""
+ENTRY_VERSION: Final = 3
+"""The newest version that this release writes and reads. Release 0.3.0 added version 2, and 0.4.0 version 3."""
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
 _VERSIONS: Final = frozenset(range(ENTRY_VERSION_OLDEST, ENTRY_VERSION + 1))
@@ -96,7 +96,7 @@ def version_needed(call: Call) -> int:
     call = unwrap(call)
     if call[0] in BLOCKS:
         return max(map(version_needed, call[-1]), default=ENTRY_VERSION_OLDEST)
-    return OPERATIONS[call[0]].since
+    return collections.command_of(call).since if call[0] in collections.OPERATIONS else OPERATIONS[call[0]].since
 
 
 def version_of_entry(entry: Entry) -> int:

@@ -9,6 +9,7 @@ import pytest
 from django_keyspace.exceptions import ChangeRefused, LeadershipLost, NoSpace, NotLeader, TooStale, ValueTooLarge
 from django_keyspace.node.etcd import entry_versions, pruning
 from django_keyspace.node.etcd.interfaces import Delete, Put, Read
+from django_keyspace.node.state.entries import ENTRY_VERSION
 from tests.node.etcd.fake import Faults
 from tests.node.etcd.fleet import Client, Fleet
 from tests.node.replicas import incr, put, val
@@ -358,4 +359,4 @@ def test_node_down_during_an_upgrade_can_read_the_log_later(make: Make, monkeypa
     older.end()
     fleet.until(lambda: "n3" not in fleet.leader().runtime.directory.nodes, wait_ms=60_000)
     assert fleet.leader().runtime.readers() == (1, ["n3"])
-    fleet.until(lambda: fleet.leader().runtime.readers() == (2, ()), wait_ms=300_000)
+    fleet.until(lambda: fleet.leader().runtime.readers() == (ENTRY_VERSION, ()), wait_ms=300_000)

@@ -91,8 +91,8 @@ def test_rule_34_node_stops_at_an_unknown_entry_and_resumes_after_an_upgrade(
     cluster.settle()
     cluster.cut(old.name)
     with monkeypatch.context() as newer:
-        newer.setattr(entries, "_VERSIONS", {1, 2, 3})
-        leader.runtime.raft.propose(b"\x03" + pack_calls(1, [incr()])[1:])
+        newer.setattr(entries, "_VERSIONS", range(1, ENTRY_VERSION + 2))
+        leader.runtime.raft.propose(bytes((ENTRY_VERSION + 1,)) + pack_calls(1, [incr()])[1:])
         cluster.until(lambda: leader.here(b"n") == other.here(b"n") == b"2")
     cluster.cut()
     cluster.until(lambda: not old.is_up)
@@ -101,7 +101,7 @@ def test_rule_34_node_stops_at_an_unknown_entry_and_resumes_after_an_upgrade(
     old.start()
     assert not old.is_up and "Upgrade this node" in old.reason, "it skips nothing, however often it is started"
     with monkeypatch.context() as newer:
-        newer.setattr(entries, "_VERSIONS", {1, 2, 3})
+        newer.setattr(entries, "_VERSIONS", range(1, ENTRY_VERSION + 2))
         old.start()
         cluster.settle()
     assert old.here(b"n") == b"3"
@@ -155,7 +155,7 @@ def test_rule_34_a_new_leader_continues_the_version_of_the_log(cluster: Cluster)
 def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(cluster: Cluster) -> None:
     leader = cluster.leader()
     one, other = (follower.id for follower in cluster.followers())
-    leader.entry_versions |= {one: 2}
+    leader.entry_versions |= {one: ENTRY_VERSION}
     newer = PUSH
     inside = ("atomic", (), (incr(), ("batch", (newer,))))
     wrapped = once(session_of(leader.runtime.log_time_ms()), 1, newer)
