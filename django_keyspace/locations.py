@@ -148,6 +148,3 @@ def _joined(addresses: Sequence[Any]) -> str:
         )
     hosts = ",".join(rest.partition("/")[0] for _, _, rest in parts)
     return f"{min(schemes, default='keyspace')}://{hosts}/{min(databases, default='')}"
-
-
-Place = StoreLocation  # former name

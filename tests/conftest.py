@@ -110,7 +110,7 @@ def only_models(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 def store_folder(tmp_path: Path) -> Iterator[Path]:
     """A folder that does not exist yet. Stores that a test opens in or beside it are shut down after the test."""
     yield tmp_path / "store"
-    alias.forget_runtimes()
+    alias.forget_alias_states()
     for path, store in list(registry._stores.items()):
         if Path(path).is_relative_to(tmp_path.resolve()):
             forget_store(store)

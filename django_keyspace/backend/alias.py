@@ -101,7 +101,7 @@ _runtimes: dict[Config, AliasState] = {}
 _by_identity: dict[tuple[Any, int], tuple[Any, AliasState]] = {}
 
 
-def get_runtime(location: Any, options: Mapping[str, Any]) -> AliasState:
+def get_alias_state(location: Any, options: Mapping[str, Any]) -> AliasState:
     """Return the shared state of an alias.
 
     Arguments:
@@ -114,21 +114,21 @@ def get_runtime(location: Any, options: Mapping[str, Any]) -> AliasState:
     remembered = _by_identity.get(identity)
     if remembered is not None and remembered[0] is options:
         return remembered[1]
-    runtime = runtime_for(make_config(location, options))
+    runtime = alias_state_for(make_config(location, options))
     if len(_by_identity) >= _REMEMBERED_MAX:
         _by_identity.clear()
     _by_identity[identity] = (options, runtime)
     return runtime
 
 
-def runtime_for(config: Config) -> AliasState:
+def alias_state_for(config: Config) -> AliasState:
     """Return the shared state of the aliases with a configuration."""
     # No lock: a signal handler may reenter this function. A duplicate state is harmless, since stores and connections
     # are shared anyway.
     return _runtimes.get(config) or _runtimes.setdefault(config, AliasState(config))
 
 
-def forget_runtimes() -> None:
+def forget_alias_states() -> None:
     """Forget every alias, so that the next backend object creates new state. For tests and for changed settings."""
     _by_identity.clear()
     _runtimes.clear()

@@ -24,7 +24,7 @@ from django.core.exceptions import ImproperlyConfigured
 import django_keyspace
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_int64, checked_integer
-from django_keyspace.backend.alias import AliasState, get_runtime
+from django_keyspace.backend.alias import AliasState, get_alias_state
 from django_keyspace.backend.arguments import KeyMatcher, checked_float, checked_limit, parse_glob, search_word
 from django_keyspace.backend.batch import Atomic, Batch
 from django_keyspace.backend.collections.methods import CollectionMethods
@@ -68,9 +68,9 @@ from django_keyspace.operations.results import Members
 from django_keyspace.operations.steps import R, Steps, arun_steps, run_steps
 from django_keyspace.redirects import live_caches
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
-from django_keyspace.store.record import FINGERPRINT_BYTES, Tag, revision_of
+from django_keyspace.store.record import FINGERPRINT_BYTES, TYPE_AT, ValueType, revision_of
 from django_keyspace.store.scripting import Source, script_call, script_result
-from django_keyspace.store.tag_records import CHECK_TAGS, PLACEHOLDER, TAGS_MAX, Current, tag_key, tag_names
+from django_keyspace.store.tag_records import CHECK_TAGS, TAGGED, TAGS_MAX, Current, tag_key, tag_names
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -78,7 +78,7 @@ _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _OLD_NODE_RETRY_S: Final = 600
 _DISTANCE_DEFAULT: Final = 1
 _MISSING: Final = object()
-_PICKLE: Final = int(Tag.PICKLE)
+_PICKLE: Final = int(ValueType.PICKLE)
 _PLANNED: Final = PLANNED | {"remove"}
 
 
@@ -112,7 +112,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         if type(location) is str and "," in location:
             list_addresses(location)
         try:
-            state = get_runtime(location, params.get("OPTIONS") or _NO_OPTIONS)
+            state = get_alias_state(location, params.get("OPTIONS") or _NO_OPTIONS)
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
             if not runs_checks():
                 raise
@@ -270,7 +270,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             if self._is_per_request:
                 note_key(key)
             record = self._read("get", self._database, full)
-        if record and record[0] == PLACEHOLDER:
+        if record and record[TYPE_AT] == TAGGED:
             record = run_steps(self._checked(("get",), record), self._send_step)
         return record
 

@@ -24,7 +24,7 @@ from django_keyspace.operations import BLOCKS, Call, changes_data, named_keys, s
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
-from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, deadline_of
+from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, deadline_of
 from django_keyspace.store.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Current, inner_record
 
 logger = logging.getLogger("django_keyspace.backend")
@@ -81,7 +81,7 @@ def has_pops(call: Call) -> bool:
 
 def is_durable_value(record: bytes) -> bool:
     """Return whether ``pop`` raises if it cannot load a record. Otherwise the record counts as missing."""
-    return not record[1] & Flag.EVICTABLE and record[0] not in COLLECTION_TYPES
+    return not record[FLAGS_AT] & Flag.EVICTABLE and record[TYPE_AT] not in COLLECTION_TYPES
 
 
 def cannot_load(key: object, *, is_item: bool) -> WrongType:
@@ -185,7 +185,7 @@ class DestructiveReads:
         try:
             if not pop.end:
                 (deadline_ms,) = deadline_of(answer)
-                value = (answer[0], answer[1] & ~int(Flag.OVERLAID), answer[HEADER_BYTES:])
+                value = (answer[TYPE_AT], answer[FLAGS_AT] & ~int(Flag.OVERLAID), answer[HEADER_BYTES:])
                 yield "set", self._database, pop.key, value, ("at", deadline_ms) if deadline_ms else None, "absent"
             elif pop.target:
                 calls = [self._drop(*pop.target, answer), self._push(pop, rows)]
@@ -228,4 +228,4 @@ def _value_in(record: bytes) -> bytes | None:
     """Return the record to load; None for a placeholder, an invalidated value or a collection, which ``pop`` just deletes."""
     if type(record) is Current:
         return inner_record(record)
-    return None if record[0] == PLACEHOLDER or record[0] in COLLECTION_TYPES else record
+    return None if record[TYPE_AT] == PLACEHOLDER or record[TYPE_AT] in COLLECTION_TYPES else record

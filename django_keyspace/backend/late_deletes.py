@@ -20,7 +20,7 @@ from django_keyspace.operations import Call, ops
 from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
-from django_keyspace.store.record import Flag, revision_of, unchanged
+from django_keyspace.store.record import FLAGS_AT, Flag, revision_of, unchanged
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -77,7 +77,7 @@ class LateDeletes:
     def _delete_older(self, failures: Mapping[bytes, Failure]) -> Steps[list[bytes]]:
         found = zip(failures, (yield from latest_records(self._database, list(failures))), strict=True)
         records = {key: record for key, record in found if record is not None}
-        kept = [key for key, record in records.items() if not record[1] & Flag.EVICTABLE]
+        kept = [key for key, record in records.items() if not record[FLAGS_AT] & Flag.EVICTABLE]
         yield from self._find_revisions([failures[key] for key in kept])
         for key in kept:
             if revision_of(records[key])[0] > (failures[key].revision or 0):

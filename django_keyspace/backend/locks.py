@@ -25,7 +25,7 @@ from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired,
 from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.status_codes import Status
-from django_keyspace.store.record import Flag, Tag, payload_of, revision_of
+from django_keyspace.store.record import Flag, ValueType, payload_of, revision_of
 from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class Lease(Waiting):
     def _claim(self, owner: bytes, *, fencing: bool = False) -> Steps[int]:
         """Take the key if it is free. Returns the new record's revision or, with ``fencing``, its token; otherwise 0."""
         database, full = self._cache._database, self._full
-        value: Value = (int(Tag.TEXT), self._cache._alias_state.codec.flags | _LEASE, owner)
+        value: Value = (int(ValueType.TEXT), self._cache._alias_state.codec.flags | _LEASE, owner)
         calls: list[Call] = [
             ("set", database, full, value, self._timeout_ms, "always"),
             ("get_many", database, [full, UNCOUNTED_KEY]),
@@ -314,7 +314,7 @@ class Lock(BaseLock):
 
 def owned_by(full: bytes, owner: bytes) -> tuple[str, bytes, int, bytes]:
     """The condition that a lease's key has this owner."""
-    return ("value", full, int(Tag.TEXT), owner)
+    return ("value", full, int(ValueType.TEXT), owner)
 
 
 def lease_ms(timeout_s: float) -> int:

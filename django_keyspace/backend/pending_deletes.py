@@ -342,6 +342,6 @@ def _deletes(call: Call) -> bool:
 def _renews(call: Call) -> bool:
     """Return whether a call is a ``cas`` that only gives a value another timeout, as the holder of a lock does."""
     match call:
-        case "cas", _, ("value", _, old_tag, old_payload), (tag, _, payload), expire:
-            return bool(expire != 0 and (old_tag, old_payload) == (tag, payload))
+        case "cas", _, ("value", _, old_type, old_payload), (value_type, _, payload), expire:
+            return bool(expire != 0 and (old_type, old_payload) == (value_type, payload))
     return False

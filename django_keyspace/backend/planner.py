@@ -25,8 +25,8 @@ from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, Value, 
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
-from django_keyspace.store.record import HEADER_BYTES, pack_header, unchanged
-from django_keyspace.store.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Current, inner_record, is_tagged
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, pack_header, unchanged
+from django_keyspace.store.tag_records import TAGGED, UNCOUNTED_KEY, Current, inner_record, is_tagged
 
 _UPDATES: Final = frozenset(
     name for name, row in OPERATIONS.items() if name in BY_KEY and row.grows and row.record_deadline == "keep"
@@ -186,9 +186,9 @@ class Planner:
         match condition:
             case "absent", _:
                 return self._codec.counts_as_missing(record)
-            case "value", _, tag, payload if record is not None:
+            case "value", _, value_type, payload if record is not None:
                 value = _value_of(inner_record(record) if type(record) is Current else record)
-                return self._codec.content(value) == (tag, payload)
+                return self._codec.content(value) == (value_type, payload)
             case "equal", _, expected if record is not None:
                 with contextlib.suppress(Unreadable):
                     return bool(self._codec.decode(record) == expected)
@@ -207,13 +207,13 @@ class Planner:
         keys = {key for kind, key, *_ in conditions + swaps if kind != "revision"}
         keys.update(_key_of(call) for call in calls if _depends_on_record(call))
         records = yield from self._discard_unreadable(list(keys))
-        # The tags and payloads that each compared value has now, or may get within the block.
+        # The types and payloads that each compared value has now, or may get within the block.
         compared = [tuple(content) for kind, _, *content in swaps if kind == "value"]
         forms: _Forms = {content: {content} for content in compared}
         if forms:
             for value in (*map(_value_of, records.values()), *_written_values(calls)):
-                tag, _, payload = value
-                forms.get(self._content(value), set()).add((tag, payload))
+                value_type, _, payload = value
+                forms.get(self._content(value), set()).add((value_type, payload))
         expansions = [self._expand(call, forms) for call in calls]
         operations = [operation for parts, _ in expansions for operation in parts]
         if not is_atomic:
@@ -231,15 +231,15 @@ class Planner:
 
     def _content(self, value: Value) -> tuple[int, bytes] | None:
         """Return the form in which a native value is compared, even if it has tags."""
-        tag, flags, payload = value
-        record = pack_header(tag, flags, 0, 0, 0, 0) + payload if tag == PLACEHOLDER else None
+        value_type, flags, payload = value
+        record = pack_header(value_type, flags, 0, 0, 0, 0) + payload if value_type == TAGGED else None
         return self._codec.content(_value_of(inner_record(record)) if record and is_tagged(record) else value)
 
     def _as_stored(self, condition: Sequence[Any], records: dict[bytes, bytes]) -> Sequence[Any]:
         kind, key = condition[:2]
         if kind == "value" and key in records and self._holds(condition, records[key]):
-            tag, _, payload = _value_of(records[key])
-            return "value", key, tag, payload
+            value_type, _, payload = _value_of(records[key])
+            return "value", key, value_type, payload
         return condition
 
     def _expand(self, call: Call, forms: _Forms) -> _Expansion:
@@ -247,9 +247,9 @@ class Planner:
             case "ttl", database, key:
                 is_missing = self._codec.counts_as_missing
                 return [("get", database, key), call], lambda answers: None if is_missing(answers[0]) else answers[1]
-            case "cas", database, ("value", key, tag, payload), value, expire:
+            case "cas", database, ("value", key, value_type, payload), value, expire:
                 # A second swap can only succeed if the new value equals the old one.
-                swaps = [("cas", database, ("value", key, *form), value, expire) for form in forms[tag, payload]]
+                swaps = [("cas", database, ("value", key, *form), value, expire) for form in forms[value_type, payload]]
                 return swaps, lambda answers: max(answers, key=itemgetter(0))
         cull = self._cull(created_keys(call)) if self._entry_limit else None
         if cull is None:
@@ -271,7 +271,7 @@ def _conditions_of(atomic: Call) -> list[Sequence[Any]]:
 
 
 def _value_of(record: bytes) -> Value:
-    return record[0], record[1], record[HEADER_BYTES:]
+    return record[TYPE_AT], record[FLAGS_AT], record[HEADER_BYTES:]
 
 
 def _written_values(calls: Sequence[Call]) -> Iterator[Value]:

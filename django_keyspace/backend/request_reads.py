@@ -28,7 +28,7 @@ from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steppable, Steps
 from django_keyspace.store.clock import boot_ns
-from django_keyspace.store.record import tag_and_deadline
+from django_keyspace.store.record import type_and_deadline
 from django_keyspace.store.tag_records import PLACEHOLDER, RESERVED_PREFIX, UNCOUNTED_KEY, is_placeholder
 
 STALENESS_MS_DEFAULT: Final = 50
@@ -152,9 +152,9 @@ class RequestEngine(Steppable):
         lacking, hits = set(), 0
         for key in keys:
             if record := use((copy, key)):
-                tag, deadline_ms = tag_and_deadline(record)
+                value_type, deadline_ms = type_and_deadline(record)
                 if deadline_ms > log_ms or not deadline_ms:
-                    hits += tag != PLACEHOLDER or not is_placeholder(record)
+                    hits += value_type != PLACEHOLDER or not is_placeholder(record)
                     records.append(record)
                     continue
             if record != _ABSENT and key != UNCOUNTED_KEY:

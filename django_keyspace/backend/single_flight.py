@@ -31,7 +31,7 @@ from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, Tag, unchanged
+from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType, unchanged
 from django_keyspace.store.tag_records import is_placeholder
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ _HOLDERS_WAITED_MAX: Final = 2
 """A caller waits for this many computations of other callers, then computes the value itself."""
 _PLACEHOLDER_GRACE_S: Final = 600
 """A placeholder outlives the lease by this time, so that a late result can still be stored."""
-_PLACEHOLDER: Final = int(Tag.PLACEHOLDER)
+_PLACEHOLDER: Final = int(ValueType.PLACEHOLDER)
 _PLACEHOLDER_FLAGS: Final = int(Flag.EVICTABLE | Flag.LEASE)
 _MISSING: Final = object()
 
@@ -233,4 +233,4 @@ class Flight(Lease):
 
 
 def _is_replaceable(record: bytes) -> bool:
-    return bool(record[1] & Flag.EVICTABLE) and record[0] not in COLLECTION_TYPES
+    return bool(record[FLAGS_AT] & Flag.EVICTABLE) and record[TYPE_AT] not in COLLECTION_TYPES

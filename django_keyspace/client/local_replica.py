@@ -65,7 +65,7 @@ class LocalCopy:
         KeyspaceError, OSError: this process cannot read the store.
 
     Attributes:
-        alone: whether it is a single node. Its store then has every acknowledged write, so every local read is safe.
+        is_standalone: whether it is a single node. Its store then has every acknowledged write, so every local read is safe.
         node: the node's name.
         cluster: its cluster's id; empty for a single node.
         store: the store.
@@ -82,7 +82,7 @@ class LocalCopy:
         "_life",
         "_map",
         "_path",
-        "alone",
+        "is_standalone",
         "cluster",
         "fresh",
         "from_ms",
@@ -98,7 +98,7 @@ class LocalCopy:
         is_foreign: Callable[[str], bool],
         boot_ns: Callable[[], int] = clock.boot_ns,
     ) -> None:
-        self.alone: bool = facts["alone"]
+        self.is_standalone: bool = facts["alone"]
         self.node: str = facts["node"]
         self.cluster: str = facts["cluster"]
         self._life: bytes = facts["life"]
@@ -118,7 +118,7 @@ class LocalCopy:
             self.store = _store_of(facts)
             try:
                 self.read(0, None, "exists", (0, b"\0"))
-                if self.alone and self.store.file_number() != self._generation:
+                if self.is_standalone and self.store.file_number() != self._generation:
                     raise StorageError(f"{self.store.path} is not the store that node {self.node} has open.")
             except BaseException:
                 self.store.end("It could not be read.")
@@ -144,7 +144,7 @@ class LocalCopy:
             TooStale: the store is too old for this read, or its node is catching up.
             StorageError: this copy can no longer be used.
         """
-        if self.alone:
+        if self.is_standalone:
             return *self.read_now(min_index, name, arguments), 0, self.node
         boot_ms = self._boot_ns() // 1_000_000
         until_ms, age_ms, log_ms = self.fresh
@@ -153,7 +153,7 @@ class LocalCopy:
         age_ms += boot_ms
         if max_staleness_ms is not None and age_ms > max_staleness_ms:
             raise self.too_old(age_ms)
-        answer, index = self.store.visit(min_index, boot_ms + log_ms, name, arguments)
+        answer, index = self.store.read_at(min_index, boot_ms + log_ms, name, arguments)
         return answer, index, age_ms if age_ms > 0 else 1, self.node
 
     def read_now(self, min_index: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
@@ -166,7 +166,7 @@ class LocalCopy:
         now_ms = time_ns() // 1_000_000
         if not self.from_ms <= now_ms < self.until_ms:
             self.refresh_standalone(now_ms)
-        return self.store.visit(min_index, now_ms, name, arguments)
+        return self.store.read_at(min_index, now_ms, name, arguments)
 
     def refresh_standalone(self, now_ms: int) -> None:
         """Check the status that a single node publishes. Raises the same errors as :meth:`read`.
@@ -291,7 +291,7 @@ class Replica:
         copy = self.copy
         return {
             "node": copy.node if copy else None,
-            "is_safe": copy.alone if copy else None,
+            "is_safe": copy.is_standalone if copy else None,
             "reads": self.reads,
             "fallbacks": self.fallbacks,
             "last_error": self.last_error,

@@ -44,7 +44,7 @@ class LocalReplicaEngine:
         self.replica = replica
         self.write = engine.execute
         self.read = _safe_reader(engine, replica, engine.execute)
-        self._read_here = _safe_reader(engine, replica, _leave)
+        self._read_here = _safe_reader(engine, replica, _not_local)
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises :class:`KeyspaceError` only."""
@@ -98,7 +98,7 @@ class LocalReplicaEngine:
             replica.missed()
             return None
         try:
-            if level == SESSION and not copy.alone:
+            if level == SESSION and not copy.is_standalone:
                 min_index = max(min_index, seen_index(copy.cluster))
             found = copy.read(min_index, max_staleness_ms, call[0], call[1:])
         except LocalError:
@@ -106,7 +106,7 @@ class LocalReplicaEngine:
         except Exception as error:
             replica.trouble(copy, error)
             return None
-        if not copy.alone:
+        if not copy.is_standalone:
             note_seen(copy.cluster, found[1])
         replica.reads += 1
         return found
@@ -132,7 +132,7 @@ class LocalReplicaLeveledEngine(LeveledEngine):
         self._replica = engine.replica
         self._network = LeveledEngine(engine.engine, level, max_staleness_ms, note)
         self.read = _leveled_reader(engine, level, max_staleness_ms, note, self._network.execute)
-        self._read_here = _leveled_reader(engine, level, max_staleness_ms, note, _leave)
+        self._read_here = _leveled_reader(engine, level, max_staleness_ms, note, _not_local)
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """See :meth:`LeveledEngine.aexecute`. A short read is answered in the loop."""
@@ -143,7 +143,7 @@ class LocalReplicaLeveledEngine(LeveledEngine):
         return await self._network.aexecute(name, *arguments) if result is _ELSEWHERE else result
 
 
-def _leave(name: str, *arguments: Any) -> Any:
+def _not_local(name: str, *arguments: Any) -> Any:
     return _ELSEWHERE
 
 
@@ -152,7 +152,7 @@ def _may_read_locally(level: str, engine: RemoteEngine, replica: Replica) -> boo
     if level in LOCAL_LEVELS:
         return True
     copy = replica.copy
-    return engine.cluster is None if copy is None else copy.alone
+    return engine.cluster is None if copy is None else copy.is_standalone
 
 
 def _safe_reader(engine: RemoteEngine, replica: Replica, elsewhere: Callable[..., Any]) -> Callable[..., Any]:
@@ -164,7 +164,7 @@ def _safe_reader(engine: RemoteEngine, replica: Replica, elsewhere: Callable[...
 
     def read(name: str, *arguments: Any) -> Any:
         copy = replica.copy
-        if copy is None or not copy.alone or name not in READABLE_HERE:
+        if copy is None or not copy.is_standalone or name not in READABLE_HERE:
             if copy is None and engine.cluster is None:
                 replica.missed()
             return elsewhere(name, *arguments)
@@ -172,7 +172,7 @@ def _safe_reader(engine: RemoteEngine, replica: Replica, elsewhere: Callable[...
             now_ms = time_ns() // 1_000_000
             if not copy.from_ms <= now_ms < copy.until_ms:
                 copy.refresh_standalone(now_ms)
-            result = copy.store.visit(0, now_ms, name, arguments)[0]
+            result = copy.store.read_at(0, now_ms, name, arguments)[0]
         except LocalError:
             raise
         except Exception as error:
@@ -200,13 +200,13 @@ def _leveled_reader(
 
     def read(name: str, *arguments: Any) -> Any:
         copy = replica.copy
-        if copy is None or name not in READABLE_HERE or not (copy.alone or level in LOCAL_LEVELS):
+        if copy is None or name not in READABLE_HERE or not (copy.is_standalone or level in LOCAL_LEVELS):
             if copy is None and _may_read_locally(level, engine.engine, replica):
                 replica.missed()
             return elsewhere(name, *arguments)
         current = current_session()
         try:
-            if copy.alone:
+            if copy.is_standalone:
                 age_ms = 0
                 result, index = copy.read_now(0, name, arguments)
             else:
@@ -219,13 +219,13 @@ def _leveled_reader(
                     raise copy.too_old(age_ms)
                 age_ms = age_ms if age_ms > 0 else 1
                 min_index = (process if current is None else current).index(copy.cluster) if is_session else 0
-                result, index = copy.store.visit(min_index, boot_ms + log_ms, name, arguments)
+                result, index = copy.store.read_at(min_index, boot_ms + log_ms, name, arguments)
         except LocalError:
             raise
         except Exception as error:
             replica.trouble(copy, error)
             return elsewhere(name, *arguments)
-        if (index != copy.noted or current is not None) and not copy.alone:
+        if (index != copy.noted or current is not None) and not copy.is_standalone:
             note_seen(copy.cluster, index)
             copy.noted = index
         replica.reads += 1
@@ -240,7 +240,3 @@ def leveled(
 ) -> LeveledEngine:
     """Return an engine whose reads have a level, and use a local copy if possible. See :class:`LeveledEngine`."""
     return LocalReplicaLeveledEngine(engine, level, max_staleness_ms, note)
-
-
-BesideEngine, BesideLeveledEngine = LocalReplicaEngine, LocalReplicaLeveledEngine
-"""Their names in 0.1.0."""

@@ -26,7 +26,7 @@ from django_keyspace.keyspace.result import Result as Result
 from django_keyspace.operations import DEADLINE_MS_MAX, KEY_BYTES_MAX, Call
 from django_keyspace.status_codes import Status, statuses_of_error
 from django_keyspace.status_codes import str_status as str_status
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 
 KEYSPACE_SUCCESS: Final = int(Status.SUCCESS)
 KEYSPACE_API_ERROR: Final = int(Status.API_ERROR)
@@ -39,7 +39,7 @@ KEYSPACE_GLOBAL_TIMEOUT: Final = int(Status.GLOBAL_TIMEOUT)
 KEYSPACE_NOSERVICE: Final = int(Status.NOSERVICE)
 KEYSPACE_FAILED: Final = int(Status.FAILED)
 
-_TEXT: Final = int(Tag.TEXT)
+_TEXT: Final = int(ValueType.TEXT)
 
 
 class Client(Conversation):

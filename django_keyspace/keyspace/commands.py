@@ -12,13 +12,24 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, InvalidKey, MissingKey, WrongType
 from django_keyspace.operations import Call, Value, check_key, compared_key, named_keys, value_too_large
-from django_keyspace.store.record import NATIVE_TAGS, Flag, Tag, inflate, payload_of, unchanged
+from django_keyspace.store.record import (
+    FLAGS_AT,
+    NATIVE_TYPES,
+    TYPE_AT,
+    Flag,
+    ValueType,
+    inflate,
+    payload_of,
+    unchanged,
+)
 from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 Text = str | bytes
 
-_TEXT, _BYTES = int(Tag.TEXT), int(Tag.BYTES)
-_PLAIN_TAGS: Final = frozenset({*(int(tag) for tag in NATIVE_TAGS), int(Tag.RAW), int(Tag.JSON)})
+_TEXT, _BYTES = int(ValueType.TEXT), int(ValueType.BYTES)
+_PLAIN_TYPES: Final = frozenset(
+    {*(int(value_type) for value_type in NATIVE_TYPES), int(ValueType.RAW), int(ValueType.JSON)}
+)
 _COMPRESSED, _SIGNED = int(Flag.COMPRESSED), int(Flag.SIGNED)
 FLAGS: Final = int(Flag.DECIMAL)
 """The flags of Keyspace's records: their text can be incremented, and they are never evicted."""
@@ -91,11 +102,11 @@ def plain_payload(record: bytes, limit_bytes: int) -> bytes:
             "Read it through that cache."
         )
     payload = payload_of(record)
-    return inflate(payload, limit_bytes) if record[1] & _COMPRESSED else payload
+    return inflate(payload, limit_bytes) if record[FLAGS_AT] & _COMPRESSED else payload
 
 
 def _is_plain(record: bytes) -> bool:
-    return record[0] in _PLAIN_TAGS and not record[1] & _SIGNED
+    return record[TYPE_AT] in _PLAIN_TYPES and not record[FLAGS_AT] & _SIGNED
 
 
 def _sparing_objects(execute: Callable[..., Any], calls: Sequence[Call]) -> list[Call]:

@@ -20,19 +20,19 @@ from django_keyspace.kyoto.arguments import (
 )
 from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.kyoto.locations import resolve_target
-from django_keyspace.kyoto.serializers import TEXTUAL_TAGS, Secret, make_serializer, not_text, stored_form
+from django_keyspace.kyoto.serializers import TEXTUAL_TYPES, Secret, make_serializer, not_text, stored_form
 from django_keyspace.operations import KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import R, Steppable, Steps
 from django_keyspace.store.kyoto.records import chunks, get_records, modify
-from django_keyspace.store.record import Tag, unchanged, unpack_header
+from django_keyspace.store.record import TYPE_AT, ValueType, unchanged, unpack_header
 from django_keyspace.store.tag_records import PLACEHOLDER
 
 GET_KEYS_MAX = 10_000
 """Larger bulk reads are split."""
-_TEXT, _BYTES = int(Tag.TEXT), int(Tag.BYTES)
-_PICKLE = int(Tag.PICKLE)
+_TEXT, _BYTES = int(ValueType.TEXT), int(ValueType.BYTES)
+_PICKLE = int(ValueType.PICKLE)
 
 
 class Client(Steppable):
@@ -192,7 +192,7 @@ class Client(Steppable):
             record: bytes | None = self._run_read("get", database, encode_key(key))
         except EmptyKey:
             return None
-        return None if record is None or record[0] == PLACEHOLDER else record
+        return None if record is None or record[TYPE_AT] == PLACEHOLDER else record
 
     def _get(self, database: int, key: Any) -> Any:
         record = self._get_record(database, key)
@@ -245,8 +245,8 @@ class Client(Steppable):
         yield from modify(database, key, lambda old: self._joined(old, value, width) if old else value, expire)
 
     def _joined(self, record: bytes, addition: Value, width: int | None = None) -> Value:
-        tag, payload = stored_form(record, self._serializer.limit_bytes)
-        if tag not in TEXTUAL_TAGS or addition[0] not in TEXTUAL_TAGS:
+        value_type, payload = stored_form(record, self._serializer.limit_bytes)
+        if value_type not in TEXTUAL_TYPES or addition[0] not in TEXTUAL_TYPES:
             raise as_kt_error(
                 WrongType("Only text and bytes can be appended to, not serialized values. Nothing was changed.")
             )
@@ -256,7 +256,7 @@ class Client(Steppable):
             payload.decode()
         except UnicodeDecodeError:
             return _BYTES, addition[1], payload
-        return (_BYTES if tag == addition[0] == _BYTES else _TEXT), addition[1], payload
+        return (_BYTES if value_type == addition[0] == _BYTES else _TEXT), addition[1], payload
 
     def _length(self, database: int, key: Any) -> int | None:
         stored = self._get_bytes(database, key)  # the operation ``length`` would count compressed bytes
@@ -286,7 +286,7 @@ class Client(Steppable):
         else:
             answered = self._user_keys(full)
         rows = zip(answered, records, strict=True)
-        return {key: decode(record) for key, record in rows if record is not None and record[0] != PLACEHOLDER}
+        return {key: decode(record) for key, record in rows if record is not None and record[TYPE_AT] != PLACEHOLDER}
 
     def _set_bulk(self, database: int, data: Mapping[Any, Any], expire: Expire, encode_values: bool = True) -> int:
         if not data:

@@ -19,12 +19,12 @@ from django_keyspace.kyoto.serializers import stored_form
 from django_keyspace.operations import KEY_BYTES_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.store.kyoto.records import Row
-from django_keyspace.store.record import Tag, unchanged, unpack_header
+from django_keyspace.store.record import ValueType, unchanged, unpack_header
 
 if TYPE_CHECKING:
     from django_keyspace.kyoto.tycoon import KyotoTycoon
 
-_INTEGER: Final = int(Tag.INTEGER)
+_INTEGER: Final = int(ValueType.INTEGER)
 _SUFFIX_BYTES: Final = 13
 _SEARCH_ROWS: Final = 200
 _TAKEN_MAX: Final = 10_000

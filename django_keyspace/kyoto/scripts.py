@@ -37,9 +37,9 @@ class Lua:
         return function
 
 
-def _tag_of(serializer: Serializer) -> int:
-    """Return the tag of a value that a script writes. Never that of pickles, since the value is not signed."""
-    return serializer.tag if serializer.name in (KT_JSON, KT_MSGPACK) else 0
+def _type_of(serializer: Serializer) -> int:
+    """Return the type of a value that a script writes. Never that of pickles, since the value is not signed."""
+    return serializer.value_type if serializer.name in (KT_JSON, KT_MSGPACK) else 0
 
 
 def _name(name: Any) -> str:
@@ -79,8 +79,10 @@ def _not_an_answer(what: str) -> WrongType:
 def _called(client: Client, database: int, name: str, arguments: Any, library: str) -> Any:
     from django_keyspace.store.scripting import script_call, script_result
 
-    tag = _tag_of(client._serializer)
-    call = script_call(database, _name(name), arguments, prefix=b"", sources=(), library=library, tag=tag, flags=0)
+    value_type = _type_of(client._serializer)
+    call = script_call(
+        database, _name(name), arguments, prefix=b"", sources=(), library=library, value_type=value_type, flags=0
+    )
     return script_result(client._engine.execute(*call), text=False)
 
 

@@ -3,7 +3,7 @@
 A record's payload is the serialized value, as ``get_bytes`` returns it. All serializers follow two rules, so that all
 APIs of this package see the same values:
 
-- An ``int`` within 64 bits and a finite ``float`` are stored as decimal text with the tag of a number. Every API can
+- An ``int`` within 64 bits and a finite ``float`` are stored as decimal text with the type of a number. Every API can
   increment them.
 - A record tagged as text, bytes, a number or a boolean is read as that type by :data:`KT_JSON`, :data:`KT_MSGPACK` and
   :data:`KT_PICKLE`, whichever API wrote it. :data:`KT_BINARY` always returns text, and :data:`KT_NONE` bytes.
@@ -32,7 +32,15 @@ from django_keyspace.exceptions import CannotSerialize, DamagedStore, WrongType
 from django_keyspace.kyoto.errors import ImproperlyConfigured, as_kt_error
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.options import StoreOptions
-from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import (
+    COLLECTION_TYPES,
+    HEADER_BYTES,
+    Flag,
+    ValueType,
+    inflate,
+    payload_of,
+    unpack_header,
+)
 from django_keyspace.store.tag_records import PLACEHOLDER
 
 KT_BINARY: Final = "binary"
@@ -50,23 +58,26 @@ Secret = str | bytes | Sequence[str | bytes] | None
 
 _COMPRESSED, _SIGNED = int(Flag.COMPRESSED), int(Flag.SIGNED)
 _BYTES, _TEXT, _INTEGER, _FLOAT, _BOOLEAN = (
-    int(tag) for tag in (Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN)
+    int(value_type)
+    for value_type in (ValueType.BYTES, ValueType.TEXT, ValueType.INTEGER, ValueType.FLOAT, ValueType.BOOLEAN)
 )
-TEXTUAL_TAGS: Final = frozenset({_BYTES, _TEXT, _INTEGER, _FLOAT, int(Tag.RAW)})
-"""Tags of records to which KT_BINARY and KT_NONE append."""
+TEXTUAL_TYPES: Final = frozenset({_BYTES, _TEXT, _INTEGER, _FLOAT, int(ValueType.RAW)})
+"""Types of records to which KT_BINARY and KT_NONE append."""
 
 
 def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
-    """Return ``(tag, payload)`` of a record, verified and decompressed.
+    """Return ``(value_type, payload)`` of a record, verified and decompressed.
 
     Raises:
         DamagedStore: the record is corrupt. (Also kt's ServerError.)
     """
-    tag, flags, checksum, _, _, _ = unpack_header(record)
-    if tag in COLLECTION_TYPES:
-        raise as_kt_error(WrongType(f"The key holds a {COLLECTION_TYPES[tag]} of Django's cache, not a single value."))
-    if tag == PLACEHOLDER:  # its bytes may hold a value whose tags were invalidated
-        return tag, b""
+    value_type, flags, checksum, _, _, _ = unpack_header(record)
+    if value_type in COLLECTION_TYPES:
+        raise as_kt_error(
+            WrongType(f"The key holds a {COLLECTION_TYPES[value_type]} of Django's cache, not a single value.")
+        )
+    if value_type == PLACEHOLDER:  # its bytes may hold a value whose tags were invalidated
+        return value_type, b""
     payload = record[HEADER_BYTES:]
     try:
         if crc32(payload) != checksum:
@@ -75,7 +86,7 @@ def stored_form(record: bytes, limit_bytes: int) -> tuple[int, bytes]:
             payload = inflate(payload, limit_bytes)
     except DamagedStore as error:
         raise as_kt_error(error) from None
-    return tag, payload
+    return value_type, payload
 
 
 def not_text(what: str, error: UnicodeDecodeError) -> WrongType:
@@ -109,8 +120,8 @@ class Serializer:
     """
 
     name = ""
-    tag = _BYTES
-    """The tag of serialized values."""
+    value_type = _BYTES
+    """The type of serialized values."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
@@ -124,7 +135,7 @@ class Serializer:
         raise NotImplementedError
 
     def encode(self, value: Any) -> Value:
-        """Return ``(tag, flags, payload)`` of a value.
+        """Return ``(value_type, flags, payload)`` of a value.
 
         Raises:
             CannotSerialize: the serializer cannot encode the value.
@@ -135,7 +146,7 @@ class Serializer:
             return _INTEGER, 0, b"%d" % value
         if kind is float and value - value == 0:
             return _FLOAT, 0, repr(value).encode()
-        return self.tag, 0, self.checked(self.dumped(value))
+        return self.value_type, 0, self.checked(self.dumped(value))
 
     def encode_many(self, values: Collection[Any]) -> list[Value]:
         """Encode several values as :meth:`encode` does."""
@@ -161,8 +172,8 @@ class Serializer:
         return payload
 
     def encode_stored(self, payload: Any) -> Value:
-        """Return ``(tag, flags, payload)`` for an already serialized value."""
-        return self.tag, 0, self.checked(plain_bytes(payload))
+        """Return ``(value_type, flags, payload)`` for an already serialized value."""
+        return self.value_type, 0, self.checked(plain_bytes(payload))
 
     def loaded(self, payload: bytes) -> Any:
         """Load a value by :meth:`load`. Raises :class:`WrongType` if that fails."""
@@ -186,16 +197,16 @@ class Serializer:
             WrongType: this serializer cannot read it. (Also kt's ProtocolError.)
             DamagedStore: its checksum is wrong.
         """
-        tag, payload = stored_form(record, self.limit_bytes)
-        native = _NATIVE.get(tag)
+        value_type, payload = stored_form(record, self.limit_bytes)
+        native = _NATIVE.get(value_type)
         if native is not None:
             try:
                 return native(payload)
             except UnicodeDecodeError as error:
                 raise not_text("value", error) from None
-        if tag in (self.tag, _BYTES, Tag.RAW):
+        if value_type in (self.value_type, _BYTES, ValueType.RAW):
             return self.loaded(payload)
-        raise as_kt_error(_foreign(tag, self.name))
+        raise as_kt_error(_foreign(value_type, self.name))
 
 
 _NATIVE: Final[dict[int, Callable[[bytes], Any]]] = {
@@ -206,11 +217,11 @@ _NATIVE: Final[dict[int, Callable[[bytes], Any]]] = {
 }
 
 
-def _foreign(tag: int, name: str) -> WrongType:
+def _foreign(value_type: int, name: str) -> WrongType:
     try:
-        writer = Tag(tag).name.lower()
+        writer = ValueType(value_type).name.lower()
     except ValueError:
-        writer = f"tag {tag}"
+        writer = f"type {value_type}"
     return WrongType(
         f"The value was written as {writer}, but this client's serializer is {name!r}. Use get_bytes to read it."
     )
@@ -220,7 +231,7 @@ class BinarySerializer(Serializer):
     """:data:`KT_BINARY`."""
 
     name = KT_BINARY
-    tag = _TEXT
+    value_type = _TEXT
 
     def dump(self, value: Any) -> bytes:
         if isinstance(value, bytes | bytearray | memoryview):
@@ -261,9 +272,9 @@ class BinarySerializer(Serializer):
         return _BYTES, 0, super().encode_stored(payload)[2]
 
     def decode(self, record: bytes) -> Any:
-        tag, flags, checksum, _, _, _ = unpack_header(record)
+        value_type, flags, checksum, _, _, _ = unpack_header(record)
         payload = record[HEADER_BYTES:]
-        if tag == PLACEHOLDER or flags & (_COMPRESSED | _SIGNED) or crc32(payload) != checksum:
+        if value_type == PLACEHOLDER or flags & (_COMPRESSED | _SIGNED) or crc32(payload) != checksum:
             payload = stored_form(record, self.limit_bytes)[1]
         try:
             return payload.decode()
@@ -287,7 +298,7 @@ class JSONSerializer(Serializer):
     """:data:`KT_JSON`."""
 
     name = KT_JSON
-    tag = int(Tag.JSON)
+    value_type = int(ValueType.JSON)
 
     def dump(self, value: Any) -> bytes:
         return json.dumps(value, separators=(",", ":")).encode()
@@ -300,7 +311,7 @@ class MsgpackSerializer(Serializer):
     """:data:`KT_MSGPACK`."""
 
     name = KT_MSGPACK
-    tag = int(Tag.MSGPACK)
+    value_type = int(ValueType.MSGPACK)
 
     def dump(self, value: Any) -> bytes:
         packed: bytes = msgpack.packb(value, use_bin_type=True)
@@ -319,7 +330,7 @@ class PickleSerializer(Serializer):
     """
 
     name = KT_PICKLE
-    tag = int(Tag.PICKLE)
+    value_type = int(ValueType.PICKLE)
 
     def __init__(self, limit_bytes: int, keys: Callable[[], tuple[bytes, ...]] | None) -> None:
         super().__init__(limit_bytes)
@@ -346,7 +357,7 @@ class PickleSerializer(Serializer):
             encoded = self._codec._serialize(value)  # stored as plain bytes, it would be unpickled when read
         else:
             encoded = self._codec.encode(value)
-        if encoded[0] == self.tag and not self._is_signed:
+        if encoded[0] == self.value_type and not self._is_signed:
             try:
                 load_plain(encoded[2])
             except ValueError as error:
@@ -357,14 +368,14 @@ class PickleSerializer(Serializer):
         return encoded
 
     def encode_stored(self, payload: Any) -> Value:
-        # Never tag a caller's bytes as a pickle that this site made.
+        # Never mark a caller's bytes as a pickle that this site made.
         return _BYTES, 0, super().encode_stored(payload)[2]
 
     def decode(self, record: bytes) -> Any:
-        tag, flags, _, _, _, _ = unpack_header(record)
-        if tag in (self.tag, _BYTES) and not flags & _SIGNED:
+        value_type, flags, _, _, _, _ = unpack_header(record)
+        if value_type in (self.value_type, _BYTES) and not flags & _SIGNED:
             payload = stored_form(record, self.limit_bytes)[1]
-            if tag == self.tag:
+            if value_type == self.value_type:
                 return self.loaded(payload)
             return load_plain(payload) if is_plain(payload) else payload
         try:

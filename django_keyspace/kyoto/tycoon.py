@@ -26,9 +26,9 @@ from django_keyspace.operations import Expire, Value
 from django_keyspace.protocol import kyoto_report
 from django_keyspace.store.kyoto import records
 from django_keyspace.store.kyoto.expiry import expires_s
-from django_keyspace.store.record import Tag, unchanged, unpack_header
+from django_keyspace.store.record import ValueType, unchanged, unpack_header
 
-_PICKLE = int(Tag.PICKLE)
+_PICKLE = int(ValueType.PICKLE)
 
 KeyOrKeyDb = Any
 """A key, or ``(key, db)``."""
@@ -176,8 +176,8 @@ class KyotoTycoon(Client):
         value = None if new_val is None else self._value(new_val, encode_value)
         if old_val is None:
             return bool(self._run_write("cas", database, ("absent", full), value, expire)[0])
-        tag, _, payload = self._value(old_val, encode_value)
-        if tag == _PICKLE:
+        value_type, _, payload = self._value(old_val, encode_value)
+        if value_type == _PICKLE:
             return self._cas_pickle(database, full, old_val, value, expire)
         swapped, record = self._run_write("cas", database, ("value", full, None, payload), value, expire)
         while not swapped and record is not None and self._stored(record) == payload:  # a cache has compressed it

@@ -27,8 +27,8 @@ from django_keyspace.protocol import kyoto_report
 from django_keyspace.store.kyoto import records
 from django_keyspace.store.kyoto.misc import MiscCommands, pairs_of
 from django_keyspace.store.kyoto.records import Encoding, Refused
-from django_keyspace.store.plain_values import text_tag_of
-from django_keyspace.store.record import Tag
+from django_keyspace.store.plain_values import text_type_of
+from django_keyspace.store.record import ValueType
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget
 
 MATCHES_DEFAULT: Final = 1024
@@ -58,9 +58,9 @@ class _ClientEncoding(Encoding):
 
     def encode(self, data: bytes) -> Value:
         serializer = self._client._serializer
-        if serializer.tag in (Tag.JSON, Tag.MSGPACK):
+        if serializer.value_type in (ValueType.JSON, ValueType.MSGPACK):
             return serializer.encode_stored(data)
-        return text_tag_of(data), 0, serializer.checked(data)
+        return text_type_of(data), 0, serializer.checked(data)
 
     def decode(self, record: bytes) -> bytes:
         return stored_form(record, self.value_bytes_max)[1]

@@ -20,13 +20,13 @@ from django_keyspace.management.transfer.collection_copy import CollectionChange
 from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, is_signed, unchanged
+from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, ValueType, is_signed, unchanged
 
 UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign."
 _SWEEPS_MAX: Final = 10
 _ATTEMPTS_MAX: Final = 100
 _KEYS_NAMED: Final = 10
-_WITH_ITEMS: Final = (Tag.HASH, Tag.LIST)
+_WITH_ITEMS: Final = (ValueType.HASH, ValueType.LIST)
 _BUSY: Final = "kept changing: pause its writers, and run the command again"
 
 
@@ -73,7 +73,7 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
         kept = [row for row in rows if not row[1][1] & Flag.EVICTABLE]
         counts.fallback += len(_outdated(kept, counts))
         for key, record in kept:
-            if record[0] in _WITH_ITEMS and not _Items(database, key, record).count(counts, end_s):
+            if record[TYPE_AT] in _WITH_ITEMS and not _Items(database, key, record).count(counts, end_s):
                 counts.is_complete = False
     return counts
 
@@ -101,7 +101,7 @@ def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run:
         if not dry_run:
             _resign_records(database, rows, counts)
         for key, record in page:
-            if record[0] not in _WITH_ITEMS:
+            if record[TYPE_AT] not in _WITH_ITEMS:
                 continue
             items = _Items(database, key, record)
             try:
@@ -129,7 +129,7 @@ class _Items:
 
     def __init__(self, database: Database, key: bytes, record: bytes) -> None:
         self._database, self._key, self._record = database, key, record
-        self._type = COLLECTION_TYPES[record[0]]
+        self._type = COLLECTION_TYPES[record[TYPE_AT]]
         self._signers: set[int | None] = set()
 
     def count(self, counts: SignatureCounts, end_s: float = math.inf) -> bool:
@@ -156,7 +156,7 @@ class _Items:
 
     def _add_to(self, counts: SignatureCounts, *, is_done: bool) -> None:
         counts.fallback += is_done and any(self._signers)
-        if None in self._signers and not self._record[1] & Flag.EVICTABLE:
+        if None in self._signers and not self._record[FLAGS_AT] & Flag.EVICTABLE:
             counts.add_unknown(self._key)
 
     def _sweep(self) -> bool:
@@ -204,7 +204,7 @@ class _Items:
             if record is not None and is_signed(record):
                 self._signers.add(index := signing_key_index(record))
                 if index:
-                    found[item] = item_of((record[0], record[1], resigned_payload(record)))
+                    found[item] = item_of((record[TYPE_AT], record[FLAGS_AT], resigned_payload(record)))
         return found
 
 
@@ -212,13 +212,13 @@ def _outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[
     """Return the rows signed with a fallback key, and count those signed with an unknown one."""
     signed = [(key, record, signing_key_index(record)) for key, record in rows if is_signed(record)]
     for key, record, index in signed:
-        if index is None and not record[1] & Flag.EVICTABLE:
+        if index is None and not record[FLAGS_AT] & Flag.EVICTABLE:
             counts.add_unknown(key)
     return [(key, record) for key, record, index in signed if index]
 
 
 def _resign_call(database: int, key: bytes, record: bytes) -> Call:
-    value = (record[0], record[1] & ~int(Flag.OVERLAID), resigned_payload(record))
+    value = (record[TYPE_AT], record[FLAGS_AT] & ~int(Flag.OVERLAID), resigned_payload(record))
     return ("cas", database, unchanged(key, record), value, KEEP)
 
 

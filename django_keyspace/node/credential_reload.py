@@ -69,6 +69,3 @@ class CredentialReloader:
     def _warn(self) -> None:
         for warning in self.warnings():
             logger.warning("%s", warning)
-
-
-Renewal = CredentialReloader  # former name

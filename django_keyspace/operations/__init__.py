@@ -13,7 +13,7 @@ Vocabulary of the arguments:
 ``key``
     1 to 1,024 bytes. A ``prefix`` and a ``start_key`` may also be empty.
 ``value``
-    ``(tag, flags, payload)``: the type tag and the flags of ``store/record.py`` and the encoded bytes.
+    ``(value_type, flags, payload)``: the type and the flags of ``store/record.py`` and the encoded bytes.
 ``expire``
     the record's new deadline: ``None`` never expires, ``"keep"`` leaves it as it is, an ``int`` >= 0 is a
     timeout in milliseconds from the write's log time (0: expired at once), ``("at", n)`` an absolute deadline in
@@ -22,7 +22,7 @@ Vocabulary of the arguments:
 ``expiry``
     a deadline on the key itself, for present and future values: a timeout in milliseconds (0: expires at once) or ``("at", n)``.
 ``condition``
-    ``("absent", key)``, ``("present", key)``, ``("revision", key, n)`` or ``("value", key, tag, payload)`` where the tag
+    ``("absent", key)``, ``("present", key)``, ``("revision", key, n)`` or ``("value", key, value_type, payload)`` where the type
     may be ``None``: only the bytes count. A condition of an atomic block may also be ``("range", low, high, digest)``: the
     live keys from ``low`` to ``high``, both included (an empty ``high``: to the end), and their revisions are those of the
     digest that ``queries.range_digest`` made.
@@ -427,7 +427,7 @@ _OPERATIONS: Sequence[Operation] = (
         [_DATABASE, _KEY, _VALUE, _KEPT_EXPIRE],
         Bounds("records", "expansion", "summary"),
         "keep",
-        "Append to text or bytes of the same tag, or create the record. The new length in bytes.",
+        "Append to text or bytes of the same type, or create the record. The new length in bytes.",
     ),
     _write(
         "cas",
@@ -579,7 +579,7 @@ _OPERATIONS: Sequence[Operation] = (
             ("library", arguments.check_library),
             ("function", arguments.check_function),
             ("arguments", arguments.check_script_arguments),
-            ("tag", arguments.check_tag),
+            ("value_type", arguments.check_value_type),
             ("flags", arguments.check_flags),
             ("time_ms", arguments.check_script_time),
         ),

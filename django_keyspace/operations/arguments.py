@@ -15,7 +15,7 @@ Expire = int | str | Sequence[Any] | None
 """See ``expire`` in ``__init__.py``. The pairs may be lists."""
 
 Value = tuple[int, int, bytes]
-"""``(tag, flags, payload)``."""
+"""``(value_type, flags, payload)``."""
 
 KEEP: Final = "keep"
 AFTER: Final = "after"
@@ -146,9 +146,9 @@ def check_database(name: str, database: Any, limits: Limits) -> None:
 
 def check_value(name: str, value: Any, limits: Limits) -> None:
     if not isinstance(value, list | tuple) or len(value) != 3:
-        raise _fail(name, value, "(tag, flags, payload)")
-    tag, flags, payload = value
-    check_integer("tag", tag, 0, 255)
+        raise _fail(name, value, "(value_type, flags, payload)")
+    value_type, flags, payload = value
+    check_integer("value_type", value_type, 0, 255)
     check_integer("flags", flags, 0, 255)
     if type(payload) is not bytes:
         raise _fail("payload", payload, "bytes")
@@ -340,7 +340,7 @@ def check_condition(name: str, condition: Any, limits: Limits) -> None:
         check_integer("revision", condition[2], 0, 2**64 - 1)
     elif condition[0] == "value":
         if condition[2] is not None:
-            check_integer("tag", condition[2], 0, 255)
+            check_integer("value_type", condition[2], 0, 255)
         if type(condition[3]) is not bytes:
             raise _fail("payload", condition[3], "bytes")
 
@@ -437,8 +437,8 @@ def check_script_arguments(name: str, encoded: Any, limits: Limits) -> None:
         )
 
 
-def check_tag(name: str, tag: Any, limits: Limits) -> None:
-    check_integer(name, tag, 0, 255)
+def check_value_type(name: str, value_type: Any, limits: Limits) -> None:
+    check_integer(name, value_type, 0, 255)
 
 
 def check_script_time(name: str, time_ms: Any, limits: Limits) -> None:

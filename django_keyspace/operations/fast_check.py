@@ -80,14 +80,14 @@ def _is_set(call: Any, limits: Limits) -> bool:
     _, database, key, value, expire, presence = call
     if type(value) is not tuple:
         return False
-    tag, flags, payload = value
+    value_type, flags, payload = value
     return (
         type(database) is int
         and 0 <= database < limits.databases
         and type(key) is bytes
         and 0 < len(key) <= KEY_BYTES_MAX
-        and type(tag) is type(flags) is int
-        and 0 <= tag <= 255 >= flags >= 0
+        and type(value_type) is type(flags) is int
+        and 0 <= value_type <= 255 >= flags >= 0
         and type(payload) is bytes
         and len(payload) <= limits.value_bytes_max
         and (expire is None or (type(expire) is int and 0 <= expire <= DEADLINE_MS_MAX))
@@ -109,8 +109,8 @@ def _is_set_many(call: Any, limits: Limits) -> bool:
     keys, values = zip(*pairs, strict=True)
     if not _are_keys(keys) or set(map(type, values)) != _TUPLE or set(map(len, values)) != {3}:
         return False
-    tags, flags, payloads = zip(*values, strict=True)
-    return _are_octets(tags) and _are_octets(flags) and _are_payloads(payloads, limits)
+    value_types, flags, payloads = zip(*values, strict=True)
+    return _are_octets(value_types) and _are_octets(flags) and _are_payloads(payloads, limits)
 
 
 def _are_octets(numbers: tuple[Any, ...]) -> bool:
@@ -203,6 +203,3 @@ _ORDINARY_READS: Final[dict[str, _Check]] = {
 }
 
 _ORDINARY: Final[dict[str, _Check]] = {**_ORDINARY_READS, **_ORDINARY_WRITES, "once": _is_once, "at": _is_at}
-
-is_ordinary = passes_fast_check
-"""Its name in 0.1.0."""

@@ -47,7 +47,7 @@ from django_keyspace.store.record import (
     COLLECTION_TYPES,
     HEADER_BYTES,
     Flag,
-    Tag,
+    ValueType,
     deadline_of,
     flags_and_bucket,
     flags_and_deadline,
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
 _EVICTABLE = int(Flag.EVICTABLE)
 _COMPRESSED = int(Flag.COMPRESSED)
 _PAGED = int(Flag.PAGED)
-_INTEGER = int(Tag.INTEGER)
+_INTEGER = int(ValueType.INTEGER)
 _DECIMAL = int(Flag.DECIMAL)
 _PLAIN: Final = (0, bytes(12))
 """``flags_and_deadline`` of a record that is not evictable and never expires."""
@@ -89,11 +89,11 @@ def apply(context: WriteContext, call: Call) -> Any:
     if write is not None:
         if context.pieces is not None:
             context.pieces.between_operations(context)
-        if context.store.changes.is_wanted:
-            context.store.changes.note(context.revision, call)
+        if context.environment.changes.is_wanted:
+            context.environment.changes.note(context.revision, call)
         return write(context, *call[1:])
     try:
-        return READS[call[0]](context.txn, context.store, context.log_time_ms, *call[1:])
+        return READS[call[0]](context.txn, context.environment, context.log_time_ms, *call[1:])
     except ValueTooLarge:
         return dropped_reply()
 
@@ -107,8 +107,8 @@ def set_value(context: WriteContext, database: int, key: bytes, value: Value, ex
         if presence != "always" and (presence == "absent") == (live is not None):
             return False
         deadline_ms = context.new_deadline(expire, database, key, live)
-    tag, flags, payload = value
-    context.put(database, key, tag, flags, payload, deadline_ms, stored)
+    value_type, flags, payload = value
+    context.put(database, key, value_type, flags, payload, deadline_ms, stored)
     return True
 
 
@@ -129,7 +129,7 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
     read, put = cursor.get, cursor.put
     new_kept = payload_bytes = 0
     all_evictable = _EVICTABLE
-    for key, (tag, flags, payload) in values.items():
+    for key, (value_type, flags, payload) in values.items():
         stored = read(key)
         # Fast path: most records affect neither the deadline index nor the non-evictable count, so skip those calls.
         if stored is not None:
@@ -143,7 +143,7 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         else:
             bucket = 0
             new_kept += not flags & _EVICTABLE
-        put(key, pack(tag, flags, checksum(payload), revision, deadline_ms, bucket) + payload)
+        put(key, pack(value_type, flags, checksum(payload), revision, deadline_ms, bucket) + payload)
         payload_bytes += len(payload)
         all_evictable &= flags
     cursor.close()
@@ -151,7 +151,7 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
     if not all_evictable:
         context.count_kept(database, new_kept)
     context.written_bytes += payload_bytes + HEADER_BYTES * len(values) + sum(map(len, values))
-    usage = context.store.usage
+    usage = context.environment.usage
     if usage.scores is not None:
         for key in values:
             usage.note(database, key)
@@ -162,9 +162,9 @@ def touch(context: WriteContext, database: int, key: bytes, expire: Expire) -> b
     stored, live = context.find(database, key)
     if live is None:
         return False
-    tag, flags, _, _, _, _ = unpack_header(live)
+    value_type, flags, _, _, _, _ = unpack_header(live)
     deadline_ms = context.new_deadline(expire, database, key, live)
-    context.put(database, key, tag, flags, live[HEADER_BYTES:], deadline_ms, stored)
+    context.put(database, key, value_type, flags, live[HEADER_BYTES:], deadline_ms, stored)
     return True
 
 
@@ -216,15 +216,17 @@ def _number_at(
                 "The key does not exist, so it cannot be incremented. Nothing was changed. Set it first, or pass a default."
             )
         return default, flags, context.kept_deadline(expire, database, key, None), stored
-    tag, flags, _, _, _, _ = unpack_header(live)
+    value_type, flags, _, _, _, _ = unpack_header(live)
     deadline_ms = context.kept_deadline(expire, database, key, live)
-    read = _decimal if flags & _DECIMAL and tag in (Tag.TEXT, Tag.BYTES) else accepted.get(tag)
+    read = (
+        _decimal if flags & _DECIMAL and value_type in (ValueType.TEXT, ValueType.BYTES) else accepted.get(value_type)
+    )
     if read is not None:
         try:
             return read(payload_of(live)), flags, deadline_ms, stored
         except ValueError:
             pass
-    if tag in COLLECTION_TYPES:
+    if value_type in COLLECTION_TYPES:
         raise WrongType("The key holds a collection, which cannot be incremented. Nothing was changed.")
     wanted = "an integer" if len(accepted) == 1 else "a number"
     raise NotANumber(f"The value under the key is not {wanted}. Nothing was changed. Store a number there first.")
@@ -238,8 +240,8 @@ def _decimal(payload: bytes) -> int:
 
 
 _DECIMAL_TEXT: Final = re.compile(rb"-?[0-9]*").fullmatch
-_INTEGERS: Final[dict[int, Callable[[bytes], Any]]] = {Tag.INTEGER: int}
-_NUMBERS: Final[dict[int, Callable[[bytes], Any]]] = {Tag.INTEGER: float, Tag.FLOAT: float}
+_INTEGERS: Final[dict[int, Callable[[bytes], Any]]] = {ValueType.INTEGER: int}
+_NUMBERS: Final[dict[int, Callable[[bytes], Any]]] = {ValueType.INTEGER: float, ValueType.FLOAT: float}
 
 
 def incr(
@@ -250,28 +252,28 @@ def incr(
         txn, handle = context.txn, context.databases[database]
         record = txn.get(key, None, handle)
         if record is not None:
-            tag, old_flags, checksum, _, deadline_ms, bucket = unpack_header(record)
+            value_type, old_flags, checksum, _, deadline_ms, bucket = unpack_header(record)
             payload, now_ms = record[HEADER_BYTES:], context.log_time_ms
-            if tag == _INTEGER and not 0 < deadline_ms <= now_ms and crc32(payload) == checksum:
+            if value_type == _INTEGER and not 0 < deadline_ms <= now_ms and crc32(payload) == checksum:
                 try:
                     total: int = int(payload) + delta
                 except ValueError:  # the general path reports it
                     total = INT64_MAX + 1
                 if INT64_MIN <= total <= INT64_MAX:
                     payload = b"%d" % total
-                    header = pack_header(tag, old_flags, crc32(payload), context.revision, deadline_ms, bucket)
+                    header = pack_header(value_type, old_flags, crc32(payload), context.revision, deadline_ms, bucket)
                     txn.put(key, header + payload, True, True, False, handle)
                     context.changed = True
                     if not old_flags & _EVICTABLE:
                         context.count_kept(database, 0)
-                    if context.store.usage.scores is not None:
-                        context.store.usage.note_read(database, key)
+                    if context.environment.usage.scores is not None:
+                        context.environment.usage.note_read(database, key)
                     return total
     base, flags, deadline_ms, stored = _number_at(context, database, key, default, expire, flags, _INTEGERS)
     number: int = base + delta
     if not INT64_MIN <= number <= INT64_MAX:
         raise NumberOverflow("The result does not fit into a signed 64-bit integer. Nothing was changed.")
-    context.put(database, key, Tag.INTEGER, flags, b"%d" % number, deadline_ms, stored)
+    context.put(database, key, ValueType.INTEGER, flags, b"%d" % number, deadline_ms, stored)
     return number
 
 
@@ -282,26 +284,26 @@ def incr_float(
     number: float = base + delta
     if number - number != 0:  # infinite or NaN
         raise NumberOverflow("The sum is not a finite float. Nothing was changed.")
-    context.put(database, key, Tag.FLOAT, flags, repr(number).encode(), deadline_ms, stored)
+    context.put(database, key, ValueType.FLOAT, flags, repr(number).encode(), deadline_ms, stored)
     return number
 
 
 def append(context: WriteContext, database: int, key: bytes, value: Value, expire: Expire) -> int:
-    tag, flags, payload = value
+    value_type, flags, payload = value
     stored, live = context.find(database, key)
     deadline_ms = context.kept_deadline(expire, database, key, live)
     if live is not None:
-        old_tag, flags, _, _, _, _ = unpack_header(live)
-        if old_tag != tag or tag not in (Tag.TEXT, Tag.BYTES, Tag.RAW):
+        old_type, flags, _, _, _, _ = unpack_header(live)
+        if old_type != value_type or value_type not in (ValueType.TEXT, ValueType.BYTES, ValueType.RAW):
             raise WrongType("Only text can be appended to text, and bytes to bytes. Nothing was changed.")
         old_payload = payload_of(live)
-        limit_bytes = context.store.limits.value_bytes_max
+        limit_bytes = context.environment.limits.value_bytes_max
         if flags & _COMPRESSED:
             old_payload, flags = inflate(old_payload, limit_bytes), flags & ~_COMPRESSED
         payload = old_payload + payload
         if len(payload) > limit_bytes:
             raise value_too_large(len(payload), limit_bytes)
-    context.put(database, key, tag, flags, payload, deadline_ms, stored)
+    context.put(database, key, value_type, flags, payload, deadline_ms, stored)
     return len(payload)
 
 
@@ -309,7 +311,7 @@ def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tu
     """Return whether a condition holds, and the result of :meth:`WriteContext.find` for its key."""
     kind, key = condition[0], condition[1]
     if kind == "range":
-        found = range_digest(context.txn, context.store, context.log_time_ms, database, key, condition[2])
+        found = range_digest(context.txn, context.environment, context.log_time_ms, database, key, condition[2])
         return found == condition[3], None, None
     stored, live = context.find(database, key)
     if kind == "absent":
@@ -332,9 +334,9 @@ def cas(
     if not holds:
         return False, live
     if value is not None:
-        tag, flags, payload = value
+        value_type, flags, payload = value
         deadline_ms = context.new_deadline(expire, database, condition[1], live)
-        context.put(database, condition[1], tag, flags, payload, deadline_ms, stored)
+        context.put(database, condition[1], value_type, flags, payload, deadline_ms, stored)
     elif stored is not None:
         context.drop(database, condition[1], stored)
     return True, live
@@ -346,11 +348,11 @@ def rename(context: WriteContext, database: int, key: bytes, new_key: bytes) -> 
         return False
     if key != new_key:
         target, _ = context.find(database, new_key)
-        tag, flags, _, _, _, _ = unpack_header(live)
+        value_type, flags, _, _, _, _ = unpack_header(live)
         deadline_ms = context.own_deadline(database, key, live)
         context.drop(database, key, pages.without_pages(stored))
-        context.put(database, new_key, tag, flags, live[HEADER_BYTES:], deadline_ms, target)
-        if flags & _PAGED and pages.owns(context.txn, context.store, database, key, live):
+        context.put(database, new_key, value_type, flags, live[HEADER_BYTES:], deadline_ms, target)
+        if flags & _PAGED and pages.owns(context.txn, context.environment, database, key, live):
             pages.set_owner(context, database, pages.id_of(live), new_key)
     return True
 
@@ -370,7 +372,7 @@ def prune(context: WriteContext, database: int, prefix: bytes) -> int:
 
 
 def clear(context: WriteContext, database: int, everything: bool) -> int:
-    store, txn = context.store, context.txn
+    store, txn = context.environment, context.txn
     handle = store.databases[database]
     records: int = txn.stat(handle)["entries"]
     kept = store.kept_records(txn, database) + context.kept.get(database, 0)
@@ -425,9 +427,9 @@ def cull(context: WriteContext, database: int, keys: Sequence[bytes], records_ma
 
 
 def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
-    usage, footprint, txn = context.store.usage, context.store.footprint, context.txn
+    usage, footprint, txn = context.environment.usage, context.environment.footprint, context.txn
     scores: list[int] = []
-    freed_bytes, page_bytes = 0, context.store.page_bytes
+    freed_bytes, page_bytes = 0, context.environment.page_bytes
     for database, group in groupby(sorted({(database, key) for database, key in addresses}), itemgetter(0)):
         keys: list[bytes] = []
         small: list[bytes] = []
@@ -457,7 +459,7 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
         repack_pages(context, database, small)
     context.changed = context.changed or bool(scores)
     if usage.scores is None:
-        usage.begin(context.store.used_bytes(txn), context.log_time_ms)
+        usage.begin(context.environment.used_bytes(txn), context.log_time_ms)
     usage.evicted(scores, freed_bytes, context.log_time_ms)
     return len(scores)
 
@@ -475,7 +477,7 @@ def is_culling_write(calls: Sequence[Call]) -> bool:
 def batch(context: WriteContext, calls: Sequence[Call]) -> list[tuple[str, Any]] | UnknownOutcome:
     if context.evictor is not None and is_culling_write(calls):
         calls = [("evict", context.evictor.cull(context, *calls[0][1:])), *calls[1:]]
-    return apply_block(partial(_status_and_result, context), calls, context.store.options.reply_bytes_max)
+    return apply_block(partial(_status_and_result, context), calls, context.environment.options.reply_bytes_max)
 
 
 def _status_and_result(context: WriteContext, call: Call) -> tuple[str, Any]:
@@ -501,9 +503,9 @@ def atomic(
 def _apply_in_child(context: WriteContext, calls: Sequence[Call]) -> list[Any] | UnknownOutcome:
     outer, kept, written_bytes = context.txn, dict(context.kept), context.written_bytes
     has_overlay = context.has_overlay
-    context.txn = context.store.child_transaction(outer)
+    context.txn = context.environment.child_transaction(outer)
     try:
-        results = apply_block(partial(apply, context), calls, context.store.options.reply_bytes_max)
+        results = apply_block(partial(apply, context), calls, context.environment.options.reply_bytes_max)
         context.txn.commit()
     except BaseException as error:
         _abort_child(context, outer, error)

@@ -25,7 +25,7 @@ from django_keyspace.store.apply import is_culling_write
 from django_keyspace.store.collections.words import span_of
 from django_keyspace.store.plain_values import plain_bytes
 from django_keyspace.store.queries import READS, range_digest
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType
 from django_keyspace.store.replies import NO_LIMIT, reply_too_large, size_of
 from django_keyspace.store.retention import expiry_by_name
 
@@ -298,7 +298,7 @@ class Estimate:
             return self._stored[address]
         record = txn.get(address[1], b"", store.databases[address[0]])
         size = _size_of(record)
-        if record and not size[2] and record[1] & Flag.COMPRESSED and (inflates or self._decompresses):
+        if record and not size[2] and record[FLAGS_AT] & Flag.COMPRESSED and (inflates or self._decompresses):
             with suppress(KeyspaceError):  # the call itself will report it
                 size = len(plain_bytes(record, store.limits.value_bytes_max)), 0, 0
             self.added_bytes += max(size[0] - len(record), 0) if inflates else 0
@@ -417,7 +417,7 @@ def _sum(sizes: Sequence[_Size]) -> _Size:
 
 def _size_of(record: bytes) -> _Size:
     if record and (members := collections.length_of(record)):
-        return len(record), collections.size_of(record) // (2 if record[0] == Tag.ZSET else 1), members
+        return len(record), collections.size_of(record) // (2 if record[TYPE_AT] == ValueType.ZSET else 1), members
     return len(record), 0, 0
 
 
@@ -481,5 +481,5 @@ def copies_exceed(limit_bytes: int, calls: Sequence[Call], context: WriteContext
 def _add_all(estimate: Estimate, calls: Sequence[Call], context: WriteContext) -> Estimate:
     estimate.now_ms = context.log_time_ms
     for call in calls:
-        estimate.add_part(call, context.txn, context.store)
+        estimate.add_part(call, context.txn, context.environment)
     return estimate

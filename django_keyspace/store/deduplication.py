@@ -176,7 +176,7 @@ def is_kept(context: WriteContext, call: Call) -> bool:
     """Return whether an operation is a ``once`` that was already applied, and so needs no more space."""
     if call[0] != "once":
         return False
-    record = context.txn.get(call[1], db=context.store.sessions)
+    record = context.txn.get(call[1], db=context.environment.sessions)
     return record is not None and call[2] in Session.unpack(record).small
 
 
@@ -193,7 +193,9 @@ def flush(context: WriteContext) -> None:
     """Write the sessions that a transaction has used, just before it commits."""
     used = context.used_sessions
     for session_id in used if len(used) == 1 else sorted(used):  # sorted, so that all nodes use the same order
-        context.txn.put(session_id, context.sessions[session_id].pack(), True, True, False, context.store.sessions)
+        context.txn.put(
+            session_id, context.sessions[session_id].pack(), True, True, False, context.environment.sessions
+        )
     used.clear()
     if len(context.sessions) > _CACHED_MAX:
         context.sessions.clear()
@@ -223,7 +225,7 @@ def expire(context: WriteContext, session_ids: Sequence[bytes]) -> int:
         if session is None or session.used_ms + EXPIRY_MS > context.log_time_ms:
             continue
         _delete_apart(context, session_id, session, list(session.apart))
-        context.txn.delete(session_id, db=context.store.sessions)
+        context.txn.delete(session_id, db=context.environment.sessions)
         del context.sessions[session_id]
         context.used_sessions.discard(session_id)
         context.changed = True
@@ -237,7 +239,7 @@ def expire(context: WriteContext, session_ids: Sequence[bytes]) -> int:
 def _load(context: WriteContext, session_id: bytes) -> Session | None:
     session = context.sessions.get(session_id)
     if session is None:
-        record = context.txn.get(session_id, db=context.store.sessions)
+        record = context.txn.get(session_id, db=context.environment.sessions)
         if record is not None:
             session = context.sessions[session_id] = Session.unpack(record)
     return session
@@ -252,7 +254,7 @@ def _find(context: WriteContext, session_id: bytes) -> Session | None:
     else:
         (birth_ms,) = _BIRTH.unpack_from(session_id)
         if now_ms - EXPIRY_MS < birth_ms <= now_ms + EXPIRY_MS:
-            if context.txn.stat(context.store.sessions)["entries"] + len(context.used_sessions) < SESSIONS_MAX:
+            if context.txn.stat(context.environment.sessions)["entries"] + len(context.used_sessions) < SESSIONS_MAX:
                 return None
             raise Overloaded(
                 f"The store keeps the results of {SESSIONS_MAX:,} sessions already. Nothing was done. Try again later."
@@ -284,8 +286,8 @@ def _keep(
     else:
         session.apart[sequence] = len(content)
         session.small[sequence] = _SMALL.pack(sequence, _APART) + _SEQUENCE.pack(len(content))
-        context.txn.put(session_id + _SEQUENCE.pack(sequence), content, db=context.store.sessions)
-        context.store.change_answers_bytes(context.txn, len(content))
+        context.txn.put(session_id + _SEQUENCE.pack(sequence), content, db=context.environment.sessions)
+        context.environment.change_answers_bytes(context.txn, len(content))
         context.written_bytes += len(content)
     context.used_sessions.add(session_id)
     context.changed = True
@@ -294,10 +296,10 @@ def _keep(
 def _has_room(context: WriteContext, session: Session, size_bytes: int) -> bool:
     if sum(session.apart.values()) + size_bytes > SESSION_BYTES_MAX:
         return False
-    options = context.store.options
+    options = context.environment.options
     most_bytes = RESULTS_BYTES_MAX if options.replicated else options.max_bytes // STORE_SHARE
     # Use a counter, not the page count, because the page layout differs from node to node.
-    return context.store.answers_bytes(context.txn) + size_bytes <= most_bytes
+    return context.environment.answers_bytes(context.txn) + size_bytes <= most_bytes
 
 
 def _forget_below(context: WriteContext, session_id: bytes, session: Session, lowest: int) -> None:
@@ -316,14 +318,14 @@ def _forget_below(context: WriteContext, session_id: bytes, session: Session, lo
 def _delete_apart(context: WriteContext, session_id: bytes, session: Session, sequences: Iterable[int]) -> None:
     freed = 0
     for sequence in sequences:
-        context.txn.delete(session_id + _SEQUENCE.pack(sequence), db=context.store.sessions)
+        context.txn.delete(session_id + _SEQUENCE.pack(sequence), db=context.environment.sessions)
         freed += session.apart.pop(sequence)
     if freed:
-        context.store.change_answers_bytes(context.txn, -freed)
+        context.environment.change_answers_bytes(context.txn, -freed)
 
 
 def _kept_result(context: WriteContext, session_id: bytes, session: Session, sequence: int) -> Any:
-    result = _read_result(context.txn, context.store, session_id, session, sequence)
+    result = _read_result(context.txn, context.environment, session_id, session, sequence)
     if isinstance(result, LocalError):
         raise result
     return result

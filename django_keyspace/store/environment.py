@@ -214,6 +214,7 @@ class Environment:
             number: self.lmdb.open_db(name, create=False) for number, name in self._database_names().items()
         }
         self.deadlines, self.overlay, self.sessions = (self.lmdb.open_db(name, create=False) for name in _INDEXES)
+        self.pages = self.deadlines  # the pages of collections sort behind the deadline index, in the same database
 
     @contextlib.contextmanager
     def guard_writes(self) -> Iterator[None]:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace._utils.process_id import process_id
 from django_keyspace.exceptions import StorageError, UnsafeFork
 from django_keyspace.store.concurrency.locking import WriterLock
-from django_keyspace.store.concurrency.signal_safe_thread import run_apart
+from django_keyspace.store.concurrency.signal_safe_thread import run_in_thread
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.files.open_elsewhere import Presence
@@ -95,7 +95,7 @@ class StoreHandle:
                     "Try again."
                 )
             self.before_opening()
-            environment = run_apart(self._open_once)
+            environment = run_in_thread(self._open_once)
         if environment is None:
             raise StorageError(f"The store {self._path} was closed while it was opened. Try again.")
         return environment
@@ -123,7 +123,7 @@ class StoreHandle:
         """
         self.cancel_copies()
         caller = get_ident()
-        lock = run_apart(lambda: self._close_environment(caller))
+        lock = run_in_thread(lambda: self._close_environment(caller))
         if lock is not None and close_lock:
             lock.close()  # outside the gate, where the lock's holder may be waiting
 

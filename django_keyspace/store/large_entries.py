@@ -39,7 +39,7 @@ def is_too_large(context: WriteContext, calls: Sequence[Call]) -> bool:
     """Return whether an entry needs too much memory for one transaction."""
     if not any(map(may_take_long, calls)):
         return False
-    limit_bytes = max(ENTRY_BYTES_MIN, 2 * context.store.options.reply_bytes_max)
+    limit_bytes = max(ENTRY_BYTES_MIN, 2 * context.environment.options.reply_bytes_max)
     # Upper bounds are quick, but only a rehearsal justifies a copy of the store.
     return all(copies_exceed(limit_bytes, calls, context, time_us) for time_us in (0, inf))
 
@@ -79,7 +79,7 @@ class Pieces:
             )
             raise error
         try:
-            return apply_block(partial(apply, context), calls, context.store.options.reply_bytes_max)
+            return apply_block(partial(apply, context), calls, context.environment.options.reply_bytes_max)
         except KeyspaceError as error:
             self._failures[id(calls)] = error.with_traceback(None), context.changed
             raise StartOver from None

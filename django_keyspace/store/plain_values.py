@@ -7,7 +7,16 @@ from typing import Final
 
 from django_keyspace.exceptions import WrongType
 from django_keyspace.operations import INT64_MAX, INT64_MIN
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, inflate, is_signed, payload_of, unpack_header
+from django_keyspace.store.record import (
+    COLLECTION_TYPES,
+    TYPE_AT,
+    Flag,
+    ValueType,
+    inflate,
+    is_signed,
+    payload_of,
+    unpack_header,
+)
 
 _SIGNATURE_BYTES: Final = 16
 """The size of the signature that Django's cache puts before a pickle."""
@@ -21,16 +30,16 @@ def is_integer(data: bytes) -> bool:
 
 def tag_of(data: bytes) -> int:
     """Returns the type under which bytes are stored: an integer, text or bytes."""
-    return int(Tag.INTEGER) if is_integer(data) else text_tag_of(data)
+    return int(ValueType.INTEGER) if is_integer(data) else text_type_of(data)
 
 
-def text_tag_of(data: bytes) -> int:
+def text_type_of(data: bytes) -> int:
     """Returns the type of bytes to which others may be appended: text or bytes."""
     try:
         data.decode()
     except UnicodeDecodeError:
-        return int(Tag.BYTES)
-    return int(Tag.TEXT)
+        return int(ValueType.BYTES)
+    return int(ValueType.TEXT)
 
 
 def plain_bytes(record: bytes, bytes_max: int) -> bytes:
@@ -43,9 +52,9 @@ def plain_bytes(record: bytes, bytes_max: int) -> bytes:
         DamagedStore: the payload is corrupted.
         WrongType: the record is a collection.
     """
-    if record[0] in COLLECTION_TYPES:
-        raise WrongType(f"The key holds a {COLLECTION_TYPES[record[0]]}, not a single value.")
-    if record[0] == Tag.PLACEHOLDER:  # its bytes may hold a value whose tags were invalidated
+    if record[TYPE_AT] in COLLECTION_TYPES:
+        raise WrongType(f"The key holds a {COLLECTION_TYPES[record[TYPE_AT]]}, not a single value.")
+    if record[TYPE_AT] == ValueType.PLACEHOLDER:  # its bytes may hold a value whose tags were invalidated
         return b""
     flags = unpack_header(record)[1]
     data = payload_of(record)

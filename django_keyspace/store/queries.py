@@ -22,18 +22,19 @@ from django_keyspace.store import collections, search
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
     HEADER_BYTES,
+    TYPE_AT,
     deadline_of,
     revision_of,
     same_signature,
-    tag_and_deadline,
+    type_and_deadline,
 )
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
 from django_keyspace.store.retention.expiry import may_have_expired
 from django_keyspace.store.tag_records import (
     CHECK_TAGS,
     LOG_KEY,
-    PLACEHOLDER,
     RESERVED_PREFIX,
+    TAGGED,
     UNCOUNTED_KEY,
     Current,
     is_current,
@@ -55,9 +56,9 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, he
     record: bytes | None = txn.get(key, None, store.databases[database])
     usage = store.usage
     if record is not None:
-        tag, deadline_ms = tag_and_deadline(record)
+        value_type, deadline_ms = type_and_deadline(record)
         if not deadline_ms or deadline_ms > now_ms:
-            if tag == PLACEHOLDER:
+            if value_type == TAGGED:
                 record = _with_checked_tags(txn, store, database, record)
                 if type(record) is not Current:
                     usage.misses += 1
@@ -94,9 +95,9 @@ def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Seq
     is_limited = room_bytes != NO_LIMIT
     for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
         if record is not None:
-            tag, deadline_ms = tag_and_deadline(record)
+            value_type, deadline_ms = type_and_deadline(record)
             if deadline_ms > now_ms or not deadline_ms:
-                if tag == PLACEHOLDER:
+                if value_type == TAGGED:
                     record = _with_checked_tags(txn, store, database, record)
                     misses += type(record) is not Current
                 records.append(record)
@@ -126,7 +127,7 @@ def exists(txn: Any, store: Environment, now_ms: int, database: int, key: bytes)
 def length(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> int | None:
     """Return the stored size of the payload, or None. Raises :class:`WrongType` for a collection."""
     record = get(txn, store, now_ms, database, key)
-    if record is not None and record[0] in COLLECTION_TYPES:
+    if record is not None and record[TYPE_AT] in COLLECTION_TYPES:
         raise WrongType("The key holds a collection, not a single value. Nothing was changed.")
     return None if record is None else len(record) - HEADER_BYTES
 

@@ -40,7 +40,7 @@ class ReadOnlyStore(Store):
         super()._reset()
         self._seen = (-1, 0, 0)  # an LMDB transaction id, with the store's index and log clock at that point
 
-    def visit(self, min_index: int, now_ms: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
+    def read_at(self, min_index: int, now_ms: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
         """Run a read operation.
 
         Arguments:

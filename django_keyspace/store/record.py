@@ -3,7 +3,7 @@
 ==========  =====  ==============================================================================================
 field       bytes  meaning
 ==========  =====  ==============================================================================================
-tag         1      type of the payload, see :class:`Tag`
+value_type  1      type of the payload, see :class:`ValueType`
 flags       1      bits of :class:`Flag`
 checksum    4      CRC-32 of the payload
 revision    8      number of the write that made this record: the log index, or the store's own write counter
@@ -11,7 +11,7 @@ deadline    8      milliseconds since the epoch by the log clock; 0 for none
 bucket      4      where the deadline index has its entry for this key (see ``store/retention/expiry.py``); 0 for none
 ==========  =====  ==============================================================================================
 
-Little-endian, no padding. The store reads the header, and payloads with native tags when it increments or appends. It
+Little-endian, no padding. The store reads the header, and payloads of native types when it increments or appends. It
 never decodes, decompresses or unpickles other payloads; ``backend/values/codec.py`` does that.
 """
 
@@ -30,7 +30,7 @@ except ImportError:  # there is no wheel for this processor
     import zlib  # type: ignore[no-redef]
 
 
-class Tag(IntEnum):
+class ValueType(IntEnum):
     """The type of the payload. The first five are native: the same from every API, and never pickled."""
 
     BYTES = 1
@@ -60,8 +60,15 @@ class Tag(IntEnum):
     LIST = 51
 
 
-NATIVE_TAGS: Final = frozenset({Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN})
-COLLECTION_TYPES: Final[dict[int, str]] = {Tag.HASH: "hash", Tag.SET: "set", Tag.ZSET: "zset", Tag.LIST: "list"}
+NATIVE_TYPES: Final = frozenset(
+    {ValueType.BYTES, ValueType.TEXT, ValueType.INTEGER, ValueType.FLOAT, ValueType.BOOLEAN}
+)
+COLLECTION_TYPES: Final[dict[int, str]] = {
+    ValueType.HASH: "hash",
+    ValueType.SET: "set",
+    ValueType.ZSET: "zset",
+    ValueType.LIST: "list",
+}
 """Redis' name of each type of collection.
 
 Their payloads are not plain values: see ``store/collections/collection.py``.
@@ -100,22 +107,25 @@ META_KEY: Final = b"\0keyspace"
 
 _HEADER = struct.Struct("<BBIQQI")
 HEADER_BYTES: Final = _HEADER.size
+TYPE_AT: Final = 0
+FLAGS_AT: Final = 1
+"""Offsets in the header: ``record[TYPE_AT]`` is the value type, and ``record[FLAGS_AT]`` the flags."""
 SIGNATURE_BYTES: Final = 16
 FINGERPRINT_BYTES: Final = HEADER_BYTES + SIGNATURE_BYTES
 """The header and the signature: what a client sends of a record that it holds."""
 _SIGNED: Final = int(Flag.SIGNED)
-_LARGE_PICKLE: Final = int(Tag.LARGE_PICKLE)
+_LARGE_PICKLE: Final = int(ValueType.LARGE_PICKLE)
 _signed_content_of = struct.Struct(f"<BBI20x{SIGNATURE_BYTES}s").unpack_from
 pack_header = _HEADER.pack
-"""``pack_header(tag, flags, checksum, revision, deadline_ms, bucket)``: a record is this and its payload."""
+"""``pack_header(value_type, flags, checksum, revision, deadline_ms, bucket)``: a record is this and its payload."""
 unpack_header = _HEADER.unpack_from
-"""``unpack_header(record) -> (tag, flags, checksum, revision, deadline_ms, bucket)``."""
+"""``unpack_header(record) -> (value_type, flags, checksum, revision, deadline_ms, bucket)``."""
 content_of = struct.Struct("<BBI").unpack_from
-"""``content_of(record) -> (tag, flags, checksum)``: what decoding needs."""
+"""``content_of(record) -> (value_type, flags, checksum)``: what decoding needs."""
 deadline_of = struct.Struct("<14xQ").unpack_from
 """``deadline_of(record) -> (deadline_ms,)``: the one field that every read needs."""
-tag_and_deadline = struct.Struct("<B13xQ").unpack_from
-"""``tag_and_deadline(record) -> (tag, deadline_ms)``."""
+type_and_deadline = struct.Struct("<B13xQ").unpack_from
+"""``type_and_deadline(record) -> (value_type, deadline_ms)``."""
 flags_and_bucket = struct.Struct("<xB20xI").unpack_from
 """``flags_and_bucket(record) -> (flags, bucket)``: what an overwrite needs of the record that it replaces."""
 flags_and_deadline = struct.Struct("<xB12x12s").unpack_from
@@ -136,7 +146,7 @@ def unchanged(key: bytes, record: bytes | None) -> tuple[Any, ...]:
 
 def is_signed(record: bytes) -> bool:
     """Return whether a record's payload begins with a signature."""
-    return bool(record[1] & _SIGNED) or record[0] == _LARGE_PICKLE
+    return bool(record[FLAGS_AT] & _SIGNED) or record[TYPE_AT] == _LARGE_PICKLE
 
 
 def same_signature(one: bytes, other: bytes) -> bool:
@@ -147,8 +157,8 @@ def same_signature(one: bytes, other: bytes) -> bool:
 
 def with_deadline(record: bytes, revision: int, deadline_ms: int, bucket: int) -> bytes:
     """Return the record with a new revision, deadline and bucket."""
-    tag, flags, checksum, _, _, _ = unpack_header(record)
-    return pack_header(tag, flags, checksum, revision, deadline_ms, bucket) + record[HEADER_BYTES:]
+    value_type, flags, checksum, _, _, _ = unpack_header(record)
+    return pack_header(value_type, flags, checksum, revision, deadline_ms, bucket) + record[HEADER_BYTES:]
 
 
 def payload_of(record: bytes) -> bytes:

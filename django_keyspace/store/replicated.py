@@ -206,7 +206,7 @@ class ReplicatedStore(Store):
             )
         context.revision = entry.index
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)
-        context.store.history.note(context.log_time_ms, entry.index)
+        context.environment.history.note(context.log_time_ms, entry.index)
         results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)
         if context.used_sessions:
             # Flush after each entry, so that an entry's outcome does not depend on which entries share its transaction.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.operations import INT64_MAX, MODELS_BASE
-from django_keyspace.store.record import HEADER_BYTES, Tag, unpack_header
+from django_keyspace.store.record import HEADER_BYTES, ValueType, unpack_header
 
 if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 BLOCK_IDS: Final = 1000
 _PREFIX: Final = b"s"
 """How the key of a sequence begins in a database of models: see ``kv/persistence/key_layout.py``."""
-_INTEGER: Final = int(Tag.INTEGER)
+_INTEGER: Final = int(ValueType.INTEGER)
 
 
-def enters_block(key: bytes, tag: int, payload: bytes, stored: bytes | None) -> bool:
+def enters_block(key: bytes, value_type: int, payload: bytes, stored: bytes | None) -> bool:
     """Return whether a write to a database of models creates a sequence or moves it into another block."""
-    if tag != _INTEGER or not key.startswith(_PREFIX):
+    if value_type != _INTEGER or not key.startswith(_PREFIX):
         return False
     return stored is None or _block(payload) != _block(stored[HEADER_BYTES:])
 
@@ -43,7 +43,7 @@ def skip_blocks(context: WriteContext, more: int = 0) -> None:
                 break
             found.append((key, stored))
         for key, stored in found:
-            tag, flags, _, _, deadline_ms, _ = unpack_header(stored)
-            if tag == _INTEGER:
+            value_type, flags, _, _, deadline_ms, _ = unpack_header(stored)
+            if value_type == _INTEGER:
                 last = min((_block(stored[HEADER_BYTES:]) + more + 1) * BLOCK_IDS - 1, INT64_MAX)
-                context.put(database, key, tag, flags, b"%d" % last, deadline_ms, stored)
+                context.put(database, key, value_type, flags, b"%d" % last, deadline_ms, stored)

@@ -490,9 +490,9 @@ class Store:
                 return _NOT_DONE
             active[ident] = "write"
             if (
-                context.store is handle.environment
+                context.environment is handle.environment
                 and not self.gate.is_shut
-                and not (self.may_lose_descriptors and context.store.readers.is_lost())
+                and not (self.may_lose_descriptors and context.environment.readers.is_lost())
             ):
                 result = self._transact_one(context, lock, name, arguments)
             active.pop(ident, None)
@@ -509,7 +509,7 @@ class Store:
         """Run the transaction of :meth:`_write_one`, which cleans up after an interrupt."""
         result = _NOT_DONE
         try:
-            txn = context.txn = (lock.begin or lock.bind(context.store))()
+            txn = context.txn = (lock.begin or lock.bind(context.environment))()
             txn_id = txn.id()
             expected_id, meta = self._last_commit
             if expected_id != txn_id:
@@ -521,9 +521,9 @@ class Store:
             if not ((flags and flags != META_CLEAN) or lock.overtaken or log_ms < self._floor_ms):
                 if flags:
                     context.touched, context.needs_checkpoint = 1, False
-                    context.store.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
-                if context.store.changes.is_wanted:
-                    context.store.changes.note(context.revision, (name, *arguments))
+                    context.environment.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
+                if context.environment.changes.is_wanted:
+                    context.environment.changes.note(context.revision, (name, *arguments))
                 try:
                     result = WRITES[name](context, *arguments)
                 except KeyspaceError as error:
@@ -538,7 +538,7 @@ class Store:
             self._clean_up(lock, None)
             return _NOT_DONE
         if flags & META_CLEAN:
-            self._follow_up(context.store)
+            self._follow_up(context.environment)
         return result
 
     def _write_calls(self, calls: Sequence[Call], wait_s: float, held: WriterLock | None = None) -> list[Any]:
@@ -733,7 +733,7 @@ class Store:
         if context.kept:
             self._note_kept_records(context, flags)
         if flags & META_CLEAN:
-            if not context.store.checkpoints.cover(context, txn_id):
+            if not context.environment.checkpoints.cover(context, txn_id):
                 self.folder.mark_dirty()
                 flags ^= META_CLEAN
             elif self not in exit_guard.stores and self.options.durability == "interval":
@@ -747,8 +747,8 @@ class Store:
             flags &= ~META_OVERLAY
         meta = (version, flags, context.revision, log_ms, boot_ms)
         txn.put(META_KEY, pack_meta(*meta))
-        if context.store.changes.is_wanted:
-            context.store.changes.commit(txn, context.revision, self.options.replicated)
+        if context.environment.changes.is_wanted:
+            context.environment.changes.commit(txn, context.revision, self.options.replicated)
         else:
             txn.commit()
         self._sessions = context.sessions
@@ -758,16 +758,16 @@ class Store:
         self._admission.room_bytes -= context.written_bytes
         self.counters.commits += 1
         if self.keeps_history:
-            context.store.history.note(log_ms, context.revision)
+            context.environment.history.note(log_ms, context.revision)
 
     def _note_kept_records(self, context: WriteContext, flags: int) -> None:
         """Before a commit, record in the state file that the store holds non-evictable records."""
         if any(context.kept.values()):
-            keeps = context.store.change_kept_records(context.txn, context.kept)
+            keeps = context.environment.change_kept_records(context.txn, context.kept)
             if keeps and not self.folder.state.keeps_records:
                 # The flag is set first, so a kill or an interrupt can leave it in a store that still counts as unsynced.
                 is_unsynced = not flags & META_CLEAN or self.folder.refresh().clean is False
-                if is_unsynced and context.store.checkpoints.is_possible():
+                if is_unsynced and context.environment.checkpoints.is_possible():
                     raise UnsyncedFile("the cache has unsynced writes")
                 self.folder.mark_keeps_records()
 

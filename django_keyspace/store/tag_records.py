@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import KEY_BYTES_MAX, Value, key_too_long
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, pack_header
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType, pack_header
 
 TAGS_MAX: Final = 10_000
 """The most tags that one value may have."""
@@ -38,7 +38,9 @@ LOG_KEY: Final = RESERVED_PREFIX + b"log"
 UNCOUNTED_KEY: Final = RESERVED_PREFIX
 """This key has no record. A ``get_many`` that ends with a reserved key is left out of the hit ratio."""
 TAG_PREFIX: Final = RESERVED_PREFIX + b"t"
-PLACEHOLDER: Final = int(Tag.PLACEHOLDER)
+PLACEHOLDER: Final = int(ValueType.PLACEHOLDER)
+TAGGED: Final = PLACEHOLDER
+"""The type of a tagged value. It shares its number with placeholders, which have the flag ``LEASE``."""
 CHECK_TAGS: Final = b"\xff"
 """Precedes the fingerprint in a ``get`` for which ``UNCHANGED`` must also mean current. It never matches on an older node."""
 
@@ -66,7 +68,7 @@ def tag_key(key_prefix: str, name: str) -> bytes:
 
 def new_tag_record(value_bytes: int) -> Value:
     """Return a tag record that differs from all earlier ones."""
-    return int(Tag.BYTES), int(Flag.EVICTABLE), secrets.token_bytes(8) + value_bytes.to_bytes(4, "little")
+    return int(ValueType.BYTES), int(Flag.EVICTABLE), secrets.token_bytes(8) + value_bytes.to_bytes(4, "little")
 
 
 def value_bytes_of(tag_record: bytes) -> int:
@@ -77,8 +79,8 @@ def value_bytes_of(tag_record: bytes) -> int:
 def is_tagged(record: bytes) -> bool:
     """Return whether a record is a tagged value."""
     return (
-        record[0] == PLACEHOLDER
-        and not record[1] & _LEASE
+        record[TYPE_AT] == TAGGED
+        and not record[FLAGS_AT] & _LEASE
         and len(record) >= _KEYS_FROM
         and record[HEADER_BYTES] == _FORMAT
     )
@@ -86,7 +88,7 @@ def is_tagged(record: bytes) -> bool:
 
 def is_placeholder(record: bytes) -> bool:
     """Return whether a record only reserves its key for single flight."""
-    return record[0] == PLACEHOLDER and bool(record[1] & _LEASE)
+    return record[TYPE_AT] == PLACEHOLDER and bool(record[FLAGS_AT] & _LEASE)
 
 
 def tag_keys(record: bytes) -> list[bytes]:
@@ -114,15 +116,19 @@ def is_current(record: bytes, tag_records: Sequence[Any]) -> bool:
 
 def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[bytes]) -> Value:
     """Wrap a value, so that it is current while these keys have these records."""
-    tag, flags, payload = value
+    value_type, flags, payload = value
     joined = _KEY_SEPARATOR.join(keys)
     head = _HEAD.pack(_FORMAT, _digest(tag_records), len(joined))
-    return PLACEHOLDER, int(Flag.EVICTABLE), head + joined + pack_header(tag, flags, crc32(payload), 0, 0, 0) + payload
+    return (
+        TAGGED,
+        int(Flag.EVICTABLE),
+        head + joined + pack_header(value_type, flags, crc32(payload), 0, 0, 0) + payload,
+    )
 
 
 def _digest(tag_records: Sequence[bytes]) -> bytes:
     return blake2b(b"".join(tag_records), digest_size=16).digest()
 
 
-OUTDATED: Final = tagged_value((int(Tag.BYTES), 0, b""), (), ())
+OUTDATED: Final = tagged_value((int(ValueType.BYTES), 0, b""), (), ())
 """Replaces a value whose tags were invalidated while it was computed. It is never current."""

@@ -27,7 +27,7 @@ class WriteContext:
 
     Attributes:
         txn: the LMDB transaction.
-        store: handles and limits; ``databases`` are its handles.
+        environment: handles and limits; ``databases`` are its handles.
         log_time_ms: the time of this transaction for all deadlines in it.
         revision: the number of this transaction; each record that it writes carries it.
         changed: whether anything was written; otherwise there is nothing to commit.
@@ -53,17 +53,19 @@ class WriteContext:
         "pieces",
         "revision",
         "sessions",
-        "store",
+        "environment",
         "touched",
         "txn",
         "used_sessions",
         "written_bytes",
     )
 
-    def __init__(self, txn: Any, store: Environment, log_time_ms: int, revision: int, has_overlay: bool = True) -> None:
+    def __init__(
+        self, txn: Any, environment: Environment, log_time_ms: int, revision: int, has_overlay: bool = True
+    ) -> None:
         self.txn = txn
-        self.store = store
-        self.databases = store.databases
+        self.environment = environment
+        self.databases = environment.databases
         self.log_time_ms = log_time_ms
         self.revision = revision
         self.changed = self.needs_checkpoint = False
@@ -83,8 +85,8 @@ class WriteContext:
         (deadline_ms,) = deadline_of(stored)
         if deadline_ms and deadline_ms <= self.log_time_ms:
             return stored, None
-        if self.store.usage.scores is not None:
-            self.store.usage.note_read(database, key)
+        if self.environment.usage.scores is not None:
+            self.environment.usage.note_read(database, key)
         return stored, stored
 
     def deadline(self, expire: Expire) -> int:
@@ -116,7 +118,14 @@ class WriteContext:
         return self.deadline(expire)
 
     def put(
-        self, database: int, key: bytes, tag: int, flags: int, payload: bytes, deadline_ms: int, stored: bytes | None
+        self,
+        database: int,
+        key: bytes,
+        value_type: int,
+        flags: int,
+        payload: bytes,
+        deadline_ms: int,
+        stored: bytes | None,
     ) -> None:
         """Write a record over ``stored``, the existing one. If the deadline has passed, only delete ``stored``."""
         if deadline_ms and deadline_ms <= self.log_time_ms:
@@ -133,13 +142,13 @@ class WriteContext:
             self.changed = True
         else:
             bucket = self.replace(database, key, flags, deadline_ms, stored)
-        if database >= MODELS_BASE and enters_block(key, tag, payload, stored):
+        if database >= MODELS_BASE and enters_block(key, value_type, payload, stored):
             self.needs_checkpoint = True
-        record = pack_header(tag, flags, crc32(payload), self.revision, deadline_ms, bucket) + payload
+        record = pack_header(value_type, flags, crc32(payload), self.revision, deadline_ms, bucket) + payload
         self.txn.put(key, record, True, True, False, self.databases[database])
         self.written_bytes += len(record) + len(key)
-        if self.store.usage.scores is not None:
-            self.store.usage.note(database, key)
+        if self.environment.usage.scores is not None:
+            self.environment.usage.note(database, key)
 
     def replace(self, database: int, key: bytes, flags: int, deadline_ms: int, stored: bytes | None) -> int:
         """Account for a record that is about to be written over ``stored``. Returns its header's bucket."""

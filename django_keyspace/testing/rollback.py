@@ -93,18 +93,18 @@ def _snapshot() -> Savepoint:
 
 
 def _call(config: Config, operation: str, *arguments: object) -> Any:
-    from django_keyspace.backend.alias import runtime_for
+    from django_keyspace.backend.alias import alias_state_for
     from django_keyspace.operations import MODELS_BASE
 
-    return runtime_for(config).safe_engine.execute(operation, MODELS_BASE + config.database, *arguments)
+    return alias_state_for(config).safe_engine.execute(operation, MODELS_BASE + config.database, *arguments)
 
 
 def _version(config: Config) -> object:
     """Return a value that changes when an object does. Only this process's writes to a folder are told from cache writes."""
-    from django_keyspace.backend.alias import runtime_for
+    from django_keyspace.backend.alias import alias_state_for
     from django_keyspace.store import open_store
 
-    revision = runtime_for(config).safe_engine.execute("status")["revision"]
+    revision = alias_state_for(config).safe_engine.execute("status")["revision"]
     if config.is_remote:
         return revision
     store = open_store(config.location)
@@ -134,8 +134,8 @@ def _write(config: Config, wanted: Records) -> None:
     from django_keyspace.store.record import payload_of, unpack_header
 
     def content(record: bytes) -> tuple[object, ...]:
-        tag, flags, _, _, deadline_ms, _ = unpack_header(record)
-        return (tag, flags, payload_of(record)), ("at", deadline_ms) if deadline_ms else None
+        value_type, flags, _, _, deadline_ms, _ = unpack_header(record)
+        return (value_type, flags, payload_of(record)), ("at", deadline_ms) if deadline_ms else None
 
     present = _read(config)
     if present is wanted:

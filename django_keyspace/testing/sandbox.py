@@ -272,9 +272,9 @@ def _reattach_caches() -> None:
     """Move existing cache objects, such as a module's ``records = caches["records"]``, to the stores that apply now."""
     if "django_keyspace.backend.alias" not in sys.modules or site_settings() is None:
         return
-    from django_keyspace.backend.alias import forget_runtimes, runtime_for
+    from django_keyspace.backend.alias import alias_state_for, forget_alias_states
 
-    forget_runtimes()
+    forget_alias_states()
     # Unlike values(), valuerefs() is safe while other threads create caches.
     existing = [cache for reference in live_caches.valuerefs() if (cache := reference()) is not None]
     if not existing:
@@ -290,5 +290,5 @@ def _reattach_caches() -> None:
         config = redirected(old.config.as_written)
         # A cache of a past test may have other options than those with which the site opens the folder.
         if config != old.config and (config.original or options.get(config.location, config.store) == config.store):
-            cache._attach(runtime_for(config))
+            cache._attach(alias_state_for(config))
             cache._alias_state.scripts.update(old.scripts)

@@ -30,7 +30,7 @@ from django.test import RequestFactory
 from django.urls import path
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, request_reads, running_requests
-from django_keyspace.backend.alias import forget_runtimes
+from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.backend.tagging import computations
 from django_keyspace.client import own_writes
 from django_keyspace.exceptions import KeyspaceError, UnknownOperation
@@ -81,7 +81,7 @@ def _new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     begin_request()
     yield
     running_requests._finish()
-    forget_runtimes()
+    forget_alias_states()
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def address(lasting_node: Any) -> str:
     other = OtherProcess(lasting_node.location)
     connect(lasting_node.location)[0].get("first")
     other.clear(everything=True)
-    forget_runtimes()
+    forget_alias_states()
     return lasting_node.location
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.alias import forget_runtimes
+from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.client.sync_pool import BlockingPool
 from django_keyspace.redirects import sandboxes
 from django_keyspace.testing import running_node
@@ -120,7 +120,7 @@ def test_the_first_call_of_a_process(act: Callable[[], None] | None, location: s
         cache._alias_state.safe_engine.close()
         if line.left > 0:
             break
-    forget_runtimes()
+    forget_alias_states()
 
 
 @pytest.mark.slow

@@ -291,7 +291,7 @@ def test_replaced_store_is_dropped_at_the_next_read(site: Site) -> None:
     site.until(lambda: site.replica.copy is not None)
     assert site.got(b"a") == b"new" and site.replica.copy is not copy
     with pytest.raises(StorageError, match="no longer reads the store"):
-        copy.store.visit(0, LOG_MS, "get", (0, b"a"))
+        copy.store.read_at(0, LOG_MS, "get", (0, b"a"))
 
 
 @pytest.mark.parametrize(

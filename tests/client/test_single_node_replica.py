@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.alias import forget_runtimes
+from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.client import local_replica as module
 from django_keyspace.client.local_replica import LocalCopy, Replica
 from django_keyspace.client.remote import ask_node
@@ -55,7 +55,7 @@ def site() -> Iterator[Site]:
     yield make
     for cache in caches:
         cache._alias_state.engine.close()
-    forget_runtimes()
+    forget_alias_states()
     module._replicas.clear()
 
 
@@ -80,7 +80,7 @@ def uses_same_folder(cache: KeyspaceCache) -> bool:
 def await_beside(cache: KeyspaceCache) -> LocalCopy:
     await_true(lambda: uses_same_folder(cache), cache)
     copy = replica(cache).copy
-    assert copy is not None and copy.alone
+    assert copy is not None and copy.is_standalone
     return copy
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.alias import forget_runtimes
+from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.client.consistency import session
 from django_keyspace.client.local_replica import Replica
 from django_keyspace.store.retention.access_frequency import USAGE_FILE, Usage
@@ -49,7 +49,7 @@ def site(four: RunningCluster) -> Iterator[Any]:
     yield make
     for cache in caches:
         cache._alias_state.engine.close()
-    forget_runtimes()
+    forget_alias_states()
 
 
 def replica(cache: KeyspaceCache) -> Replica:
@@ -193,7 +193,7 @@ def test_eviction_keeps_keys_read_from_a_followers_replica() -> None:
                 await_true(lambda: cache.get_many(sessions) and knows(leader.data, sessions), "the leader was not told")
         kept = KeyspaceCache(cluster.location, {}).get_many(sessions)
         cache._alias_state.engine.close()
-    forget_runtimes()
+    forget_alias_states()
     assert len(kept) == len(sessions)
 
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unpack_header
+from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unpack_header
 from tests.waiting import await_condition
 
 EVICTABLE = int(Flag.EVICTABLE)
@@ -18,14 +18,14 @@ ABSENT_KEY = b"nobody"
 Do = Callable[..., Any]
 
 
-def val(payload: bytes, tag: int = Tag.BYTES, flags: int = EVICTABLE) -> tuple[int, int, bytes]:
+def val(payload: bytes, tag: int = ValueType.BYTES, flags: int = EVICTABLE) -> tuple[int, int, bytes]:
     """A value: ``(tag, flags, payload)``."""
     return (int(tag), flags, payload)
 
 
 def integer(number: int, flags: int = EVICTABLE) -> tuple[int, int, bytes]:
     """A value that can be counted."""
-    return val(b"%d" % number, Tag.INTEGER, flags)
+    return val(b"%d" % number, ValueType.INTEGER, flags)
 
 
 def payload(record: bytes | None) -> bytes | None:

@@ -8,7 +8,7 @@ import pytest
 
 from django_keyspace.exceptions import CommandError, WrongType
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from tests.contract.records import ALWAYS, DB, EVICTABLE, Do, about, flags_of, left_ms, tag_of, val
 from tests.store.collections.helpers import words_of
 
@@ -37,7 +37,7 @@ def test_flags_and_expiry_apply_to_a_new_collection(do: Do) -> None:
     do(*call("sadd", "s", "a", expire=60_000, flags=0))
     do(*call("sadd", "s", "b", expire=5))
     record = do("get", DB, b"s")
-    assert (tag_of(record), flags_of(record)) == (Tag.SET, 0) and about(left_ms(do, b"s"), 60_000)
+    assert (tag_of(record), flags_of(record)) == (ValueType.SET, 0) and about(left_ms(do, b"s"), 60_000)
     do(*call("sadd", "s", "c", expire=("set", 120_000)))
     assert about(left_ms(do, b"s"), 120_000)
     assert do(*call("srem", "s", "a", "b", "c")) == 3

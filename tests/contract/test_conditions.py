@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.exceptions import MissingKey, NumberOverflow
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from tests.contract.records import (
     ABSENT_KEY,
     ALWAYS,
@@ -31,9 +31,9 @@ covers = pytest.mark.covers
 def test_cas_by_value(do: Do) -> None:
     put(do, b"k", b"old", expire=60_000)
     before = do("get", DB, b"k")
-    for condition in [("value", b"k", None, b"other"), ("value", b"k", int(Tag.TEXT), b"old")]:
+    for condition in [("value", b"k", None, b"other"), ("value", b"k", int(ValueType.TEXT), b"old")]:
         assert do("cas", DB, condition, val(b"new"), None) == (False, before)
-    assert do("cas", DB, ("value", b"k", int(Tag.BYTES), b"old"), val(b"new"), "keep") == (True, before)
+    assert do("cas", DB, ("value", b"k", int(ValueType.BYTES), b"old"), val(b"new"), "keep") == (True, before)
     assert payload(do("get", DB, b"k")) == b"new"
     assert about(left_ms(do, b"k"), 60_000)
     assert do("cas", DB, ("value", b"k", None, b"new"), val(b"newer"), None)[0] is True
@@ -70,8 +70,8 @@ def test_cas_by_presence_and_deletion(do: Do) -> None:
 
 @covers("batch")
 def test_batch_answers_one_status_word_per_operation(do: Do) -> None:
-    put(do, b"text", b"abc", tag=Tag.TEXT)
-    put(do, b"big", b"%d" % (2**63 - 1), tag=Tag.INTEGER)
+    put(do, b"text", b"abc", tag=ValueType.TEXT)
+    put(do, b"big", b"%d" % (2**63 - 1), tag=ValueType.INTEGER)
     answer = do(
         "batch",
         [
@@ -105,13 +105,13 @@ def test_reads_in_a_batch_see_the_writes_before_them(do: Do) -> None:
 
 @covers("atomic")
 def test_atomic_applies_all_operations(do: Do) -> None:
-    put(do, b"n", b"1", tag=Tag.INTEGER)
+    put(do, b"n", b"1", tag=ValueType.INTEGER)
     revision = revision_of(do("get", DB, b"n"))
     conditions = [
         (DB, ("present", b"n")),
         (OTHER, ("absent", b"n")),
         (DB, ("revision", b"n", revision)),
-        (DB, ("value", b"n", int(Tag.INTEGER), b"1")),
+        (DB, ("value", b"n", int(ValueType.INTEGER), b"1")),
     ]
     calls = [
         ("incr", DB, b"n", 1, None, None, EVICTABLE),
@@ -146,7 +146,7 @@ def test_an_expired_record_is_absent_for_a_condition(do: Do) -> None:
 @pytest.mark.parametrize("error", [MissingKey, NumberOverflow])
 def test_atomic_rolls_back_when_an_operation_fails(do: Do, error: type[Exception]) -> None:
     put(do, b"kept", b"1", flags=0)
-    put(do, b"big", b"%d" % (2**63 - 1), tag=Tag.INTEGER, expire=60_000)
+    put(do, b"big", b"%d" % (2**63 - 1), tag=ValueType.INTEGER, expire=60_000)
     before = do("get_many", DB, [b"kept", b"big"])
     figures = do("status")
     calls = [

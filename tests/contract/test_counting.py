@@ -6,7 +6,7 @@ import pytest
 
 from django_keyspace.exceptions import MissingKey, NotANumber, NumberOverflow, ValueTooLarge, WrongType
 from django_keyspace.operations import INT64_MAX, INT64_MIN
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import Flag, ValueType
 from tests.contract.engines import VALUE_BYTES_MAX
 from tests.contract.records import (
     ABSENT_KEY,
@@ -39,7 +39,7 @@ def test_incr(do: Do) -> None:
     store(do, b"n", integer(40))
     assert [do("incr", DB, b"n", delta, None, None, EVICTABLE) for delta in (2, -50, 0)] == [42, -8, -8]
     record = do("get", DB, b"n")
-    assert (tag_of(record), payload(record)) == (Tag.INTEGER, b"-8")
+    assert (tag_of(record), payload(record)) == (ValueType.INTEGER, b"-8")
 
 
 @covers("incr")
@@ -58,8 +58,8 @@ def test_incr_of_a_missing_key(do: Do) -> None:
 def test_counting_and_appending_keep_deadline_and_flags(do: Do) -> None:
     for key, value, call in [
         (b"i", integer(1, 0), ("incr", DB, b"i", 1, 5, 1, EVICTABLE)),
-        (b"f", val(b"1.5", Tag.FLOAT, 0), ("incr_float", DB, b"f", 1.0, 5.0, 1, EVICTABLE)),
-        (b"a", val(b"x", Tag.TEXT, 0), ("append", DB, b"a", val(b"y", Tag.TEXT), 1)),
+        (b"f", val(b"1.5", ValueType.FLOAT, 0), ("incr_float", DB, b"f", 1.0, 5.0, 1, EVICTABLE)),
+        (b"a", val(b"x", ValueType.TEXT, 0), ("append", DB, b"a", val(b"y", ValueType.TEXT), 1)),
     ]:
         deadline_ms = deadline_of(store(do, key, value, 60_000))
         do(*call)
@@ -87,7 +87,13 @@ def test_incr_reaches_both_ends_of_64_bits(do: Do) -> None:
     assert do("incr", DB, b"n", -1, None, None, EVICTABLE) == INT64_MIN
 
 
-NOT_INTEGERS = [(Tag.BYTES, b"1"), (Tag.TEXT, b"1"), (Tag.FLOAT, b"1.0"), (Tag.BOOLEAN, b"1"), (Tag.PICKLE, b"1")]
+NOT_INTEGERS = [
+    (ValueType.BYTES, b"1"),
+    (ValueType.TEXT, b"1"),
+    (ValueType.FLOAT, b"1.0"),
+    (ValueType.BOOLEAN, b"1"),
+    (ValueType.PICKLE, b"1"),
+]
 
 
 @covers("incr")
@@ -100,7 +106,7 @@ def test_incr_counts_integers_only(do: Do, tag: int, data: bytes) -> None:
 
 
 @covers("incr", "incr_float")
-@pytest.mark.parametrize("tag", [Tag.INTEGER, Tag.FLOAT])
+@pytest.mark.parametrize("tag", [ValueType.INTEGER, ValueType.FLOAT])
 @pytest.mark.parametrize("data", [b"", b"abc", b"\xff\xfe", b"x\x9c\x03\x00"])
 def test_malformed_number_is_not_incremented(do: Do, tag: int, data: bytes) -> None:
     before = store(do, b"n", val(data, tag))
@@ -116,11 +122,11 @@ def test_incr_float(do: Do) -> None:
     assert about(left_ms(do, b"f"), 60_000)
     assert do("incr_float", DB, b"f", -2.25, None, None, EVICTABLE) == -0.75
     record = do("get", DB, b"f")
-    assert (tag_of(record), payload(record)) == (Tag.FLOAT, b"-0.75")
+    assert (tag_of(record), payload(record)) == (ValueType.FLOAT, b"-0.75")
     store(do, b"i", integer(7))
     answer = do("incr_float", DB, b"i", 1.0, None, None, EVICTABLE)
     assert answer == 8.0 and type(answer) is float
-    assert tag_of(do("get", DB, b"i")) == Tag.FLOAT
+    assert tag_of(do("get", DB, b"i")) == ValueType.FLOAT
     with pytest.raises(MissingKey):
         do("incr_float", DB, ABSENT_KEY, 1.0, None, None, EVICTABLE)
 
@@ -128,14 +134,14 @@ def test_incr_float(do: Do) -> None:
 @covers("incr_float")
 @pytest.mark.parametrize("data", [b"1.7976931348623157e+308", b"inf", b"nan"])
 def test_incr_float_stays_finite(do: Do, data: bytes) -> None:
-    before = store(do, b"f", val(data, Tag.FLOAT))
+    before = store(do, b"f", val(data, ValueType.FLOAT))
     with pytest.raises(NumberOverflow):
         do("incr_float", DB, b"f", 1.7976931348623157e308, None, None, EVICTABLE)
     assert do("get", DB, b"f") == before
 
 
 @covers("incr_float")
-@pytest.mark.parametrize("tag", [Tag.BYTES, Tag.TEXT, Tag.BOOLEAN, Tag.JSON])
+@pytest.mark.parametrize("tag", [ValueType.BYTES, ValueType.TEXT, ValueType.BOOLEAN, ValueType.JSON])
 def test_incr_float_counts_numbers_only(do: Do, tag: int) -> None:
     before = store(do, b"f", val(b"1", tag))
     with pytest.raises(NotANumber):
@@ -144,7 +150,7 @@ def test_incr_float_counts_numbers_only(do: Do, tag: int) -> None:
 
 
 @covers("append")
-@pytest.mark.parametrize("tag", [Tag.TEXT, Tag.BYTES, Tag.RAW])
+@pytest.mark.parametrize("tag", [ValueType.TEXT, ValueType.BYTES, ValueType.RAW])
 def test_append(do: Do, tag: int) -> None:
     assert do("append", DB, b"k", val(b"ab", tag), 60_000) == 2
     assert about(left_ms(do, b"k"), 60_000)
@@ -158,7 +164,12 @@ def test_append(do: Do, tag: int) -> None:
 @covers("append")
 @pytest.mark.parametrize(
     ("there", "added"),
-    [(Tag.TEXT, Tag.BYTES), (Tag.BYTES, Tag.TEXT), (Tag.INTEGER, Tag.INTEGER), (Tag.PICKLE, Tag.PICKLE)],
+    [
+        (ValueType.TEXT, ValueType.BYTES),
+        (ValueType.BYTES, ValueType.TEXT),
+        (ValueType.INTEGER, ValueType.INTEGER),
+        (ValueType.PICKLE, ValueType.PICKLE),
+    ],
 )
 def test_append_refuses_other_types(do: Do, there: int, added: int) -> None:
     before = store(do, b"k", val(b"1", there), 60_000)
@@ -189,13 +200,13 @@ DECIMAL = int(Flag.DECIMAL)
 
 
 @covers("incr", "incr_float")
-@pytest.mark.parametrize("tag", [Tag.TEXT, Tag.BYTES])
+@pytest.mark.parametrize("tag", [ValueType.TEXT, ValueType.BYTES])
 @pytest.mark.parametrize(("data", "sum_"), [(b"10", 11), (b"-5", -4), (b"007", 8), (b"", 1), (b"-0", 1)])
 def test_text_that_is_flagged_as_decimal_is_counted(do: Do, tag: int, data: bytes, sum_: int) -> None:
     deadline_ms = deadline_of(store(do, b"n", val(data, tag, DECIMAL), 60_000))
     assert do("incr", DB, b"n", 1, None, None, EVICTABLE) == sum_
     record = do("get", DB, b"n")
-    assert (tag_of(record), payload(record), flags_of(record)) == (Tag.INTEGER, b"%d" % sum_, DECIMAL)
+    assert (tag_of(record), payload(record), flags_of(record)) == (ValueType.INTEGER, b"%d" % sum_, DECIMAL)
     assert deadline_of(record) == deadline_ms
     store(do, b"f", val(data, tag, DECIMAL))
     assert do("incr_float", DB, b"f", 1.5, None, None, EVICTABLE) == sum_ + 0.5
@@ -204,7 +215,7 @@ def test_text_that_is_flagged_as_decimal_is_counted(do: Do, tag: int, data: byte
 @covers("incr")
 @pytest.mark.parametrize("data", [b"-", b"+5", b" 5", b"1.5", b"1_0", b"abc", b"\xd9\xa3", b"5\n", b"9" * 5_000])
 def test_flagged_text_that_is_no_decimal_integer_is_not_counted(do: Do, data: bytes) -> None:
-    before = store(do, b"n", val(data, Tag.TEXT, DECIMAL))
+    before = store(do, b"n", val(data, ValueType.TEXT, DECIMAL))
     with pytest.raises(NotANumber):
         do("incr", DB, b"n", 1, 0, None, EVICTABLE)
     assert do("get", DB, b"n") == before

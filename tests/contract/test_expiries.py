@@ -8,7 +8,7 @@ import pytest
 
 from django_keyspace.exceptions import InvalidArgument, InvalidKey
 from django_keyspace.operations import DEADLINE_MS_MAX
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from tests.contract.engines import Place
 from tests.contract.records import (
     ALWAYS,
@@ -283,7 +283,7 @@ def test_bad_names_are_refused(do: Do, place: Place) -> None:
 COUNTS: dict[str, tuple[tuple[int, int, bytes], Any]] = {
     "incr": (integer(1), lambda expire: ("incr", DB, b"k", 1, 0, expire, EVICTABLE)),
     "incr_float": (integer(1), lambda expire: ("incr_float", DB, b"k", 1.0, 0.0, expire, EVICTABLE)),
-    "append": (val(b"a", Tag.TEXT), lambda expire: ("append", DB, b"k", val(b"b", Tag.TEXT), expire)),
+    "append": (val(b"a", ValueType.TEXT), lambda expire: ("append", DB, b"k", val(b"b", ValueType.TEXT), expire)),
 }
 
 

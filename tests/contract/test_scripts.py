@@ -17,7 +17,7 @@ from django_keyspace.exceptions import (
     ScriptTimeout,
     UnknownScript,
 )
-from django_keyspace.store.record import Tag, unpack_header
+from django_keyspace.store.record import ValueType, unpack_header
 from django_keyspace.store.scripting import script_call, script_result
 from tests.contract.faces import Face
 
@@ -35,7 +35,7 @@ def test_a_function_is_called_and_what_it_writes_is_stored(do: Callable[..., Any
     text = "function f(a) db:set('made', a.value) return {db:get('made'), db:count()} end"
     call = script_call(2, "f", {"value": b"\xff"}, sources=source(text), time_ms=LONG_MS)
     assert script_result(do(*call), text=False) == [b"\xff", 1]
-    assert unpack_header(do("get", 2, b"made"))[:2] == (Tag.BYTES, 0)
+    assert unpack_header(do("get", 2, b"made"))[:2] == (ValueType.BYTES, 0)
     assert do("get", 0, b"made") is None
 
 
@@ -64,7 +64,7 @@ def test_arguments_come_as_a_table_or_one_by_one(do: Callable[..., Any]) -> None
     ],
 )
 def test_failed_script_changes_nothing(do: Callable[..., Any], text: str, error: type[Exception]) -> None:
-    do("set", 0, b"k", (int(Tag.TEXT), 0, b"old"), None, "always")
+    do("set", 0, b"k", (int(ValueType.TEXT), 0, b"old"), None, "always")
     before = do("get", 0, b"k")
     time_ms = 300 if error is ScriptTimeout else LONG_MS
     with pytest.raises(error, match=r"[Nn]othing was changed"):

@@ -11,7 +11,7 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from tests.kv.drift import drift, listed
 from tests.kv.samples import Note, Person, people
 
@@ -47,7 +47,7 @@ class Raw:
         values = {plan.name: getattr(person, plan.attname) for plan in self.meta.plans.values()}
         return self.meta.indexes[index].entry(values, person.key_bytes())
 
-    def write(self, key: bytes, payload: bytes, tag: Tag = Tag.BYTES, expire: Any = None) -> None:
+    def write(self, key: bytes, payload: bytes, tag: ValueType = ValueType.BYTES, expire: Any = None) -> None:
         self.execute("set", self.storage.database, key, (int(tag), 0, payload), expire, "always")
 
     def delete(self, *keys: bytes) -> None:
@@ -124,7 +124,7 @@ def test_consistent_data_exits_with_0() -> None:
 @pytest.mark.parametrize("payload", [b"\xc1", b"\x90", b"\x81\xa4name\x01", b"\x81\xa4name\xa5other", b"\x81\x01\x02"])
 def test_foreign_records_need_manual_repair(payload: bytes) -> None:
     raw = Raw()
-    raw.write(raw.storage.record_key(Person._meta.make_key("p01")), payload, Tag.MSGPACK)
+    raw.write(raw.storage.record_key(Person._meta.make_key("p01")), payload, ValueType.MSGPACK)
     said, error = check("samples.Person", fix=True)
     assert f"{'misplaced' if payload[0] == 0x81 else 'unreadable'}: 'p01'\n" in said  # 0x81 begins a map
     assert error is not None and error.endswith("Correct the listed objects, then run keyspace_reindex --all.")
@@ -137,7 +137,7 @@ def test_duplicates_need_manual_repair() -> None:
     one, other = Person.objects.get(pk="p01"), Person.objects.get(pk="p02")
     raw.delete(raw.entry("p02", "email"))
     data = raw.storage.data_of(other._state.record) | {"email": one.email}
-    raw.write(raw.storage.record_key(other.key_bytes()), raw.storage.pack(data), Tag.MSGPACK)
+    raw.write(raw.storage.record_key(other.key_bytes()), raw.storage.pack(data), ValueType.MSGPACK)
     said, error = check("samples.Person", fix=True)
     assert "1 duplicate; 0 repaired" in said and "duplicate: 'p02' in index email" in said
     assert error == "Problems that remain: 1. Correct the listed objects, then run keyspace_reindex --all."

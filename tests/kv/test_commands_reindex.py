@@ -18,7 +18,7 @@ from django_keyspace import kv
 from django_keyspace.kv import registry
 from django_keyspace.kv.persistence import index_repair
 from django_keyspace.kv.persistence.storage import Storage
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from tests.kv.drift import drift, listed
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
@@ -121,7 +121,7 @@ def test_foreign_records_are_listed() -> None:
     book = define(meta={"indexes": ["pages"]})
     storage = book._storage()
     key = storage.record_key(book._meta.make_key("b001"))
-    storage._send_operation("set", storage.database, key, (int(Tag.MSGPACK), 0, b"\xc1"), None, "always")
+    storage._send_operation("set", storage.database, key, (int(ValueType.MSGPACK), 0, b"\xc1"), None, "always")
     with pytest.raises(CommandError, match=r"reindex\.Book 'b001': it cannot be read"):
         reindex()
     assert ready(book) == frozenset()

@@ -12,7 +12,7 @@ from django.db import models as f
 from django_keyspace import kv
 from django_keyspace.exceptions import DamagedStore, InvalidArgument
 from django_keyspace.kv import registry
-from django_keyspace.store.record import Tag, payload_of
+from django_keyspace.store.record import ValueType, payload_of
 from tests.contract.engines import Place
 from tests.kv.drift import drift, listed
 
@@ -36,7 +36,7 @@ def forget() -> Any:
 def stored(alias: Place, model: Any) -> dict[str, Any]:
     """The stored map of the only object."""
     (record,) = listed(alias.engine, model._storage().database, model._meta.record_prefix).values()
-    assert record[0] == Tag.MSGPACK
+    assert record[0] == ValueType.MSGPACK
     return msgpack.unpackb(payload_of(record))
 
 
@@ -194,7 +194,7 @@ def test_foreign_record_is_reported(alias: Place, ask: Ask) -> None:
     book = define()
     key = book._storage().record_key(book._meta.make_key("Emma"))
     for payload in (b"\xc1", msgpack.packb([1])):
-        alias.engine.execute("set", book._storage().database, key, (int(Tag.MSGPACK), 0, payload), None, "always")
+        alias.engine.execute("set", book._storage().database, key, (int(ValueType.MSGPACK), 0, payload), None, "always")
         with pytest.raises(DamagedStore, match=r"is not an object of schema.Book"):
             ask(book.objects, "get", pk="Emma")
 
@@ -228,7 +228,7 @@ def test_deleting_many_reports_a_damaged_record_and_deletes_nothing(alias: Place
     book.objects.bulk_create(book(title=title) for title in "abc")
     database, prefix = book._storage().database, book._meta.record_prefix
     key = sorted(listed(alias.engine, database, prefix))[1]
-    alias.engine.execute("set", database, key, (int(Tag.MSGPACK), 0, b"\x92\x01"), None, "always")
+    alias.engine.execute("set", database, key, (int(ValueType.MSGPACK), 0, b"\x92\x01"), None, "always")
     with pytest.raises(DamagedStore, match="keyspace_check_models"):
         book.objects.all().delete()
     assert len(listed(alias.engine, database, prefix)) == 3

@@ -22,7 +22,7 @@ from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import SESSION_ID_BYTES, Call
 from django_keyspace.store import StoreOptions
-from django_keyspace.store.record import HEADER_BYTES, Tag
+from django_keyspace.store.record import HEADER_BYTES, ValueType
 from tests.sim.clock import SimClock
 from tests.sim.disk import SimDisk
 from tests.sim.node import StoreDisk
@@ -40,7 +40,7 @@ OPTIONS = StoreOptions(databases=2, max_bytes=2**22, map_bytes=2**22, value_byte
 
 def val(payload: bytes = b"v", *, kept: bool = True) -> tuple[int, int, bytes]:
     """A value; ``kept`` ones must not be evicted."""
-    return (int(Tag.BYTES), 0 if kept else EVICTABLE, payload)
+    return (int(ValueType.BYTES), 0 if kept else EVICTABLE, payload)
 
 
 def put(key: bytes, payload: bytes = b"v", expire: Any = None, *, kept: bool = True) -> Call:

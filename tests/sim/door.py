@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded
 from django_keyspace.operations import Limits, check_call
-from django_keyspace.store.record import Tag, payload_of
+from django_keyspace.store.record import ValueType, payload_of
 from tests.sim.world import Violated
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class _Script:
         record = node.read_now("get", database, key)
         number = delta + (int(payload_of(record)) if record is not None else 0)
         seen = ("value", key, None, payload_of(record)) if record is not None else ("absent", key)
-        writes = (("set", database, key, (int(Tag.INTEGER), 0, b"%d" % number), None, "always"),)
+        writes = (("set", database, key, (int(ValueType.INTEGER), 0, b"%d" % number), None, "always"),)
         block = ("atomic", ((database, seen),), writes)
         call = ("once", session, sequence, lowest, again, block, b"%d" % number)
         try:

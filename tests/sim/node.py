@@ -20,7 +20,7 @@ from django_keyspace.exceptions import DamagedJournal, DamagedSnapshot, DiskFail
 from django_keyspace.node.io.disk import DiskFile, HostDisk
 from django_keyspace.node.raft import BadMessage, Membership, SnapshotMeta
 from django_keyspace.store.files.folder import STATE_FILE
-from django_keyspace.store.record import Tag, pack_header
+from django_keyspace.store.record import ValueType, pack_header
 from tests.sim.clock import SimClock
 from tests.sim.disk import PowerCut, SimDisk
 from tests.sim.process import SimScheduler, SimWriter
@@ -100,7 +100,7 @@ class StoreDisk(HostDisk):
                     cursor = txn.cursor()
                     if cursor.last():
                         cursor.delete()
-                    txn.put(b"k0", pack_header(int(Tag.BYTES), 0, crc32(b"v0."), 1, 0, 0) + b"v0.")
+                    txn.put(b"k0", pack_header(int(ValueType.BYTES), 0, crc32(b"v0."), 1, 0, 0) + b"v0.")
         except lmdb.Error:
             pass  # it was spoilt before
 

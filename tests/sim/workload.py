@@ -13,7 +13,7 @@ from random import Random
 
 from django_keyspace.operations import Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import Flag, ValueType
 from tests.sim.profiles import Plan
 
 PLAIN = (b"k0", b"k1", b"k2", b"p0", b"p1")
@@ -71,7 +71,7 @@ class Workload:
     def value(self, size_bytes: int = 0) -> tuple[int, int, bytes]:
         """A value that has not been written before."""
         self._number += 1
-        return (int(Tag.BYTES), 0, (b"v%d." % self._number).ljust(size_bytes, b"."))
+        return (int(ValueType.BYTES), 0, (b"v%d." % self._number).ljust(size_bytes, b"."))
 
     def _key(self) -> bytes:
         return self._random.choice(PLAIN)

@@ -24,7 +24,7 @@ from time import monotonic
 from typing import Any
 
 from django_keyspace.exceptions import TransportError, UnknownOutcome
-from django_keyspace.store.record import Flag, Tag, payload_of
+from django_keyspace.store.record import Flag, ValueType, payload_of
 
 from .child import INNER, receive, send
 from .workers import Broken, Worker, blocking_thread, check_counters
@@ -223,7 +223,7 @@ class FolderSoak:
     def _fill(self) -> None:
         """Write more than the store may hold, of what may be evicted."""
         for number in range(self._choices.randrange(50, 500)):
-            value = (int(Tag.BYTES), int(Flag.EVICTABLE), bytes(40_000))
+            value = (int(ValueType.BYTES), int(Flag.EVICTABLE), bytes(40_000))
             try:
                 self._processes[0].call("set", 0, b"fill:%d" % number, value, None, "always")
             except (UnknownOutcome, TransportError):

@@ -11,7 +11,7 @@ from typing import Any
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import KeyspaceError, TransportError, UnknownOutcome
-from django_keyspace.store.record import Tag, payload_of
+from django_keyspace.store.record import ValueType, payload_of
 
 KEYS_PER_WORKER = 300
 SHARED_COUNTERS = 5
@@ -95,7 +95,7 @@ class Worker:
 
     def do_set(self) -> None:
         key, payload = self.key(), self.payload()
-        self.write(key, payload, "set", 0, key, (int(Tag.BYTES), 0, payload), None, "always")
+        self.write(key, payload, "set", 0, key, (int(ValueType.BYTES), 0, payload), None, "always")
 
     def do_delete(self) -> None:
         key = self.key()
@@ -116,7 +116,7 @@ class Worker:
         if before is not None and len(before) > PAYLOAD_BYTES_MAX:
             return
         more = self.payload()
-        self.write(key, (before or b"") + more, "append", 0, key, (int(Tag.BYTES), 0, more), None)
+        self.write(key, (before or b"") + more, "append", 0, key, (int(ValueType.BYTES), 0, more), None)
 
     def do_get_of(self, key: bytes) -> None:
         record = self.call("get", 0, key)
@@ -125,7 +125,7 @@ class Worker:
     def do_set_many(self) -> None:
         pairs = {self.key(): self.payload() for _ in range(10)}
         before = {key: self.possible.get(key, frozenset([None])) for key in pairs}
-        call = ("set_many", 0, [(key, (int(Tag.BYTES), 0, payload)) for key, payload in pairs.items()], None)
+        call = ("set_many", 0, [(key, (int(ValueType.BYTES), 0, payload)) for key, payload in pairs.items()], None)
         try:
             self.call(*call)
         except UnknownOutcome:
@@ -137,9 +137,9 @@ class Worker:
         key = self.key()
         self.do_get_of(key)
         (before,) = self.possible[key]
-        condition = ("absent", key) if before is None else ("value", key, int(Tag.BYTES), before)
+        condition = ("absent", key) if before is None else ("value", key, int(ValueType.BYTES), before)
         payload = self.payload()
-        swapped, _ = self.write(key, payload, "cas", 0, condition, (int(Tag.BYTES), 0, payload), None)
+        swapped, _ = self.write(key, payload, "cas", 0, condition, (int(ValueType.BYTES), 0, payload), None)
         if not swapped:
             raise Broken(f"nobody else writes {key!r}, and its cas failed")
 

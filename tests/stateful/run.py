@@ -19,7 +19,7 @@ import django
 from django.test import override_settings
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, running_requests
-from django_keyspace.backend.alias import forget_runtimes
+from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
 from django_keyspace.backend.tagging import computations
 from django_keyspace.exceptions import ConditionFailed, KeyspaceError, LocalError
@@ -431,7 +431,7 @@ class Run:
 def run(seed: int, *, on_node: bool, steps: int = 300) -> None:
     """Do one run. An error gets a note with the seed and the last calls."""
     with contextlib.ExitStack() as stack:
-        stack.callback(forget_runtimes)
+        stack.callback(forget_alias_states)
         node = stack.enter_context(running_node(max_bytes=MAX_BYTES)) if on_node else None
         location = node.location if node else stack.enter_context(tempfile.TemporaryDirectory())
         state = Run(seed, location, node, stack)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_keyspace.store import Store, StoreOptions
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag
+from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType
 
 EVICTABLE = int(Flag.EVICTABLE)
 MIB = 2**20
@@ -13,7 +13,7 @@ MIB = 2**20
 
 def val(payload: bytes, *, kept: bool = False) -> tuple[int, int, bytes]:
     """A value; ``kept`` ones must not be evicted."""
-    return (int(Tag.BYTES), 0 if kept else EVICTABLE, payload)
+    return (int(ValueType.BYTES), 0 if kept else EVICTABLE, payload)
 
 
 def put(store: Store, key: bytes, payload: bytes = b"v", expire: Any = None, *, kept: bool = False) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError, MissingKey, NotANumber, NumberOverflow, WrongType
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import Flag, ValueType
 
 
 @dataclass(frozen=True)
@@ -154,22 +154,22 @@ class Model:
         return read(old.payload) + delta, old.flags, self._kept_deadline(expire, old)
 
     def op_incr(self, database: int, key: bytes, *args: Any) -> int:
-        number, flags, deadline_ms = self._count(int, {Tag.INTEGER}, database, key, *args)
+        number, flags, deadline_ms = self._count(int, {ValueType.INTEGER}, database, key, *args)
         if not -(2**63) <= number < 2**63:
             raise NumberOverflow
-        self._put(database, key, (int(Tag.INTEGER), flags, str(number).encode()), deadline_ms)
+        self._put(database, key, (int(ValueType.INTEGER), flags, str(number).encode()), deadline_ms)
         return number
 
     def op_incr_float(self, database: int, key: bytes, *args: Any) -> float:
-        number, flags, deadline_ms = self._count(float, {Tag.INTEGER, Tag.FLOAT}, database, key, *args)
-        self._put(database, key, (int(Tag.FLOAT), flags, repr(number).encode()), deadline_ms)
+        number, flags, deadline_ms = self._count(float, {ValueType.INTEGER, ValueType.FLOAT}, database, key, *args)
+        self._put(database, key, (int(ValueType.FLOAT), flags, repr(number).encode()), deadline_ms)
         return number
 
     def op_append(self, database: int, key: bytes, value: Any, expire: Any) -> int:
         old, (tag, flags, payload) = self.live(database, key), value
         deadline_ms = self._kept_deadline(expire, old)
         if old is not None:
-            if old.tag != tag or tag not in (Tag.TEXT, Tag.BYTES):
+            if old.tag != tag or tag not in (ValueType.TEXT, ValueType.BYTES):
                 raise WrongType
             payload, flags = old.payload + payload, old.flags
         self._put(database, key, (tag, flags, payload), deadline_ms)

@@ -6,7 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import Flag, ValueType
 
 START_MS = 1_800_000_000_000
 DATABASES = 2
@@ -19,9 +19,9 @@ prefixes = st.sampled_from([b"", b"a", b"ab", b"b", b"\xff", b"\xff\xff", b"z"])
 flag_bits = st.sampled_from([EVICTABLE, EVICTABLE, 0])
 payloads = st.binary(max_size=12) | st.just(9000).map(bytes)
 values = st.one_of(
-    st.tuples(st.sampled_from([int(Tag.BYTES), int(Tag.TEXT), int(Tag.PICKLE)]), flag_bits, payloads),
-    st.integers(-5, 5).map(lambda number: (int(Tag.INTEGER), EVICTABLE, b"%d" % number)),
-    st.just((int(Tag.INTEGER), 0, b"%d" % (2**63 - 1))),
+    st.tuples(st.sampled_from([int(ValueType.BYTES), int(ValueType.TEXT), int(ValueType.PICKLE)]), flag_bits, payloads),
+    st.integers(-5, 5).map(lambda number: (int(ValueType.INTEGER), EVICTABLE, b"%d" % number)),
+    st.just((int(ValueType.INTEGER), 0, b"%d" % (2**63 - 1))),
 )
 expires = st.one_of(
     st.none(),

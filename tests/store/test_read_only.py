@@ -67,7 +67,7 @@ def visited(folder: Path) -> ReadOnlyStore:
 
 
 def read(store: ReadOnlyStore, name: str, key: bytes, later_ms: int = 0) -> Any:
-    return store.visit(0, clock.wall_ms() + later_ms, name, (0, key))[0]
+    return store.read_at(0, clock.wall_ms() + later_ms, name, (0, key))[0]
 
 
 def test_records_expire_by_the_wall_clock(folder: Path) -> None:
@@ -114,7 +114,7 @@ def test_replica_reads_count_as_uses(tmp_path: Path) -> None:
         assert isinstance(store, ReadOnlyStore)
         for turn in range(20):
             for number in range(10):
-                found = store.visit(0, clock.wall_ms() + turn * 3_000, "get", (0, b"session%d" % number))[0]
+                found = store.read_at(0, clock.wall_ms() + turn * 3_000, "get", (0, b"session%d" % number))[0]
                 assert found is not None, f"after {turn} times a quarter of the store"
             writer.stdin.write("more\n")
             writer.stdin.flush()

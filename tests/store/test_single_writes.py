@@ -12,7 +12,7 @@ from django_keyspace.store import Store, clock
 from django_keyspace.store import store as store_module
 from django_keyspace.store.files.checkpoints import STAMP_KEY
 from django_keyspace.store.maintenance import Maintenance
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import Flag, ValueType
 
 from .helpers import small_options
 
@@ -23,7 +23,7 @@ DAY_MS = 86_400_000
 def some_write(choose: random.Random) -> tuple[Any, ...]:
     key = choose.choice([b"a", b"b"])
     value = (
-        int(Tag.TEXT),
+        int(ValueType.TEXT),
         choose.choice([CACHED, CACHED, CACHED, KEPT]),
         choose.randbytes(choose.choice([1, 40, 3_000])),
     )

@@ -18,7 +18,7 @@ from django_keyspace.operations import OPERATIONS, WRITES
 from django_keyspace.store import Store, StoreOptions, clock
 from django_keyspace.store import store as store_module
 from django_keyspace.store.environment import META_OVERLAY
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, unpack_header
+from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unpack_header
 from django_keyspace.store.retention.expiry import bucket_of
 from tests.store.model import Model
 from tests.store.strategies import (
@@ -149,7 +149,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
 
     @rule(database=databases, key=keys, expire=expires, kept_expire=kept_expires)
     def count(self, database: int, key: bytes, expire: Any, kept_expire: Any) -> None:
-        self.both(("set", database, key, (int(Tag.INTEGER), 0, b"1"), expire, "always"))
+        self.both(("set", database, key, (int(ValueType.INTEGER), 0, b"1"), expire, "always"))
         self.both(("incr", database, key, 1, None, kept_expire, 0))
 
     @rule(database=databases, records_max=st.integers(0, 4), frequency=st.integers(0, 4))

@@ -4,7 +4,7 @@ A *member* of a set or sorted set is compared as bytes, so each object has exact
 stored as a Redis client would send them. Other simple types, and text that looks like an integer, follow a marker and a letter.
 
 An *item*, which is a hash value or a list element, has the same form if it is simple. Otherwise it is a value of the alias's
-codec, signed like any other: the marker, ``v``, the tag, the flags and the payload.
+codec, signed like any other: the marker, ``v``, the type, the flags and the payload.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.values.codec import Codec
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
-from django_keyspace.store.plain_values import is_integer, text_tag_of
-from django_keyspace.store.record import Tag, pack_header
+from django_keyspace.store.plain_values import is_integer, text_type_of
+from django_keyspace.store.record import ValueType, pack_header
 
 _MARKER: Final = b"\xff\xfd"
 """Neither UTF-8 nor the start of a common file format."""
@@ -52,7 +52,7 @@ def _simple(value: Any, is_exact: bool, depth: int = 0) -> bytes | None:
     if kind is int:
         return b"%d" % value if INT64_MIN <= value <= INT64_MAX else _MARKER + b"i%x" % value
     if kind is bytes:
-        is_plain = text_tag_of(value) == Tag.BYTES and not value.startswith(_MARKER)
+        is_plain = text_type_of(value) == ValueType.BYTES and not value.startswith(_MARKER)
         return bytes(value) if is_plain else _MARKER + b"b" + value
     if kind is float:
         return _MARKER + b"f" + float.__repr__(value if is_exact or value else 0.0).encode()

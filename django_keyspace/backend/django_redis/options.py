@@ -31,7 +31,7 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     """
     given, reverse = params.get("OPTIONS"), params.get("REVERSE_KEY_FUNCTION")
     ignores_outages = bool(getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False))
-    # Fast path: Django creates a cache object for each task, and get_runtime recognizes options by identity.
+    # Fast path: Django creates a cache object for each task, and get_alias_state recognizes options by identity.
     identity = (str(location), id(given), reverse, ignores_outages)
     if (remembered := _remembered.get(identity)) is not None:
         return remembered[1]

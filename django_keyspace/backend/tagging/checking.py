@@ -14,13 +14,14 @@ from django_keyspace.backend.tagging import computations
 from django_keyspace.conf import REQUEST
 from django_keyspace.operations import WRITES, Call, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.tag_records import PLACEHOLDER, Current, is_current, is_tagged, tag_keys
+from django_keyspace.store.record import TYPE_AT
+from django_keyspace.store.tag_records import TAGGED, Current, is_current, is_tagged, tag_keys
 
 UNCHECKED_IN_FOLDER: Final = frozenset({"remove", "list", "at"})
 UNCHECKED_ON_NODE: Final = UNCHECKED_IN_FOLDER | {"get", "get_many"}
 """The operations whose answers need :func:`checked`. The planner checks those that it runs itself."""
 _KEYS_PER_READ: Final = 20_000
-_tag_of: Final = itemgetter(0)
+_type_of: Final = itemgetter(0)
 
 _Replace = Callable[[bytes], bytes]
 
@@ -28,9 +29,9 @@ _Replace = Callable[[bytes], bytes]
 def has_tagged_values(call: Call, answer: Any) -> bool:
     """Return whether an answer may need :func:`checked`."""
     if call[0] == "get":
-        return bool(answer) and answer[0] == PLACEHOLDER
+        return bool(answer) and answer[TYPE_AT] == TAGGED
     if call[0] == "get_many":
-        return PLACEHOLDER in map(_tag_of, filter(None, answer))
+        return TAGGED in map(_type_of, filter(None, answer))
     found: list[bytes] = []
     _replaced(call, answer, lambda record: found.append(record) or record)  # type: ignore[func-returns-value]
     return bool(found)
@@ -79,12 +80,12 @@ def _parts(keys: list[bytes]) -> Iterator[list[bytes]]:
 
 
 def _replaced(call: Call, answer: Any, replace: _Replace) -> Any:
-    """Return an answer with each record of the type ``PLACEHOLDER`` replaced."""
+    """Return an answer with each record of the type ``TAGGED`` replaced."""
     name = call[0]
     if name in ("get", "remove"):
-        return replace(answer) if answer and answer[0] == PLACEHOLDER else answer
+        return replace(answer) if answer and answer[TYPE_AT] == TAGGED else answer
     if name == "get_many":
-        return [replace(record) if record and record[0] == PLACEHOLDER else record for record in answer]
+        return [replace(record) if record and record[TYPE_AT] == TAGGED else record for record in answer]
     if name == "cas":
         return answer[0], _replaced(("get",), answer[1], replace)
     match call:

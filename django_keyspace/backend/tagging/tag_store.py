@@ -22,7 +22,7 @@ from django_keyspace.conf import REQUEST
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import Value, ops, value_too_large
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, revision_of, unchanged
+from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, revision_of, unchanged
 from django_keyspace.store.tag_records import LOG_KEY, OUTDATED, new_tag_record, tag_key, tagged_value
 
 _ENTRY_BYTES: Final = 8
@@ -115,4 +115,4 @@ def _hash(key: bytes) -> bytes:
 
 
 def _bytes(payload: bytes) -> Value:
-    return int(Tag.BYTES), int(Flag.EVICTABLE), payload
+    return int(ValueType.BYTES), int(Flag.EVICTABLE), payload

@@ -4,10 +4,10 @@ Values of exactly the types ``str`` (if it encodes to UTF-8), ``bytes``, ``int``
 ``bool`` are stored natively. They are never pickled, so every API can read and increment them. Everything else,
 subclasses included, goes through the alias's serializer.
 
-A pickled payload begins with a keyed BLAKE2b tag. The key comes from ``SECRET_KEY`` (``SECRET_KEY_FALLBACKS`` are
+A pickled payload begins with a keyed BLAKE2b signature. The key comes from ``SECRET_KEY`` (``SECRET_KEY_FALLBACKS`` are
 accepted for reading), so an attacker who can write to the store's folder but does not know the key cannot make this
 site unpickle anything. Large evictable pickles use BLAKE3 instead, which is four times as fast there, and have a type
-of their own. The tag covers the payload and its type, not the cache key, since a record can be renamed. So an attacker
+of their own. The signature covers the payload and its type, not the cache key, since a record can be renamed. So an attacker
 with write access can still swap two values of the same site.
 
 A record that this alias must not or cannot read (another serializer, a bad signature, a class that no longer exists) is a
@@ -44,17 +44,19 @@ from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_la
 from django_keyspace.store.collections import size_of
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
+    FLAGS_AT,
     HEADER_BYTES,
-    NATIVE_TAGS,
+    NATIVE_TYPES,
+    TYPE_AT,
     Flag,
-    Tag,
+    ValueType,
     content_of,
     deadline_of,
     inflate,
     is_signed,
 )
 from django_keyspace.store.record import SIGNATURE_BYTES as SIGNATURE_BYTES
-from django_keyspace.store.tag_records import PLACEHOLDER, Current, inner_record
+from django_keyspace.store.tag_records import TAGGED, Current, inner_record
 
 try:
     from isal.isal_zlib import compress as igzip
@@ -79,13 +81,13 @@ _AUTOMATIC: Final = int(Flag.AUTOMATIC)
 _SIGNED: Final = int(Flag.SIGNED)
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 _ENCLOSED: Final = _COMPRESSED | _SIGNED
-_BYTES: Final = int(Tag.BYTES)
-_TEXT: Final = int(Tag.TEXT)
-_INTEGER: Final = int(Tag.INTEGER)
-_FLOAT: Final = int(Tag.FLOAT)
-_BOOLEAN: Final = int(Tag.BOOLEAN)
-_PICKLE: Final = int(Tag.PICKLE)
-_LARGE_PICKLE: Final = int(Tag.LARGE_PICKLE)
+_BYTES: Final = int(ValueType.BYTES)
+_TEXT: Final = int(ValueType.TEXT)
+_INTEGER: Final = int(ValueType.INTEGER)
+_FLOAT: Final = int(ValueType.FLOAT)
+_BOOLEAN: Final = int(ValueType.BOOLEAN)
+_PICKLE: Final = int(ValueType.PICKLE)
+_LARGE_PICKLE: Final = int(ValueType.LARGE_PICKLE)
 _PICKLES: Final = (_PICKLE, _LARGE_PICKLE)
 _LARGE_BYTES_MIN: Final = 8192
 _AUTO_SHARE_MAX: Final = 2 / 3
@@ -133,20 +135,20 @@ def _dump_raw(value: Any) -> bytes:
 
 
 _SERIALIZERS: Final[dict[str, tuple[int, Callable[[Any], bytes], Callable[[bytes], Any]]]] = {
-    "pickle": (Tag.PICKLE, _dump_pickle, pickle.loads),
-    "json": (Tag.JSON, _dump_json, json.loads),
-    "django-json": (Tag.JSON, _dump_django_json, json.loads),
-    "msgpack": (Tag.MSGPACK, _dump_msgpack, _load_msgpack),
-    "raw": (Tag.RAW, _dump_raw, bytes),
+    "pickle": (ValueType.PICKLE, _dump_pickle, pickle.loads),
+    "json": (ValueType.JSON, _dump_json, json.loads),
+    "django-json": (ValueType.JSON, _dump_django_json, json.loads),
+    "msgpack": (ValueType.MSGPACK, _dump_msgpack, _load_msgpack),
+    "raw": (ValueType.RAW, _dump_raw, bytes),
 }
-"""The record's tag and the dump and load functions of each serializer, by its name in the options."""
+"""The record's type and the dump and load functions of each serializer, by its name in the options."""
 
 _NATIVE_LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
-    Tag.BYTES: bytes,
-    Tag.TEXT: bytes.decode,
-    Tag.INTEGER: int,
-    Tag.FLOAT: float,
-    Tag.BOOLEAN: b"1".__eq__,
+    ValueType.BYTES: bytes,
+    ValueType.TEXT: bytes.decode,
+    ValueType.INTEGER: int,
+    ValueType.FLOAT: float,
+    ValueType.BOOLEAN: b"1".__eq__,
 }
 
 
@@ -182,16 +184,16 @@ def _deflate(payload: bytes, level: int) -> bytes:
 
 
 @lru_cache(maxsize=64)
-def _hasher(key: bytes, tag: int, compressed: int) -> Any:
+def _hasher(key: bytes, value_type: int, compressed: int) -> Any:
     """Return a hash object that is already keyed. It is copied for each payload."""
-    salt = b"%d.%d" % (tag, compressed)
-    if tag == _LARGE_PICKLE and blake3 is not None:
+    salt = b"%d.%d" % (value_type, compressed)
+    if value_type == _LARGE_PICKLE and blake3 is not None:
         return blake3(key=blake2b(b"blake3", key=key, digest_size=32, salt=salt).digest())
     return blake2b(key=key, digest_size=SIGNATURE_BYTES, salt=salt)
 
 
-def _sign(key: bytes, payload: bytes | memoryview, tag: int, compressed: int) -> bytes:
-    hasher = _hasher(key, tag, compressed).copy()
+def _sign(key: bytes, payload: bytes | memoryview, value_type: int, compressed: int) -> bytes:
+    hasher = _hasher(key, value_type, compressed).copy()
     hasher.update(payload)
     signature: bytes = hasher.digest()[:SIGNATURE_BYTES]
     return signature
@@ -201,7 +203,7 @@ def signing_key_index(record: bytes, keys: tuple[bytes, ...] | None = None) -> i
     """Return which key signed a record: 0 for ``SECRET_KEY``, more for a fallback, None for an unknown key."""
     signature, signed = record[HEADER_BYTES:_SIGNED_FROM], memoryview(record)[_SIGNED_FROM:]
     for index, key in enumerate(signing_keys() if keys is None else keys):
-        if compare_digest(signature, _sign(key, signed, record[0], record[1] & _COMPRESSED)):
+        if compare_digest(signature, _sign(key, signed, record[TYPE_AT], record[FLAGS_AT] & _COMPRESSED)):
             return index
     return None
 
@@ -209,7 +211,7 @@ def signing_key_index(record: bytes, keys: tuple[bytes, ...] | None = None) -> i
 def resigned_payload(record: bytes) -> bytes:
     """Return the payload of a verified record, signed with ``SECRET_KEY``."""
     signed = record[_SIGNED_FROM:]
-    return _sign(signing_keys()[0], signed, record[0], record[1] & _COMPRESSED) + signed
+    return _sign(signing_keys()[0], signed, record[TYPE_AT], record[FLAGS_AT] & _COMPRESSED) + signed
 
 
 class Codec:
@@ -238,7 +240,7 @@ class Codec:
         self._identity = object()  # entries must not keep the codec and its store alive
         self.flags = _EVICTABLE if config.evictable else 0
         self._config = config
-        self._tag, self._dump, self._load = _SERIALIZERS[config.serializer]
+        self._value_type, self._dump, self._load = _SERIALIZERS[config.serializer]
         self._signed = config.signed and config.serializer == "pickle"
         self.limit_bytes = config.store.value_bytes_max
         # No payload may be larger than the limit, so this turns compression off.
@@ -247,7 +249,7 @@ class Codec:
             self._compress_from = _AUTO_FROM
 
     def encode(self, value: Any) -> Value:
-        """Return ``(tag, flags, payload)`` for a value.
+        """Return ``(value_type, flags, payload)`` for a value.
 
         Raises:
             CannotSerialize: the serializer does not support the value.
@@ -256,25 +258,25 @@ class Codec:
         kind = type(value)
         if kind is str:
             try:
-                tag, payload = _TEXT, value.encode()
+                value_type, payload = _TEXT, value.encode()
             except UnicodeEncodeError:  # a lone surrogate
                 return self._serialize(value)
         elif kind is int:
             if not INT64_MIN <= value <= INT64_MAX:
                 return self._serialize(value)
-            tag, payload = _INTEGER, b"%d" % value
+            value_type, payload = _INTEGER, b"%d" % value
         elif kind is bytes:
-            tag, payload = _BYTES, value
+            value_type, payload = _BYTES, value
         elif kind is float:
-            tag, payload = _FLOAT, repr(value).encode()
+            value_type, payload = _FLOAT, repr(value).encode()
         elif kind is bool:
-            tag, payload = _BOOLEAN, b"1" if value else b"0"
+            value_type, payload = _BOOLEAN, b"1" if value else b"0"
         else:
             return self._serialize(value)
         if len(payload) >= self._compress_from or len(payload) > self.limit_bytes:
-            if tag in (_TEXT, _BYTES):  # numbers stay uncompressed, so that the store can increment them
-                return self._finish(tag, payload, 0)
-        return tag, self.flags, payload
+            if value_type in (_TEXT, _BYTES):  # numbers stay uncompressed, so that the store can increment them
+                return self._finish(value_type, payload, 0)
+        return value_type, self.flags, payload
 
     def encode_many(self, values: Collection[Any]) -> list[Value]:
         """Encode several values as :meth:`encode` does. Fast path: many short texts need no call for each."""
@@ -286,19 +288,19 @@ class Codec:
         return [self.encode(value) for value in values]
 
     def encode_uncompressed(self, value: str | bytes) -> Value:
-        """Return ``(tag, flags, payload)`` for text or bytes that will be appended to an existing value.
+        """Return ``(value_type, flags, payload)`` for text or bytes that will be appended to an existing value.
 
         Raises:
             CannotSerialize: the text has no UTF-8 form.
             ValueTooLarge: the value exceeds the size limit.
         """
         try:
-            tag, payload = (_TEXT, value.encode()) if isinstance(value, str) else (_BYTES, value)
+            value_type, payload = (_TEXT, value.encode()) if isinstance(value, str) else (_BYTES, value)
         except UnicodeEncodeError as error:
             raise CannotSerialize(f"The text cannot be encoded as UTF-8: {error}. Nothing was changed.") from error
         if len(payload) > self.limit_bytes:
             raise value_too_large(len(payload), self.limit_bytes)
-        return tag, self.flags, payload
+        return value_type, self.flags, payload
 
     def _serialize(self, value: Any) -> Value:
         try:
@@ -309,13 +311,13 @@ class Codec:
                 raise CannotSerialize(
                     f"A {type(value).__name__} is nested too deeply to be stored. Nothing was changed."
                 ) from error
-            raise (CannotPickle if self._tag == _PICKLE else CannotSerialize)(
+            raise (CannotPickle if self._value_type == _PICKLE else CannotSerialize)(
                 f"The serializer {self._config.serializer!r} cannot store a {type(value).__name__}: {error}. Nothing was "
                 "changed."
             ) from error
-        return self._finish(self._tag, payload, _SIGNED if self._signed else 0)
+        return self._finish(self._value_type, payload, _SIGNED if self._signed else 0)
 
-    def _finish(self, tag: int, payload: bytes, flags: int) -> Value:
+    def _finish(self, value_type: int, payload: bytes, flags: int) -> Value:
         """Compress and sign, in this order."""
         if len(payload) > self.limit_bytes:
             raise value_too_large(len(payload), self.limit_bytes)
@@ -327,9 +329,9 @@ class Codec:
                     flags |= _AUTOMATIC
         if flags & _SIGNED:
             if len(payload) >= _LARGE_BYTES_MIN and flags == _SIGNED and self.flags & _EVICTABLE and blake3 is not None:
-                tag, flags = _LARGE_PICKLE, 0
-            payload = _sign(self._keys()[0], payload, tag, flags & _COMPRESSED) + payload
-        return tag, flags | self.flags, payload
+                value_type, flags = _LARGE_PICKLE, 0
+            payload = _sign(self._keys()[0], payload, value_type, flags & _COMPRESSED) + payload
+        return value_type, flags | self.flags, payload
 
     def _compressed(self, payload: bytes) -> bytes | None:
         """Return the compressed payload, or None if compression does not pay."""
@@ -356,26 +358,26 @@ class Codec:
         Raises:
             Unreadable: this alias cannot or must not read it.
         """
-        tag, flags, checksum = content_of(record)
-        if tag > _PICKLE:
-            if tag == PLACEHOLDER:
+        value_type, flags, checksum = content_of(record)
+        if value_type > _PICKLE:
+            if value_type == TAGGED:
                 return self._decode_tagged(record, key)
-            if tag == _LARGE_PICKLE:
+            if value_type == _LARGE_PICKLE:
                 flags |= _SIGNED
         try:
             if key and (flags & _ENCLOSED or (len(record) >= _HELD_BYTES_MIN and self._config.is_remote)):
                 address = (self._identity, key)
                 payload = self._read_cache.payload(address, record)
                 if payload is None:
-                    payload = self._unpack(record, tag, flags, checksum)
+                    payload = self._unpack(record, value_type, flags, checksum)
                     self._read_cache.offer(address, record, payload)
-            elif tag == _TEXT and not flags & _ENCLOSED and crc32(text := record[HEADER_BYTES:]) == checksum:
+            elif value_type == _TEXT and not flags & _ENCLOSED and crc32(text := record[HEADER_BYTES:]) == checksum:
                 return text.decode()  # Fast path: saves a call and a memoryview.
             else:
-                payload = self._unpack(record, tag, flags, checksum)
-            if tag in _PICKLES:
+                payload = self._unpack(record, value_type, flags, checksum)
+            if value_type in _PICKLES:
                 return pickle.loads(payload)
-            return _NATIVE_LOADERS.get(tag, self._load)(bytes(payload))
+            return _NATIVE_LOADERS.get(value_type, self._load)(bytes(payload))
         except Unreadable:
             raise
         except DamagedStore as error:
@@ -403,8 +405,8 @@ class Codec:
         return value
 
     def _load_again(self, record: bytes) -> Any:
-        tag, flags, checksum = content_of(record)
-        return _NATIVE_LOADERS.get(tag, self._load)(bytes(self._unpack(record, tag, flags, checksum)))
+        value_type, flags, checksum = content_of(record)
+        return _NATIVE_LOADERS.get(value_type, self._load)(bytes(self._unpack(record, value_type, flags, checksum)))
 
     def held_record(self, key: bytes) -> bytes | None:
         """Return a large or tagged record that this process holds for a key, if its first bytes identify it.
@@ -423,7 +425,7 @@ class Codec:
         """Return True if there is no record, or an evictable value that this alias cannot read."""
         if record is None:
             return True
-        if record[1] & _EVICTABLE and record[0] not in COLLECTION_TYPES:
+        if record[FLAGS_AT] & _EVICTABLE and record[TYPE_AT] not in COLLECTION_TYPES:
             try:
                 self.decode(record)
             except Unreadable:
@@ -431,12 +433,12 @@ class Codec:
         return False
 
     def content(self, value: Value) -> tuple[int, bytes] | None:
-        """Return the tag and the uncompressed payload of a native value; None if it is serialized or damaged."""
-        tag, flags, payload = value
-        if tag not in NATIVE_TAGS:
+        """Return the type and the uncompressed payload of a native value; None if it is serialized or damaged."""
+        value_type, flags, payload = value
+        if value_type not in NATIVE_TYPES:
             return None
         try:
-            return tag, inflate(payload, self.limit_bytes) if flags & _COMPRESSED else payload
+            return value_type, inflate(payload, self.limit_bytes) if flags & _COMPRESSED else payload
         except DamagedStore:
             return None
 
@@ -444,9 +446,9 @@ class Codec:
         """Return the size of a record's payload. Compression counts only if the writer asked for it."""
         if type(record) is Current:
             record = inner_record(record)
-        if not record[1] & _COMPRESSED or not record[1] & _AUTOMATIC:
+        if not record[FLAGS_AT] & _COMPRESSED or not record[FLAGS_AT] & _AUTOMATIC:
             return size_of(record) - HEADER_BYTES
-        start = _SIGNED_FROM if record[1] & _SIGNED else HEADER_BYTES
+        start = _SIGNED_FROM if record[FLAGS_AT] & _SIGNED else HEADER_BYTES
         return start - HEADER_BYTES + len(inflate(record[start:], self.limit_bytes))
 
     def decode_many(
@@ -459,12 +461,16 @@ class Codec:
         for key, record, stored_key in zip(keys, records, stored_keys or repeat(b""), strict=False):
             if record is None:
                 continue
-            tag, flags, checksum = unpack(record)
+            value_type, flags, checksum = unpack(record)
             try:
                 # Fast paths for plain text and for verified pickles: they save a call for each record.
-                if tag == _TEXT and not flags & _ENCLOSED and checksum_of(payload := record[HEADER_BYTES:]) == checksum:
+                if (
+                    value_type == _TEXT
+                    and not flags & _ENCLOSED
+                    and checksum_of(payload := record[HEADER_BYTES:]) == checksum
+                ):
                     values[key] = payload.decode()
-                elif tag in _PICKLES and (verified := held((identity, stored_key), record)) is not None:
+                elif value_type in _PICKLES and (verified := held((identity, stored_key), record)) is not None:
                     values[key] = loads(verified)
                 else:
                     values[key] = decode(record, stored_key)
@@ -474,21 +480,21 @@ class Codec:
                 reraise_interrupt(error, partial(self._load_again, record))
         return values
 
-    def _unpack(self, record: bytes, tag: int, flags: int, checksum: int) -> Payload:
+    def _unpack(self, record: bytes, value_type: int, flags: int, checksum: int) -> Payload:
         """Verify and decompress a record. A signature also serves as its checksum."""
-        if tag == _LARGE_PICKLE and self._tag == _PICKLE:
+        if value_type == _LARGE_PICKLE and self._value_type == _PICKLE:
             if blake3 is None:
                 raise Unreadable("its signature needs the package blake3")
             flags |= _SIGNED
-        elif tag != self._tag and tag not in NATIVE_TAGS:
-            raise Unreadable(f"it was written by another serializer (tag {tag})")
+        elif value_type != self._value_type and value_type not in NATIVE_TYPES:
+            raise Unreadable(f"it was written by another serializer (type {value_type})")
         payload: Payload
         if flags & _SIGNED:
             if signing_key_index(record, self._keys()) is None:
                 self._log_unknown_signature(flags)
                 raise Unreadable("its signature is wrong")
             payload = memoryview(record)[_SIGNED_FROM:]
-        elif tag == _PICKLE and self._signed:
+        elif value_type == _PICKLE and self._signed:
             security_logger.warning("An unsigned pickle was not loaded: another program wrote it, or signing was off.")
             raise Unreadable("it is an unsigned pickle")
         else:

@@ -22,7 +22,7 @@ from django_keyspace.kv.persistence.rollbacks import warn_on_rollback
 from django_keyspace.kv.records import Data
 from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import Tag, pack_header, payload_of, unchanged, unpack_header
+from django_keyspace.store.record import ValueType, pack_header, payload_of, unchanged, unpack_header
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.index_status import IndexState
@@ -37,7 +37,7 @@ BLOCK_OBJECTS_MAX: Final = 10_000
 _BLOCK_BYTES: Final = 4 * 1024 * 1024
 BLOCK_KEYS: Final = 45_000
 _ATTEMPTS_MIN: Final = 100
-RECORD_TAG, ENTRY_TAG = int(Tag.MSGPACK), int(Tag.BYTES)
+RECORD_TAG, ENTRY_TAG = int(ValueType.MSGPACK), int(ValueType.BYTES)
 
 Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
 """From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""

@@ -46,7 +46,7 @@ from django_keyspace.kv.records import Data, Found, ModelState
 from django_keyspace.operations import AFTER, MODELS_BASE, Expire, ops, value_too_large
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import HEADER_BYTES, Tag, deadline_of, payload_of, unchanged
+from django_keyspace.store.record import HEADER_BYTES, ValueType, deadline_of, payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
@@ -593,7 +593,7 @@ class Storage(EffectRunner):
         record = yield from ops.get(self.database, key)
         while (last := int(payload_of(record)) if record else 0) < least:
             done, record = yield from ops.cas(
-                self.database, unchanged(key, record), (int(Tag.INTEGER), 0, b"%d" % least), None
+                self.database, unchanged(key, record), (int(ValueType.INTEGER), 0, b"%d" % least), None
             )
             if done:
                 return least

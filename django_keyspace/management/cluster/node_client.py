@@ -219,6 +219,3 @@ def ask_leader(nodes: NodeGroup, name: str, *arguments: Any, timeout_ms: int, pa
         if monotonic() >= give_up_s:
             raise error
         sleep(POLL_INTERVAL_S)
-
-
-Place = NodeGroup  # its name in 0.1.0

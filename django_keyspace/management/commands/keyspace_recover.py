@@ -35,7 +35,7 @@ from django_keyspace.operations import Call
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.protocol.shared_secret import find_secret
 from django_keyspace.store.clock import revision_floor
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 
@@ -185,7 +185,7 @@ def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
 def _cover_lost_entries(path: str, recovery: Recovery) -> None:
     """Append an entry that raises the fencing tokens and invalidates all tags, as the lost entries may have done."""
     findings = recovery.findings
-    counter = (int(Tag.INTEGER), TOKEN_COUNTER_FLAGS, b"%d" % revision_floor(findings.log_ms))
+    counter = (int(ValueType.INTEGER), TOKEN_COUNTER_FLAGS, b"%d" % revision_floor(findings.log_ms))
     calls: list[Call] = [("set", *TOKEN_COUNTER, counter, None, "always")]
     calls += [("prune", database, RESERVED_PREFIX) for database in sorted(recovery.tagged_databases())]
     data = pack_calls(findings.log_ms, calls, ENTRY_VERSION_OLDEST)

@@ -27,7 +27,7 @@ from django_keyspace.management.importers.base import Row
 from django_keyspace.operations import INT64_MAX, INT64_MIN
 from django_keyspace.store import StoreOptions
 from django_keyspace.store.plain_values import is_integer
-from django_keyspace.store.record import Tag, pack_header
+from django_keyspace.store.record import ValueType, pack_header
 
 logger = logging.getLogger("django_keyspace.import")
 
@@ -168,7 +168,7 @@ def is_pickle(payload: bytes) -> bool:
 def _unpickled(payload: bytes, trusts_pickles: bool) -> Any:
     if not trusts_pickles:
         raise SkippedRecord(PICKLED)
-    header = pack_header(int(Tag.PICKLE), 0, zlib.crc32(payload), 0, 0, 0)
+    header = pack_header(int(ValueType.PICKLE), 0, zlib.crc32(payload), 0, 0, 0)
     try:
         return _TRUSTING.decode(header + payload)
     except Unreadable as error:

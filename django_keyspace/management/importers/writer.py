@@ -22,7 +22,7 @@ from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Call, Value, check_key, value_too_large
 from django_keyspace.operations.collections import MEMBER_BYTES_MAX
 from django_keyspace.store.plain_values import tag_of
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import TYPE_AT, Flag, ValueType
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 WITHOUT_PREFIX: Final = "without the prefix"
@@ -237,8 +237,8 @@ class Importer:
             trusts_pickles=self._options.trusts_pickles,
             is_djangos=self._is_djangos,
         )
-        tag, flags, encoded = self._cache._encode(value)
-        return (tag, flags & ~Flag.EVICTABLE if self._options.raw else flags, encoded)
+        value_type, flags, encoded = self._cache._encode(value)
+        return (value_type, flags & ~Flag.EVICTABLE if self._options.raw else flags, encoded)
 
     def _would_hide_value(self, row: Row) -> bool:
         """Return whether a raw pickle would replace a value that the cache can read."""
@@ -246,7 +246,7 @@ class Importer:
         if not (DJANGO_HEAD.match(key) and is_packed_pickle(row.value)):
             return False
         record = self._cache._alias_state.safe_engine.execute("get", self._cache._database, key)
-        return record is not None and record[0] != Tag.BYTES
+        return record is not None and record[TYPE_AT] != ValueType.BYTES
 
     def _write(self, calls: list[Call], rows: Iterable[Row]) -> None:
         answers = self._cache._execute(("batch", calls))

@@ -18,22 +18,33 @@ from django_keyspace.backend.values.codec import SIGNATURE_BYTES
 from django_keyspace.exceptions import DamagedStore
 from django_keyspace.management.output.tables import counted, duration, plain, size
 from django_keyspace.operations import VALUE_BYTES_MAX_DEFAULT
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import (
+    FLAGS_AT,
+    HEADER_BYTES,
+    TYPE_AT,
+    Flag,
+    ValueType,
+    inflate,
+    payload_of,
+    unpack_header,
+)
 
 NOT_READ: Final = object()
 """Stands for a value that must not or cannot be decoded here."""
 INVALIDATED: Final = "invalidated"
 """The kind of a tagged value that the site reads as a miss."""
-_KINDS: Final = {tag.value: tag.name.lower() for tag in Tag} | {Tag.LARGE_PICKLE.value: "pickle"}
+_KINDS: Final = {value_type.value: value_type.name.lower() for value_type in ValueType} | {
+    ValueType.LARGE_PICKLE.value: "pickle"
+}
 _LOADERS: Final[dict[int, Callable[[bytes], Any]]] = {
-    Tag.BYTES: bytes,
-    Tag.TEXT: bytes.decode,
-    Tag.INTEGER: int,
-    Tag.FLOAT: float,
-    Tag.BOOLEAN: b"1".__eq__,
-    Tag.JSON: json.loads,
-    Tag.MSGPACK: lambda payload: msgpack.unpackb(payload, raw=False, strict_map_key=False),
-    Tag.RAW: bytes,
+    ValueType.BYTES: bytes,
+    ValueType.TEXT: bytes.decode,
+    ValueType.INTEGER: int,
+    ValueType.FLOAT: float,
+    ValueType.BOOLEAN: b"1".__eq__,
+    ValueType.JSON: json.loads,
+    ValueType.MSGPACK: lambda payload: msgpack.unpackb(payload, raw=False, strict_map_key=False),
+    ValueType.RAW: bytes,
 }
 
 
@@ -119,16 +130,16 @@ def show(record: bytes, now_ms: int, decode: Callable[[bytes], Any] | None = Non
         now_ms: the time by which it expires.
         decode: a site's codec; None decodes only what needs no signature.
     """
-    tag, flags, _, _, deadline_ms, _ = unpack_header(record)
+    value_type, flags, _, _, deadline_ms, _ = unpack_header(record)
     expires_ms = max(deadline_ms - now_ms, 0) if deadline_ms else None
     size_bytes = len(record) - HEADER_BYTES
-    kind = _KINDS.get(tag, f"type {tag}")
+    kind = _KINDS.get(value_type, f"type {value_type}")
     return DisplayedValue(kind, size_bytes, expires_ms, bool(flags & Flag.EVICTABLE), (decode or _decode)(record))
 
 
 def _decode(record: bytes) -> Any:
-    tag, flags = record[0], record[1]
-    load = _LOADERS.get(tag)
+    value_type, flags = record[TYPE_AT], record[FLAGS_AT]
+    load = _LOADERS.get(value_type)
     if load is None:
         return NOT_READ
     try:

@@ -12,7 +12,7 @@ from django_keyspace.exceptions import DamagedStore, KeyspaceError, WrongType, e
 from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, damage_warning
 from django_keyspace.operations import Call, Expire
 from django_keyspace.operations.collections import ADD_COMMANDS, collection_call
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, deadline_of
+from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of
 
 Words = Sequence[bytes]
 _PORTION_WORDS: Final = 2000
@@ -32,7 +32,7 @@ class _DamagedCollection(Exception):
 
 def is_collection(record: bytes) -> bool:
     """Return whether a record is a hash, set, sorted set or list."""
-    return record[0] in COLLECTION_TYPES
+    return record[TYPE_AT] in COLLECTION_TYPES
 
 
 def read_portion(database: Database, key: bytes, type_name: str, cursor: bytes) -> tuple[int, bytes, Words]:
@@ -145,10 +145,10 @@ def copy_collections(source: Database, writer: CollectionWriter, keys: Iterable[
             record = source.get(key)
             if record is None or not is_collection(record):
                 break
-            type_name, revisions = COLLECTION_TYPES[record[0]], set[int]()
+            type_name, revisions = COLLECTION_TYPES[record[TYPE_AT]], set[int]()
             words = _words(portions(source, key, type_name), revisions, may_change=attempt == _ATTEMPTS)
             try:
-                writer.put(key, type_name, words, record[1] & int(Flag.EVICTABLE), deadline_of(record)[0])
+                writer.put(key, type_name, words, record[FLAGS_AT] & int(Flag.EVICTABLE), deadline_of(record)[0])
             except CollectionChanged:
                 continue
             except _DamagedCollection:

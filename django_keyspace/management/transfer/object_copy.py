@@ -19,7 +19,7 @@ from django_keyspace.kv.persistence.ordered_encoding import read_ordered
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, call_for, fingerprint
 from django_keyspace.operations import Call
-from django_keyspace.store.record import Tag, payload_of, revision_of, unchanged
+from django_keyspace.store.record import ValueType, payload_of, revision_of, unchanged
 
 OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA = b"r", b"i", b"u", b"s", b"m"
 _LAYOUT, _FIELDS = b"layout", b"fields"
@@ -145,7 +145,7 @@ class ModelCopy:
             if len(trusted) == len(ours["indexes"]):
                 return trusted
             ours["indexes"] |= {name: BUILDING for name in ours["indexes"] if name not in trusted}
-            value = (int(Tag.MSGPACK), 0, msgpack.packb(ours))
+            value = (int(ValueType.MSGPACK), 0, msgpack.packb(ours))
             if self.target.execute("cas", self.target.number, unchanged(key, record), value, None)[0]:
                 self._report(
                     f"the source {reason}. Run keyspace_reindex on the target. Until then, queries scan all objects "

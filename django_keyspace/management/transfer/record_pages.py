@@ -10,7 +10,7 @@ from typing import Any, Final
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, error_from_code
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call, payload_bytes_of
 from django_keyspace.operations.range_scans import RangeScan
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, payload_of, unchanged, unpack_header
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, Flag, ValueType, payload_of, unchanged, unpack_header
 from django_keyspace.store.tag_records import RESERVED_PREFIX, is_tagged
 
 BATCH_BYTES_MAX: Final = 1024 * 1024
@@ -60,15 +60,15 @@ class Database:
             record = self.get(key)
             if record is not None and int(payload_of(record)) >= least:
                 return
-            if self.execute("cas", self.number, unchanged(key, record), (int(Tag.INTEGER), flags, b"%d" % least), None)[
-                0
-            ]:
+            if self.execute(
+                "cas", self.number, unchanged(key, record), (int(ValueType.INTEGER), flags, b"%d" % least), None
+            )[0]:
                 return
 
 
 def is_lease(record: bytes) -> bool:
     """Return whether a record is a lock, or another claim that a running process holds."""
-    return bool(record[1] & Flag.LEASE)
+    return bool(record[FLAGS_AT] & Flag.LEASE)
 
 
 def belongs_to_tags(key: bytes, record: bytes) -> bool:
@@ -78,9 +78,10 @@ def belongs_to_tags(key: bytes, record: bytes) -> bool:
 
 def fingerprint(record: bytes) -> bytes:
     """Return a hash of a record's type, flags, deadline and payload. A copy has the same one, unlike its revision."""
-    tag, flags, checksum, _, deadline_ms, _ = unpack_header(record)
+    value_type, flags, checksum, _, deadline_ms, _ = unpack_header(record)
     return blake2b(
-        b"%d %d %d %d " % (tag, flags & ~_OVERLAID, checksum, deadline_ms) + record[HEADER_BYTES:], digest_size=16
+        b"%d %d %d %d " % (value_type, flags & ~_OVERLAID, checksum, deadline_ms) + record[HEADER_BYTES:],
+        digest_size=16,
     ).digest()
 
 
@@ -102,9 +103,9 @@ def intact(rows: Iterable[tuple[bytes, bytes]], warnings: list[str]) -> Iterator
 
 def call_for(database: int, key: bytes, record: bytes, presence: str = "always") -> Call:
     """Return the write that recreates a record with its type, flags and deadline. Raises :class:`DamagedStore`."""
-    tag, flags, _, _, deadline_ms, _ = unpack_header(record)
+    value_type, flags, _, _, deadline_ms, _ = unpack_header(record)
     expire = ("at", deadline_ms) if deadline_ms else None
-    return ("set", database, key, (tag, flags & ~_OVERLAID, payload_of(record)), expire, presence)
+    return ("set", database, key, (value_type, flags & ~_OVERLAID, payload_of(record)), expire, presence)
 
 
 def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:

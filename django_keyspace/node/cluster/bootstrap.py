@@ -384,7 +384,3 @@ async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Ide
             identity.cluster,
         )
         return identity
-
-
-Seeker = Applicant  # former name
-Founding = Bootstrap  # former name

@@ -235,7 +235,3 @@ class DuplicateMembers:
             for member, (history, since_s, last_s) in self._seen.items()
             if now_s - last_s < DOUBLE_S and last_s - since_s > SILENCE_S
         }
-
-
-Doubles = DuplicateMembers  # former name
-Place = StartHistory  # former name

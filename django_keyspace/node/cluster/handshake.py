@@ -281,7 +281,3 @@ class IncomingHandshake:
         self._expected = lambda one: peer_proof(one, _DIALLER, nonces, nodes, peer.cluster)
         proof, *more = (peer_proof(one, _ACCEPTOR, nonces, nodes, own.cluster) for one in secrets_of(secret))
         return replace(own, nonce=nonces[1], proof=proof, more_proofs=tuple(more))
-
-
-Dialling = OutgoingHandshake  # former name
-Accepting = IncomingHandshake  # former name

@@ -150,6 +150,3 @@ def move_member(members: Changes, member: str, address: str) -> None:
             logger.info("Node %s has moved to %s", member, address)
 
     members.change(Change(MOVE, member, member_info(name_of(member), address)), done)
-
-
-Reception = JoinHandler  # former name

@@ -47,6 +47,3 @@ class JoiningConnection(asyncio.Protocol):
             error = NoLeader(f"Node {self._name} is waiting for the other nodes of its cluster. Nothing was done.")
             transport.write(Encoder(HELLO_BYTES_MAX).encode((CONNECTION_ID, error.code, str(error))))
             transport.close()
-
-
-Doorway = JoiningConnection  # former name

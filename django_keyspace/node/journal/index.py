@@ -110,6 +110,3 @@ class LogIndex:
             del column[at:]
         del self.changes[bisect_left(self.changes, index) :]
         self.start = min(self.start, index)  # only while reading a journal whose first files were removed
-
-
-Place = RecordPosition  # former name

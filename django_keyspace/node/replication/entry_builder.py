@@ -187,6 +187,3 @@ def _refusal_of(call: Call, error: KeyspaceError) -> KeyspaceError:
         "The store has no room for the retry of a write, and an earlier attempt may still be applied. Read the keys to see the "
         "result."
     )
-
-
-Packer = EntryBuilder  # former name

@@ -126,4 +126,3 @@ _PUBLIC: Final[tuple[tuple[type[Exception], type[KeyspaceError]], ...]] = (
     (consensus.ChangeRefused, ChangeRefused),
     (consensus.TransferRefused, ChangeRefused),
 )
-Directory = MemberDirectory  # former name

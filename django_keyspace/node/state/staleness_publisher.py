@@ -325,6 +325,3 @@ def standalone_publisher(
         }
 
     return StalenessPublisher(folder, seen, scheduler, ALONE_INTERVAL_MS, facts, group_id(config.replica_group))
-
-
-Seen = StorePosition  # former name

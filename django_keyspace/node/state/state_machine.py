@@ -326,6 +326,3 @@ class Machine:
             logger.warning("The previous store could not be marked as retired: %s", error)
         store.end(_REPLACED.format(path=path), clean=False)
         forget_store(store)
-
-
-Plan = EvictionPlan  # former name

@@ -55,10 +55,12 @@ def write(
 ) -> Any:
     """Run a command that writes. ``flags`` and ``expire`` are as for ``incr``."""
     if name == "reclaim":
-        if is_lost := len(words[1]) == pages.ID_BYTES and pages.is_lost(context.txn, context.store, database, *words):
+        if is_lost := len(words[1]) == pages.ID_BYTES and pages.is_lost(
+            context.txn, context.environment, database, *words
+        ):
             pages.free(context, database, words[1])
         return int(is_lost)
-    scope = Scope(context.txn, context.store, context.log_time_ms, database, seed)
+    scope = Scope(context.txn, context.environment, context.log_time_ms, database, seed)
     try:
         result = _run(scope, name, words)
         for collection in scope.opened.values():
@@ -112,6 +114,6 @@ def _run(scope: Scope, name: str, words: Sequence[bytes]) -> Any:
         raise
     except (TypeError, ValueError, LookupError, UnpackException) as error:
         reraise_interrupt(error)
-        # A client can store any bytes under a collection's tag. That must not stop the nodes that apply the command.
+        # A client can store any bytes under a collection's type. That must not stop the nodes that apply the command.
         raise WrongType("The value under the key is not a valid collection. Nothing was changed.") from error
     return result

@@ -30,14 +30,23 @@ from django_keyspace.operations.collections import (
 )
 from django_keyspace.store.collections import pages
 from django_keyspace.store.collections.tree import Chunk, Pages, Tree
-from django_keyspace.store.record import COLLECTION_TYPES, HEADER_BYTES, Flag, Tag, deadline_of, payload_of
+from django_keyspace.store.record import (
+    COLLECTION_TYPES,
+    FLAGS_AT,
+    HEADER_BYTES,
+    TYPE_AT,
+    Flag,
+    ValueType,
+    deadline_of,
+    payload_of,
+)
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.write_transaction import WriteContext
 
 FORMAT: Final = 1
-HASH, SET, ZSET, LIST = int(Tag.HASH), int(Tag.SET), int(Tag.ZSET), int(Tag.LIST)
+HASH, SET, ZSET, LIST = int(ValueType.HASH), int(ValueType.SET), int(ValueType.ZSET), int(ValueType.LIST)
 _HEAD: Final = struct.Struct("<8sBQQQI")
 _NO_ID: Final = bytes(pages.ID_BYTES)
 _CHECKSUM: Final = struct.Struct("<I")
@@ -56,7 +65,7 @@ def length_of(record: bytes) -> int:
 
 def size_of(record: bytes) -> int:
     """Return the bytes of any record, including the pages of a collection."""
-    return len(record) + _head_of(record)[3] if record[1] & _PAGED else len(record)
+    return len(record) + _head_of(record)[3] if record[FLAGS_AT] & _PAGED else len(record)
 
 
 def roots_of(record: bytes) -> list[bytes]:
@@ -67,7 +76,7 @@ def roots_of(record: bytes) -> list[bytes]:
 
 
 def _head_of(record: bytes) -> tuple[bytes, int, int, int, int, int]:
-    if record[0] not in COLLECTION_TYPES or len(record) < HEADER_BYTES + _HEAD.size:
+    if record[TYPE_AT] not in COLLECTION_TYPES or len(record) < HEADER_BYTES + _HEAD.size:
         return _NO_ID, 0, 0, 0, 0, 0
     return _HEAD.unpack_from(record, HEADER_BYTES)
 
@@ -113,19 +122,19 @@ class Scope:
         self.txn = None
         self.opened.clear()
 
-    def open(self, key: bytes, tag: int) -> Collection:
+    def open(self, key: bytes, value_type: int) -> Collection:
         """Return the collection under a key, which is empty if the key is missing. Raises :class:`WrongType`."""
         collection = self.opened.get(key)
         if collection is None:
             record = self.live_record(key)
-            if record is not None and (record[0] != tag or _head_of(record)[1] != FORMAT):
-                raise WrongType(f"The value under the key is not a {_NAMES[tag]}. Nothing was changed.")
-            collection = self.opened[key] = Collection(self, key, tag, record)
+            if record is not None and (record[TYPE_AT] != value_type or _head_of(record)[1] != FORMAT):
+                raise WrongType(f"The value under the key is not a {_NAMES[value_type]}. Nothing was changed.")
+            collection = self.opened[key] = Collection(self, key, value_type, record)
         return collection
 
-    def overwrite(self, key: bytes, tag: int) -> Collection:
+    def overwrite(self, key: bytes, value_type: int) -> Collection:
         """Return an empty collection that takes the place of whatever the key holds."""
-        collection = self.opened[key] = Collection(self, key, tag, None)
+        collection = self.opened[key] = Collection(self, key, value_type, None)
         collection.is_changed = True
         return collection
 
@@ -135,9 +144,9 @@ class Scope:
         record: bytes | None = txn.get(key, None, store.databases[self.database])
         if record is None or 0 < deadline_of(record)[0] <= self.now_ms:
             return None
-        if record[0] not in COLLECTION_TYPES:
-            return None if record[0] == Tag.PLACEHOLDER and record[1] & Flag.LEASE else record
-        if record[1] & _PAGED and not pages.owns(txn, store, self.database, key, record):
+        if record[TYPE_AT] not in COLLECTION_TYPES:
+            return None if record[TYPE_AT] == ValueType.PLACEHOLDER and record[FLAGS_AT] & Flag.LEASE else record
+        if record[FLAGS_AT] & _PAGED and not pages.owns(txn, store, self.database, key, record):
             return None
         if store.usage.scores is not None:
             store.usage.note_read(self.database, key)
@@ -178,7 +187,7 @@ class Scope:
     def read_page(self, collection_id: bytes, number: int, is_counted: bool) -> bytes:
         """Return the bytes of a page. Raises :class:`InvalidArgument` at the limit."""
         row = pages.row_of(pages.address_of(self.database, collection_id), number)
-        packed = checked_page(self.txn.get(row, None, self.store.deadlines))
+        packed = checked_page(self.txn.get(row, None, self.store.pages))
         if packed is None:
             if collection_id == _NO_ID:
                 raise LookupError("a record without pages names one")
@@ -231,17 +240,17 @@ class Collection:
         length: the number of members. A command that changes the trees must call :meth:`changed`.
     """
 
-    __slots__ = ("_id", "_key", "_pages", "_roots", "_scope", "_trees", "is_changed", "length", "record", "tag")
+    __slots__ = ("_id", "_key", "_pages", "_roots", "_scope", "_trees", "is_changed", "length", "record", "value_type")
 
-    def __init__(self, scope: Scope, key: bytes, tag: int, record: bytes | None) -> None:
-        self._scope, self._key, self.tag, self.record = scope, key, tag, record
+    def __init__(self, scope: Scope, key: bytes, value_type: int, record: bytes | None) -> None:
+        self._scope, self._key, self.value_type, self.record = scope, key, value_type, record
         self._trees: list[Tree | None] = [None, None]
         self._roots = [b"", b""]
         self._id, self.length, page_bytes, next_page = _NO_ID, 0, 0, 0
         if record is not None:
             self._id, _, self.length, page_bytes, next_page, _ = _HEAD.unpack_from(record, HEADER_BYTES)
             self._roots = roots_of(record)
-            if not record[1] & _PAGED:
+            if not record[FLAGS_AT] & _PAGED:
                 self._id, page_bytes, next_page = _NO_ID, 0, 0
         self._pages = Pages(partial(scope.read_page, self._id), next_page, page_bytes)
         self.is_changed = False
@@ -250,7 +259,7 @@ class Collection:
     def tree(self) -> Tree:
         """The fields of a hash, the members of a set, the items of a list, or the scores of a sorted set by member."""
         tree = self._trees[0]
-        return self._open_tree(0, self.tag in (HASH, ZSET)) if tree is None else tree
+        return self._open_tree(0, self.value_type in (HASH, ZSET)) if tree is None else tree
 
     @property
     def by_score(self) -> Tree:
@@ -270,7 +279,7 @@ class Collection:
 
     def _open_tree(self, index: int, has_values: bool) -> Tree:
         tree = self._trees[index] = Tree(
-            self._pages, self._roots[index], is_sorted=self.tag != LIST, has_values=has_values
+            self._pages, self._roots[index], is_sorted=self.value_type != LIST, has_values=has_values
         )
         return tree
 
@@ -294,11 +303,11 @@ class Collection:
             if stored is not None:
                 context.drop(database, key, stored)
             return
-        flags = (flags if record is None else record[1]) & _KEPT_FLAGS
+        flags = (flags if record is None else record[FLAGS_AT]) & _KEPT_FLAGS
         collection_id, changes = _NO_ID, self._pages
         if changes.size_bytes:
             flags |= _PAGED
-            if record is not None and record[1] & _PAGED:
+            if record is not None and record[FLAGS_AT] & _PAGED:
                 collection_id, stored = self._id, pages.without_pages(record)
             else:
                 collection_id = pages.unused_id(context, database, key)
@@ -306,10 +315,10 @@ class Collection:
             self._write_pages(context, pages.address_of(database, collection_id))
         first, second = self._roots
         head = _HEAD.pack(collection_id, FORMAT, self.length, changes.size_bytes, changes.next_number, len(first))
-        context.put(database, key, self.tag, flags, head + first + second, deadline_ms, stored)
+        context.put(database, key, self.value_type, flags, head + first + second, deadline_ms, stored)
 
     def _write_pages(self, context: WriteContext, address: bytes) -> None:
-        txn, handle = context.txn, context.store.deadlines
+        txn, handle = context.txn, context.environment.pages
         for number, packed in self._pages.writes.items():
             row = pages.row_of(address, number)
             if packed is None:

@@ -103,17 +103,17 @@ def hincrbyfloat(scope: Scope, words: Words) -> bytes:
     return total
 
 
-def random_members(tag: int, with_values: bytes | None, scope: Scope, words: Words) -> Any:
+def random_members(value_type: int, with_values: bytes | None, scope: Scope, words: Words) -> Any:
     """Run ``HRANDFIELD``, ``SRANDMEMBER`` or ``ZRANDMEMBER``, given the option that asks for values."""
     if with_values is None and len(words) > 2:
         raise syntax_error()
     count = integer_of(words[1]) if len(words) > 1 else 1
     if [word.lower() for word in words[2:]] not in ([], [with_values]):
         raise syntax_error()
-    collection = scope.open(words[0], tag)
+    collection = scope.open(words[0], value_type)
     drawn: list[Any] = []
     for member, value in map(collection.tree.entry, scope.draw(collection.length, count)):
-        scope.count_reply(1, len(member) + (len(value) if tag == HASH and len(words) > 2 else 0))
+        scope.count_reply(1, len(member) + (len(value) if value_type == HASH and len(words) > 2 else 0))
         drawn.append((member, value) if len(words) > 2 else member)
     return drawn if len(words) > 1 else next(iter(drawn), None)
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.operations import Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import HEADER_BYTES, Flag
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -51,7 +51,7 @@ def id_of(record: bytes) -> bytes:
 
 def owns(txn: Any, store: Environment, database: int, key: bytes, record: bytes) -> bool:
     """Return whether the pages that a record names exist, and belong to its key."""
-    return bool(txn.get(OWNERS + _DATABASE.pack(database) + id_of(record), None, store.deadlines) == key)
+    return bool(txn.get(OWNERS + _DATABASE.pack(database) + id_of(record), None, store.pages) == key)
 
 
 def unused_id(context: WriteContext, database: int, key: bytes) -> bytes:
@@ -59,29 +59,29 @@ def unused_id(context: WriteContext, database: int, key: bytes) -> bytes:
     candidate = b"%d %d " % (context.revision, context.log_time_ms) + key
     while True:
         candidate = blake2b(candidate, digest_size=ID_BYTES).digest()
-        if context.txn.get(OWNERS + address_of(database, candidate), None, context.store.deadlines) is None:
+        if context.txn.get(OWNERS + address_of(database, candidate), None, context.environment.pages) is None:
             return candidate
 
 
 def set_owner(context: WriteContext, database: int, collection_id: bytes, key: bytes) -> None:
     """Record a key as the owner of an id's pages."""
-    context.txn.put(OWNERS + address_of(database, collection_id), key, db=context.store.deadlines)
+    context.txn.put(OWNERS + address_of(database, collection_id), key, db=context.environment.pages)
 
 
 def without_pages(record: bytes) -> bytes:
     """Return a record's header without :attr:`Flag.PAGED`, so that replacing or dropping it frees nothing."""
-    return bytes((record[0], record[1] & ~_PAGED)) + record[2:HEADER_BYTES]
+    return bytes((record[TYPE_AT], record[FLAGS_AT] & ~_PAGED)) + record[2:HEADER_BYTES]
 
 
 def free_record(context: WriteContext, database: int, key: bytes, record: bytes) -> None:
     """Delete the pages of a record that is being deleted or overwritten."""
-    if owns(context.txn, context.store, database, key, record):
+    if owns(context.txn, context.environment, database, key, record):
         free(context, database, id_of(record))
 
 
 def free(context: WriteContext, database: int, collection_id: bytes = b"") -> None:
     """Delete the pages of a collection, or those of a whole database."""
-    cursor = context.txn.cursor(context.store.deadlines)
+    cursor = context.txn.cursor(context.environment.pages)
     for kind in (OWNERS, PAGES):
         prefix = kind + address_of(database, collection_id)
         found = cursor.set_range(prefix)
@@ -94,15 +94,15 @@ def free(context: WriteContext, database: int, collection_id: bytes = b"") -> No
 
 def has_any(txn: Any, store: Environment) -> bool:
     """Return whether any collection of the store has pages."""
-    return bool(txn.cursor(store.deadlines).set_range(OWNERS))
+    return bool(txn.cursor(store.pages).set_range(OWNERS))
 
 
 def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_id: bytes) -> bool:
     """Return whether a key owns the pages of an id, although its record does not name them."""
-    if txn.get(OWNERS + address_of(database, collection_id), None, store.deadlines) != key:
+    if txn.get(OWNERS + address_of(database, collection_id), None, store.pages) != key:
         return False
     record = txn.get(key, None, store.databases[database])
-    return record is None or not record[1] & _PAGED or id_of(record) != collection_id
+    return record is None or not record[FLAGS_AT] & _PAGED or id_of(record) != collection_id
 
 
 class LostPages:
@@ -117,7 +117,7 @@ class LostPages:
     def find(self, txn: Any, store: Environment) -> list[Call]:
         """Return the operations that free the lost pages among the next collections."""
         lost: list[Call] = []
-        cursor = txn.cursor(store.deadlines)
+        cursor = txn.cursor(store.pages)
         rows, self._start = cursor if cursor.set_range(self._start) else (), OWNERS
         for seen, (row, key) in enumerate(rows):
             if not row.startswith(OWNERS):

@@ -11,7 +11,7 @@ from django_keyspace.store.collections import pages
 from django_keyspace.store.collections.collection import LIST, ZSET, checked_page, length_of, roots_of, size_of
 from django_keyspace.store.collections.sorted_sets import sort_key
 from django_keyspace.store.collections.tree import Node, is_branch
-from django_keyspace.store.record import Flag
+from django_keyspace.store.record import FLAGS_AT, TYPE_AT, Flag
 
 if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
@@ -28,7 +28,7 @@ class SalvagedCollections:
 
     def note(self, database: int, key: bytes, record: bytes) -> None:
         """Note a record that was copied to the new store."""
-        if record[1] & Flag.PAGED:
+        if record[FLAGS_AT] & Flag.PAGED:
             self._keys[pages.address_of(database, pages.id_of(record)) + key] = database, key
 
     def intact_pages(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
@@ -44,7 +44,7 @@ class SalvagedCollections:
         for name, (database, key) in self._keys.items():
             address = name[: pages.ADDRESS_BYTES]
             record = context.txn.get(key, None, context.databases[database])
-            if record is None or not record[1] & Flag.PAGED or not address.endswith(pages.id_of(record)):
+            if record is None or not record[FLAGS_AT] & Flag.PAGED or not address.endswith(pages.id_of(record)):
                 continue  # a later record has replaced it
             if address not in owned and _is_whole(context, address, record):
                 pages.set_owner(context, database, pages.id_of(record), key)
@@ -64,7 +64,7 @@ def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
 
     def leaves(node: Node, count: int, low: bytes, high: bytes | None) -> Iterator[Node]:
         if not is_branch(node):
-            is_placed = record[0] == LIST or (low <= node[0][0] and (high is None or node[0][-1] < high))
+            is_placed = record[TYPE_AT] == LIST or (low <= node[0][0] and (high is None or node[0][-1] < high))
             if len(node[0]) != count or not is_placed:
                 raise LookupError
             yield node
@@ -72,7 +72,7 @@ def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
         if sum(node[2]) != count:
             raise LookupError
         for start, end, number, below in zip([low, *node[0][1:]], [*node[0][1:], high], *node[1:], strict=True):
-            packed = checked_page(context.txn.get(pages.row_of(address, number), None, context.store.deadlines))
+            packed = checked_page(context.txn.get(pages.row_of(address, number), None, context.environment.pages))
             if packed is None or number in sizes:
                 raise LookupError
             sizes[number] = len(packed)
@@ -80,7 +80,7 @@ def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
 
     trees = [leaves(unpackb(root), length_of(record), b"", None) for root in roots_of(record) if root]
     try:
-        sums = {sum(_fingerprint(leaf) if record[0] == ZSET else 0 for leaf in tree) for tree in trees}
+        sums = {sum(_fingerprint(leaf) if record[TYPE_AT] == ZSET else 0 for leaf in tree) for tree in trees}
     except LookupError:
         return False
     return len(sums) == 1 and len(record) + sum(sizes.values()) == size_of(record)

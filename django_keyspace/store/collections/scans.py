@@ -15,7 +15,7 @@ from django_keyspace.protocol.redis_patterns import Pattern
 from django_keyspace.store.collections.collection import HASH, LIST, ZSET, Collection, Scope
 from django_keyspace.store.collections.tree import separator_between
 from django_keyspace.store.collections.words import integer_of, score_text, syntax_error
-from django_keyspace.store.record import COLLECTION_TYPES, revision_of
+from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, revision_of
 
 _PART_BYTES: Final = 2**20
 _COUNT_DEFAULT: Final = 100
@@ -24,9 +24,9 @@ _CURSOR_BYTES_MAX: Final = 250
 _CURSOR_DIGITS_MAX: Final = 640
 
 
-def scan(tag: int, scope: Scope, words: Sequence[bytes]) -> list[Any]:
+def scan(value_type: int, scope: Scope, words: Sequence[bytes]) -> list[Any]:
     """Run the scan of a type."""
-    start_key, collection = _key_of(words[1]), scope.open(words[0], tag)
+    start_key, collection = _key_of(words[1]), scope.open(words[0], value_type)
     if not collection.length:
         return [b"0", []]
     count, matches = _COUNT_DEFAULT, None
@@ -49,25 +49,32 @@ def portion(scope: Scope, words: Sequence[bytes]) -> list[Any] | None:
     record = scope.live_record(words[0])
     if record is None:
         return None
-    if record[0] not in COLLECTION_TYPES:
+    if record[TYPE_AT] not in COLLECTION_TYPES:
         raise WrongType("The value under the key is not a collection.")
-    collection = scope.open(words[0], record[0])
-    start = max(integer_of(words[1]), 0) if collection.tag == LIST else collection.tree.rank(_key_of(words[1]))
+    collection = scope.open(words[0], record[TYPE_AT])
+    start = max(integer_of(words[1]), 0) if collection.value_type == LIST else collection.tree.rank(_key_of(words[1]))
     cursor, rows = _part(scope, collection, start, PAGE_ROWS_MAX)
-    step = -1 if collection.tag == ZSET else 1
-    return [COLLECTION_TYPES[record[0]], revision_of(record)[0], cursor, [word for row in rows for word in row[::step]]]
+    step = -1 if collection.value_type == ZSET else 1
+    return [
+        COLLECTION_TYPES[record[TYPE_AT]],
+        revision_of(record)[0],
+        cursor,
+        [word for row in rows for word in row[::step]],
+    ]
 
 
 def _part(scope: Scope, collection: Collection, start: int, count: int) -> tuple[bytes, list[tuple[bytes, ...]]]:
     """Return the next cursor, and about ``count`` members from a position on, each with its value or score."""
     rows: list[tuple[bytes, ...]] = []
-    tag, size_bytes = collection.tag, 0
+    value_type, size_bytes = collection.value_type, 0
     for keys, values in collection.tree.chunks(start, collection.length):
-        columns = [keys, values] if tag == HASH else [keys, map(score_text, values)] if tag == ZSET else [keys]
+        columns = (
+            [keys, values] if value_type == HASH else [keys, map(score_text, values)] if value_type == ZSET else [keys]
+        )
         for row in zip(*columns, strict=True):
             row_bytes = sum(map(len, row))
             if rows and (len(rows) >= count or size_bytes + row_bytes > _PART_BYTES):
-                if tag == LIST:
+                if value_type == LIST:
                     return b"%d" % (start + len(rows)), rows
                 if len(separator := separator_between(rows[-1][0], row[0])) <= _CURSOR_BYTES_MAX:
                     return b"%d" % int.from_bytes(b"\1" + separator), rows

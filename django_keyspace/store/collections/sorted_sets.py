@@ -17,6 +17,7 @@ from django_keyspace.store.collections.collection import SET, ZSET, Collection, 
 from django_keyspace.store.collections.hashes import Words, random_members
 from django_keyspace.store.collections.scans import scan
 from django_keyspace.store.collections.words import count_of, integer_of, score_of, span_of, syntax_error
+from django_keyspace.store.record import TYPE_AT
 
 _DOUBLE: Final = struct.Struct(">d")
 _SCORE_BYTES: Final = _DOUBLE.size
@@ -214,7 +215,7 @@ def _combine(name: str, scope: Scope, words: Words) -> int:
     if number > len(words) - 2:
         raise syntax_error()
     records = [(key, scope.live_record(key)) for key in words[2 : 2 + number]]
-    sources = [scope.open(key, SET if record and record[0] == SET else ZSET) for key, record in records]
+    sources = [scope.open(key, SET if record and record[TYPE_AT] == SET else ZSET) for key, record in records]
     weights, aggregate = _combining_options(words[2 + number :], number)
     scores: dict[bytes, float] = {}
     # Smallest first, as in Redis: the order of additions can change a sum.
@@ -230,7 +231,7 @@ def _combine(name: str, scope: Scope, words: Words) -> int:
             chunks = source.tree.chunks(0, source.length)
             rows = [row for keys, values in chunks for row in zip(keys, values or keys, strict=True)]
         for member, value in rows:
-            score = weight if source.tag == SET else weight * value
+            score = weight if source.value_type == SET else weight * value
             if name == "zunionstore" and isnan(score):
                 score = 0.0
             score = aggregate(scores[member], score) if member in scores else score

@@ -19,7 +19,7 @@ _PAUSE_S_MAX: Final = 0.005
 _records = threading.local()
 
 
-def run_apart(work: Callable[[], T]) -> T:
+def run_in_thread(work: Callable[[], T]) -> T:
     """Run a function in a new thread and wait for it.
 
     Arguments:
@@ -61,7 +61,7 @@ def run_apart(work: Callable[[], T]) -> T:
 
 
 def _keep(record: logging.LogRecord) -> bool:
-    """Defer a log record if its thread was started by :func:`run_apart`."""
+    """Defer a log record if its thread was started by :func:`run_in_thread`."""
     kept = getattr(_records, "kept", None)
     if kept is None:
         return True

@@ -22,7 +22,7 @@ from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import StorageError
 from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.concurrency.exit_guard import ends_without_notice
-from django_keyspace.store.concurrency.signal_safe_thread import run_apart
+from django_keyspace.store.concurrency.signal_safe_thread import run_in_thread
 from django_keyspace.store.errors import advice
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE
@@ -188,12 +188,12 @@ class Checkpoints:
         environment = self._environment
         try:
             previous = read_checkpoint(self._path)
-            captured = run_apart(self._capture)
+            captured = run_in_thread(self._capture)
             environment.sync()
             if captured is None or self._folder.has_failed_sync() or self._folder.identity() != environment.identity:
                 return False
             checkpoint, written_bytes = captured
-            run_apart(lambda: save_checkpoint(self._path, checkpoint, previous))
+            run_in_thread(lambda: save_checkpoint(self._path, checkpoint, previous))
         except OSError as error:
             reraise_interrupt(error)
             raise StorageError(f"{self._path} cannot be written: {error.strerror}. {advice(error.errno)}") from error

@@ -21,7 +21,7 @@ from django_keyspace.store.files.damaged_file import (
     pages_tree,
     record_trees,
 )
-from django_keyspace.store.record import HEADER_BYTES, META_KEY, Flag, content_of
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, META_KEY, Flag, content_of
 
 _DAMAGED = "Pages of the store are missing or overwritten."
 
@@ -43,12 +43,12 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
                 if not record or len(record) < HEADER_BYTES or content_of(record)[2] != crc32(record[HEADER_BYTES:]):
                     damaged.append((database, key))
                     continue
-                if record[1] & Flag.PAGED:
+                if record[FLAGS_AT] & Flag.PAGED:
                     address = pages.address_of(database, pages.id_of(record))
                     if owners.get(address) == key and len(record) + sizes[address] != size_of(record):
                         damaged.append((database, key))
                         continue
-                kept += not record[1] & Flag.EVICTABLE
+                kept += not record[FLAGS_AT] & Flag.EVICTABLE
     except (lmdb.CorruptedError, struct.error) as error:
         raise DamagedStore(_DAMAGED) from error
     return damaged, kept == kept_counts(catalogue).total()  # a damaged record's own flags prove nothing

@@ -46,7 +46,7 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
         return None
     cutoff, first = _PROGRESS.unpack_from(progress)
     context.changed, visits_left = True, records_max * _VISITS_PER_DELETE
-    for database in sorted(evictable_counts(txn, context.store)):
+    for database in sorted(evictable_counts(txn, context.environment)):
         if database < first:
             continue
         cursor = txn.cursor(context.databases[database])

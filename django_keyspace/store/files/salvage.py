@@ -35,12 +35,12 @@ from django_keyspace.store.files.open_elsewhere import is_present
 from django_keyspace.store.files.startup import open_environment
 from django_keyspace.store.key_limit import STORED_KEY_BYTES_MAX
 from django_keyspace.store.options import Counters, StoreOptions
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, revision_of, unpack_header
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, Flag, ValueType, revision_of, unpack_header
 from django_keyspace.store.sequences import skip_blocks
 from django_keyspace.store.write_transaction import WriteContext
 
 _MODEL_KEY: Final = re.compile(rb"[a-z][^\0]+\0").match
-_TAGS: Final = frozenset(Tag)
+_TYPES: Final = frozenset(ValueType)
 _GUESS: Final = (
     "Nothing was saved. Restore a backup, or add --guess-databases, which may give one alias another's records."
 )
@@ -198,7 +198,7 @@ class _Salvage:
             for key, record in self._file.rows(tree, gaps):
                 if record is None or not _is_intact(key, record):
                     gaps.append((key, key + b"\0"))
-                elif record[1] & Flag.EVICTABLE:
+                elif record[FLAGS_AT] & Flag.EVICTABLE:
                     self._report.evictable += 1
                 elif (
                     self._is_synced
@@ -223,7 +223,7 @@ class _Salvage:
     def _unlinked(self) -> Iterator[Found]:
         for rows in self._file.scan(skips_free=self._is_synced):
             for key, record in rows:
-                if record is None or not _is_intact(key, record) or record[1] & Flag.EVICTABLE:
+                if record is None or not _is_intact(key, record) or record[FLAGS_AT] & Flag.EVICTABLE:
                     continue
                 kind = self._homes(key)
                 homes = [
@@ -241,10 +241,10 @@ class _Salvage:
             with environment.begin(write=True) as txn:
                 context, has_more = WriteContext(txn, environment, 0, 0), False
                 for database, key, record in found:
-                    tag, flags, _, context.revision, deadline_ms, _ = unpack_header(record)
+                    value_type, flags, _, context.revision, deadline_ms, _ = unpack_header(record)
                     stored, _ = context.find(database, key)
                     if stored is None or revision_of(stored)[0] < context.revision:
-                        context.put(database, key, tag, flags, record[HEADER_BYTES:], deadline_ms, stored)
+                        context.put(database, key, value_type, flags, record[HEADER_BYTES:], deadline_ms, stored)
                         self._collections.note(database, key, record)
                     if has_more := context.written_bytes > _COMMIT_BYTES:
                         break
@@ -277,5 +277,5 @@ def _is_key(key: bytes) -> bool:
 def _is_intact(key: bytes, record: bytes) -> bool:
     if not _is_key(key) or len(record) < HEADER_BYTES:
         return False
-    tag, _, checksum, revision, _, _ = unpack_header(record)
-    return tag in _TAGS and 0 < revision < 2**53 and checksum == crc32(record[HEADER_BYTES:])
+    value_type, _, checksum, revision, _, _ = unpack_header(record)
+    return value_type in _TYPES and 0 < revision < 2**53 and checksum == crc32(record[HEADER_BYTES:])

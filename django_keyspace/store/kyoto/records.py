@@ -11,7 +11,7 @@ from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.store.plain_values import plain_bytes, tag_of
-from django_keyspace.store.record import Tag, unchanged
+from django_keyspace.store.record import ValueType, unchanged
 from django_keyspace.store.replies import ReplyBudget
 
 T = TypeVar("T")
@@ -71,9 +71,9 @@ def increment(database: int, key: bytes, delta: N, origin: N | str, expire: Expi
     Arguments:
         origin: the number that a missing key counts from; ``"try"`` to require the key; ``"set"`` to store ``delta``.
     """
-    name, tag = ("incr", Tag.INTEGER) if isinstance(delta, int) else ("incr_float", Tag.FLOAT)
+    name, value_type = ("incr", ValueType.INTEGER) if isinstance(delta, int) else ("incr_float", ValueType.FLOAT)
     if origin == "set":
-        yield from ops.set(database, key, (int(tag), 0, repr(delta).encode()), expire, "always")
+        yield from ops.set(database, key, (int(value_type), 0, repr(delta).encode()), expire, "always")
         return delta
     total: N = yield name, database, key, delta, None if origin == "try" else origin, ("set", expire), 0
     return total

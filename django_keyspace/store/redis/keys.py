@@ -16,7 +16,7 @@ from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import Pattern
 from django_keyspace.store.collections import size_of
-from django_keyspace.store.record import COLLECTION_TYPES, deadline_of
+from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, deadline_of
 from django_keyspace.store.redis.protocol import OK, ErrorReply, Status
 from django_keyspace.store.redis.table import (
     ALL_KEYS,
@@ -64,7 +64,7 @@ def type_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 
 def _type_of(record: bytes) -> str:
-    return COLLECTION_TYPES.get(record[0], "string")
+    return COLLECTION_TYPES.get(record[TYPE_AT], "string")
 
 
 @command("rename", 3, "write", (1, 2, 1))
@@ -258,4 +258,4 @@ def memory(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     record = yield from ops.get(context.database, arguments[1])
     if record is None:
         return None
-    return len(arguments[1]) + (size_of(record) if record[0] in COLLECTION_TYPES else len(record))
+    return len(arguments[1]) + (size_of(record) if record[TYPE_AT] in COLLECTION_TYPES else len(record))

@@ -10,7 +10,7 @@ from django_keyspace.exceptions import NotANumber, WrongType
 from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import add_floats, float_text
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, unchanged, unpack_header
+from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, Flag, unchanged, unpack_header
 from django_keyspace.store.redis.errors import OVERFLOW, VALUE_ERRORS
 from django_keyspace.store.redis.protocol import OK, ErrorReply
 from django_keyspace.store.redis.table import (
@@ -42,7 +42,7 @@ def get(context: Context, arguments: Sequence[bytes]) -> Steps[bytes | None]:
 @command("mget", -2, "read", ALL_KEYS)
 def mget(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     records = yield from ops.get_many(context.database, tuple(arguments))
-    strings = (None if record and record[0] in COLLECTION_TYPES else record for record in records)
+    strings = (None if record and record[TYPE_AT] in COLLECTION_TYPES else record for record in records)
     return context.reply_budget().collect(map(context.data_of, strings))
 
 
@@ -168,8 +168,12 @@ def getex(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 def _replacing(context: Context, record: bytes | None, value: Value) -> Value:
     """Return a modified value, which stays protected from eviction if the old one was."""
-    tag, _, payload = value
-    return tag, context.flags if record is None else unpack_header(record)[1] & (EVICTABLE | int(Flag.LEASE)), payload
+    value_type, _, payload = value
+    return (
+        value_type,
+        context.flags if record is None else unpack_header(record)[1] & (EVICTABLE | int(Flag.LEASE)),
+        payload,
+    )
 
 
 def _modify(context: Context, key: bytes, default: bytes, change: Callable[[bytes], Value]) -> Steps[bytes]:

@@ -14,7 +14,7 @@ from typing import Final, Literal, TypeVar
 from django_keyspace.operations import Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import TYPE_AT, ValueType
 from django_keyspace.store.redis.protocol import ErrorReply, Request
 from django_keyspace.store.redis.values import EVICTABLE, data_of
 from django_keyspace.store.replies import ReplyBudget
@@ -69,7 +69,11 @@ class Context:
 
     def data_of(self, record: bytes | None) -> bytes | None:
         """Return the Redis string of a record, or None for a missing one."""
-        return None if record is None or record[0] == Tag.PLACEHOLDER else data_of(record, self.limits.value_bytes_max)
+        return (
+            None
+            if record is None or record[TYPE_AT] == ValueType.PLACEHOLDER
+            else data_of(record, self.limits.value_bytes_max)
+        )
 
     def reply_budget(self) -> ReplyBudget:
         """Return a new budget for a reply with many values."""

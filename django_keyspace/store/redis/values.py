@@ -6,8 +6,8 @@ from typing import Final
 
 from django_keyspace.operations import Value
 from django_keyspace.store.collections.words import float_text
-from django_keyspace.store.plain_values import is_integer, plain_bytes, tag_of, text_tag_of
-from django_keyspace.store.record import Flag, Tag, unpack_header
+from django_keyspace.store.plain_values import is_integer, plain_bytes, tag_of, text_type_of
+from django_keyspace.store.record import Flag, ValueType, unpack_header
 from django_keyspace.store.redis.errors import NOT_AN_INTEGER
 from django_keyspace.store.redis.protocol import ErrorReply
 
@@ -21,7 +21,7 @@ def value_of(data: bytes, flags: int = EVICTABLE) -> Value:
 
 def piece_of(data: bytes, flags: int = EVICTABLE) -> Value:
     """Return the value to store for a string that may be appended to: text or bytes."""
-    return text_tag_of(data), flags, data
+    return text_type_of(data), flags, data
 
 
 def data_of(record: bytes, bytes_max: int) -> bytes:
@@ -32,7 +32,7 @@ def data_of(record: bytes, bytes_max: int) -> bytes:
         bytes_max: the largest value that the node accepts.
     """
     data = plain_bytes(record, bytes_max)
-    return float_text(data.decode()) if unpack_header(record)[0] == Tag.FLOAT else data
+    return float_text(data.decode()) if unpack_header(record)[0] == ValueType.FLOAT else data
 
 
 def integer_of(data: bytes) -> int:
@@ -45,4 +45,4 @@ def integer_of(data: bytes) -> int:
 def float_value(text: bytes) -> Value:
     """Return the stored value for a sum: a float, in Python's notation unless that would lose digits."""
     short = repr(float(text))
-    return int(Tag.FLOAT), EVICTABLE, short.encode() if float_text(short) == text else text
+    return int(ValueType.FLOAT), EVICTABLE, short.encode() if float_text(short) == text else text

@@ -116,7 +116,7 @@ class Admission:
         incoming += self._expansion_bytes(context, calls)
         if incoming < self.room_bytes:
             return None  # nearly every write returns here; needs_plan() has the same check
-        incoming = max(incoming, context.store.page_bytes)
+        incoming = max(incoming, context.environment.page_bytes)
         used = self._measure_fill(context, incoming)
         if limit >> 6 <= incoming < limit:
             refusal = self._disk_refuses(used, incoming)
@@ -184,7 +184,7 @@ class Admission:
             The addresses to ``evict`` before the operations, and the result of :meth:`admit`.
         """
         incoming = max(
-            sum(map(incoming_bytes, calls)) + self._expansion_bytes(context, calls), context.store.page_bytes
+            sum(map(incoming_bytes, calls)) + self._expansion_bytes(context, calls), context.environment.page_bytes
         )
         if refuse_bytes < self._max_bytes and 2 * incoming > refuse_bytes and any(map(grows, calls)):
             # Besides its space in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
@@ -208,7 +208,7 @@ class Admission:
         if self._goal < used + incoming and incoming < self._limit:
             chosen, has_more = self._choose(context, used, incoming, generator)
             self._planned_ms = now_ms
-            self._planned_revision = context.store.read_meta(context.txn).revision
+            self._planned_revision = context.environment.read_meta(context.txn).revision
         refusal = self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
         if refusal is not None and refuse_bytes < self._max_bytes:
             refusal = NoSpace(
@@ -224,12 +224,12 @@ class Admission:
 
     def _measure_fill(self, context: WriteContext, incoming: int) -> int:
         """Return the store's fill in bytes, and note whether it leaves too little room."""
-        used = context.store.used_bytes(context.txn, has_written=context.changed)
-        self._watch_file(context.store.file_bytes)
+        used = context.environment.used_bytes(context.txn, has_written=context.changed)
+        self._watch_file(context.environment.file_bytes)
         # Other processes write too, so measure again after a quarter of the remaining room.
         self._step_bytes = min(max((self._goal - used) >> 2, _STEP_BYTES), self._limit >> 6)
         self._note_fill(used + incoming)
-        context.store.usage.begin(used, context.log_time_ms)
+        context.environment.usage.begin(used, context.log_time_ms)
         return used
 
     def _note_fill(self, used: int) -> None:
@@ -278,7 +278,7 @@ class Admission:
                 f"written. Store less, or {'make room on the disk' if limit < self._max_bytes else 'raise max_bytes'}."
             )
         what = "No evictable records are left."
-        if any(has_evictable(context, number) for number in context.store.databases):
+        if any(has_evictable(context, number) for number in context.environment.databases):
             what = "The remaining evictable records are held locks, which are never evicted."
         if limit < self._max_bytes:
             return NoSpace(
@@ -317,7 +317,7 @@ class Admission:
         for all that it adds and changes, and the file would grow by them.
         """
         # Each record touches one page, and its deadline entry another page that it shares with many.
-        changed = sum(map(written_keys, calls)) * context.store.page_bytes * 3 // 2
+        changed = sum(map(written_keys, calls)) * context.environment.page_bytes * 3 // 2
         target = max(
             _fill_before(self._limit + self._limit // 7 - incoming * 3 // 2, changed), (self._limit - incoming) // 4
         )
@@ -351,7 +351,7 @@ class Admission:
             context.touched += len(chosen)
             used -= sum(chosen.values())  # an estimate; the next measurement is exact
             if used + incoming > enough:
-                used = context.store.used_bytes(context.txn)
+                used = context.environment.used_bytes(context.txn)
             if used + incoming <= enough:
                 break
         return used, True

@@ -168,7 +168,7 @@ class Evictor:
         """
         added, gone = (ahead.added.setdefault(database, {}), ahead.gone) if ahead is not None else ({}, set())
         txn, handle = context.txn, context.databases[database]
-        kept = context.store.kept_records(txn, database) + context.kept.get(database, 0)
+        kept = context.environment.kept_records(txn, database) + context.kept.get(database, 0)
         records: int = txn.stat(handle)["entries"] - kept + len(added) - sum(number == database for number, _ in gone)
         chosen: list[Address] = []
         if records + len(keys) > records_max:
@@ -215,7 +215,9 @@ class Evictor:
         self._read_revisions(context, self._entries)
         records, data_bytes = _extent(context, self._numbers)
         self._small_bytes = data_bytes // (_SMALL_SHARE * records or 1)
-        self._latest_after = context.store.usage.latest_after(self._revision, records, data_bytes // _BYTES_PER_LATEST)
+        self._latest_after = context.environment.usage.latest_after(
+            self._revision, records, data_bytes // _BYTES_PER_LATEST
+        )
         passed: dict[Address, Worth] = {}
         is_short = self._rounds <= self._short_until
         for tier, stretches in (_SHORT_STRETCHES if is_short else _STRETCHES).items():
@@ -237,7 +239,7 @@ class Evictor:
                 if worth[0] == _READ and not is_short:
                     self._short_until = self._rounds + _SHORT_ROUNDS
                 if tier != _IDLE or worth <= self._least:
-                    yield address, worth[3] if worth[3] >= len(_SPANS) else context.store.footprint(worth[3])
+                    yield address, worth[3] if worth[3] >= len(_SPANS) else context.environment.footprint(worth[3])
 
     def _stretch(
         self, context: WriteContext, passed: dict[Address, Worth]
@@ -266,7 +268,7 @@ class Evictor:
                     if not has_found:
                         self._places.append(address)
                     barren, has_found, self._key = 0, True, key
-                    yield address, context.store.footprint(len(key) + size_of(record))
+                    yield address, context.environment.footprint(len(key) + size_of(record))
                     if self._rows_scanned >= last_row:
                         return False
             if barren >= _BARREN_MAX:
@@ -276,7 +278,7 @@ class Evictor:
 
     def _jump(self, context: WriteContext, generator: random.Random, kind: int) -> None:
         """Move the hand to a random place (kind 0), to an earlier victim's (1), or to that of a recent write (2)."""
-        places = ((), self._places, context.store.usage.written)[kind]
+        places = ((), self._places, context.environment.usage.written)[kind]
         if places:
             self._database, self._key = generator.choice(places)
         else:
@@ -285,12 +287,12 @@ class Evictor:
             self._key = cursor.key() if _seek_at_random(cursor, generator) else b""
 
     def _read_revisions(self, context: WriteContext, records: int) -> None:
-        self._revision = context.store.read_meta(context.txn).revision
-        self._new_after = context.store.usage.new_after(self._revision, records)
+        self._revision = context.environment.read_meta(context.txn).revision
+        self._new_after = context.environment.usage.new_after(self._revision, records)
 
     def _refresh_threshold(self, context: WriteContext) -> None:
         """Find the databases with evictable records, and compute the threshold from the sample."""
-        databases = context.store.databases
+        databases = context.environment.databases
         self._numbers = [number for number in databases if has_evictable(context, number)]
         self._entries = sum(context.txn.stat(databases[number])["entries"] for number in self._numbers)
         self._stride = self._entries // _WORTHS_KEPT + 1  # so that the sample covers the hand's whole last cycle
@@ -304,7 +306,7 @@ class Evictor:
 
         Records of up to ``small_bytes`` count as small, and so do those of a code's size with a revision above ``latest_after``.
         """
-        usage, footprint = context.store.usage, context.store.footprint
+        usage, footprint = context.environment.usage, context.environment.footprint
         score_of, was_read = usage.scorer(database), usage.was_read
         large, oldest = len(_SPANS) - 1, -len(_RARITIES)
         latest, new_after = self._revision, self._new_after
@@ -362,39 +364,39 @@ def _quantile(worths: Collection[Worth]) -> Worth:
 
 def _extent(context: WriteContext, databases: Sequence[int]) -> tuple[int, int]:
     """Return the number of records in some databases, and their page space."""
-    stats = [context.txn.stat(context.store.databases[number]) for number in databases]
+    stats = [context.txn.stat(context.environment.databases[number]) for number in databases]
     pages: int = sum(stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
     entries: int = sum(stat["entries"] for stat in stats)
-    return entries, pages * context.store.page_bytes
+    return entries, pages * context.environment.page_bytes
 
 
 def has_evictable(context: WriteContext, database: int) -> bool:
     """Return whether a database has any evictable records. Leases get no special treatment here."""
-    entries: int = context.txn.stat(context.store.databases[database])["entries"]
-    return entries > context.store.kept_records(context.txn, database)
+    entries: int = context.txn.stat(context.environment.databases[database])["entries"]
+    return entries > context.environment.kept_records(context.txn, database)
 
 
 def _expired(context: WriteContext, generator: random.Random) -> Iterator[tuple[Address, int]]:
     """Yield the evictable records that have expired but were not swept yet."""
     due = due_entries(context, bucket_of(max(context.log_time_ms, 1)))
     for _, bucket, database, key in islice(due, _EXPIRED_MAX):
-        record = context.txn.get(key, None, context.store.databases[database])
+        record = context.txn.get(key, None, context.environment.databases[database])
         if record is None:
             continue
         _, flags, _, _, deadline_ms, record_bucket = unpack_header(record)
         is_over = record_bucket == bucket and deadline_ms <= context.log_time_ms
         if is_over and flags & _GOES and not flags & _STAYS:
-            yield (database, key), context.store.footprint(len(key) + size_of(record))
+            yield (database, key), context.environment.footprint(len(key) + size_of(record))
 
 
 def _scan(context: WriteContext, generator: random.Random) -> Iterator[tuple[Address, int]]:
     """Yield evictable records in key order. Slow, but finds them even among many non-evictable records."""
-    for number, handle in context.store.databases.items():
+    for number, handle in context.environment.databases.items():
         if has_evictable(context, number):
             for key, record in context.txn.cursor(db=handle):
                 flags = unpack_header(record)[1]
                 if flags & _GOES and not flags & _STAYS:
-                    yield (number, key), context.store.footprint(len(key) + size_of(record))
+                    yield (number, key), context.environment.footprint(len(key) + size_of(record))
 
 
 def _seek_at_random(cursor: Any, generator: random.Random) -> bool:

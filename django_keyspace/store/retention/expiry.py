@@ -69,20 +69,20 @@ def index_deadline(context: WriteContext, database: int, key: bytes, deadline_ms
     bucket = bucket_of(deadline_ms)
     if not bucket:
         return 0
-    context.txn.put(_ENTRY.pack(bucket, database) + key, b"", True, True, False, context.store.deadlines)
+    context.txn.put(_ENTRY.pack(bucket, database) + key, b"", True, True, False, context.environment.deadlines)
     return bucket
 
 
 def forget(context: WriteContext, database: int, key: bytes, bucket: int) -> None:
     """Delete a record's entry. ``bucket`` comes from the record's header."""
-    context.txn.delete(_ENTRY.pack(bucket, database) + key, db=context.store.deadlines)
+    context.txn.delete(_ENTRY.pack(bucket, database) + key, db=context.environment.deadlines)
 
 
 def forget_many(context: WriteContext, database: int, entries: list[tuple[int, bytes]]) -> None:
     """Delete the entries of many records, given as ``(bucket, key)``, in the order of the index."""
     if not entries:
         return
-    cursor = context.txn.cursor(context.store.deadlines)
+    cursor = context.txn.cursor(context.environment.deadlines)
     find, delete = cursor.set_key, cursor.delete
     for bucket, key in sorted(entries):
         if find(_ENTRY.pack(bucket, database) + key):
@@ -92,7 +92,7 @@ def forget_many(context: WriteContext, database: int, entries: list[tuple[int, b
 
 def forget_database(context: WriteContext, database: int) -> None:
     """Delete the entries of a database that was emptied."""
-    cursor = context.txn.cursor(db=context.store.deadlines)
+    cursor = context.txn.cursor(db=context.environment.deadlines)
     found = cursor.first()
     while found and cursor.key() < OWNERS:
         is_its = _ENTRY.unpack_from(cursor.key())[1] == database
@@ -105,8 +105,8 @@ def due_entries(context: WriteContext, before_bucket: int) -> Iterator[tuple[byt
     The caller may delete the last yielded entry, and add entries after it. Entries of databases that this process has
     not opened are left to other processes.
     """
-    known = context.store.databases
-    cursor = context.txn.cursor(db=context.store.deadlines)
+    known = context.environment.databases
+    cursor = context.txn.cursor(db=context.environment.deadlines)
     found = cursor.first()
     while found:
         entry = bytes(cursor.key())
@@ -124,7 +124,7 @@ def settle(context: WriteContext, entry: bytes, bucket: int, database: int, key:
     Returns:
         The record if its entry is in the right bucket, and so was kept; otherwise None.
     """
-    txn, handle = context.txn, context.store.databases[database]
+    txn, handle = context.txn, context.environment.databases[database]
     record: bytes | None = txn.get(key, db=handle)
     if record is not None:
         _, _, _, revision, deadline_ms, record_bucket = unpack_header(record)
@@ -136,7 +136,7 @@ def settle(context: WriteContext, entry: bytes, bucket: int, database: int, key:
             moved = index_deadline(context, database, key, deadline_ms)
             txn.put(key, with_deadline(record, revision, deadline_ms, moved), db=handle)
     context.changed = True
-    txn.delete(entry, db=context.store.deadlines)
+    txn.delete(entry, db=context.environment.deadlines)
     return None
 
 
@@ -166,7 +166,7 @@ def sweep(context: WriteContext, records: int) -> tuple[int, bool]:
             continue
         if unpack_header(record)[4] > context.log_time_ms:
             continue  # in the current bucket but not expired yet, so keep the entry
-        context.txn.delete(entry, db=context.store.deadlines)
+        context.txn.delete(entry, db=context.environment.deadlines)
         context.drop(database, key, record)
         deleted += 1
     return deleted, False

@@ -57,7 +57,9 @@ def fold(context: WriteContext, database: int, key: bytes, flags: int, own_ms: i
         _delete(context, database, key, deadline_ms)
         return flags & ~_OVERLAID, own_ms
     if own_ms != old_own_ms:
-        context.txn.put(_NAME.pack(_NAMES, database) + key, _ENTRY.pack(deadline_ms, own_ms), db=context.store.overlay)
+        context.txn.put(
+            _NAME.pack(_NAMES, database) + key, _ENTRY.pack(deadline_ms, own_ms), db=context.environment.overlay
+        )
     return flags | _OVERLAID, min(own_ms, deadline_ms) if own_ms else deadline_ms
 
 
@@ -79,7 +81,7 @@ def set_expiry(context: WriteContext, database: int, key: bytes, expiry: Expire)
     if deadline_ms > context.log_time_ms:
         context.has_overlay = context.changed = True
         context.written_bytes += 2 * len(key) + _TIME.size + _NAME.size + _ENTRY.size
-        txn, handle = context.txn, context.store.overlay
+        txn, handle = context.txn, context.environment.overlay
         txn.put(_NAME.pack(_NAMES, database) + key, _ENTRY.pack(deadline_ms, own_ms), db=handle)
         txn.put(_TIME.pack(_TIMES, deadline_ms, database) + key, b"", db=handle)
         _rewrite(context, database, key, live, own_ms)
@@ -148,8 +150,8 @@ def fired(context: WriteContext) -> Iterator[tuple[int, int, bytes]]:
     The caller may delete the entries of the last yielded key. Entries of databases that this process has not opened are
     left to other processes.
     """
-    known = context.store.databases
-    cursor = context.txn.cursor(db=context.store.overlay)
+    known = context.environment.databases
+    cursor = context.txn.cursor(db=context.environment.overlay)
     found = cursor.set_range(_TIMES)
     while found:
         entry = bytes(cursor.key())
@@ -187,12 +189,12 @@ def _read(context: WriteContext, database: int, key: bytes) -> tuple[int, int] |
     """Return ``(deadline_ms, own_ms)`` of a key's overlay entry, or None."""
     if not context.has_overlay:
         return None
-    entry: Any = context.txn.get(_NAME.pack(_NAMES, database) + key, None, context.store.overlay)
+    entry: Any = context.txn.get(_NAME.pack(_NAMES, database) + key, None, context.environment.overlay)
     return None if entry is None else _ENTRY.unpack(entry)
 
 
 def _delete(context: WriteContext, database: int, key: bytes, deadline_ms: int) -> None:
-    txn, handle = context.txn, context.store.overlay
+    txn, handle = context.txn, context.environment.overlay
     txn.delete(_NAME.pack(_NAMES, database) + key, db=handle)
     txn.delete(_TIME.pack(_TIMES, deadline_ms, database) + key, db=handle)
     context.changed = True
@@ -202,12 +204,12 @@ def _delete(context: WriteContext, database: int, key: bytes, deadline_ms: int) 
 def _rewrite(context: WriteContext, database: int, key: bytes, live: bytes | None, own_ms: int) -> None:
     """Rewrite a record so that its header reflects its key's current expiry."""
     if live is not None:
-        tag, flags, _, _, _, _ = unpack_header(live)
-        context.put(database, key, tag, flags & ~_OVERLAID, live[HEADER_BYTES:], own_ms, live)
+        value_type, flags, _, _, _, _ = unpack_header(live)
+        context.put(database, key, value_type, flags & ~_OVERLAID, live[HEADER_BYTES:], own_ms, live)
 
 
 def _names(context: WriteContext, database: int) -> list[bytes]:
     """Return the keys of a database that have an expiry."""
     if not context.has_overlay:
         return []
-    return [key for key, _, _ in entries(context.txn, context.store, database)]
+    return [key for key, _, _ in entries(context.txn, context.environment, database)]

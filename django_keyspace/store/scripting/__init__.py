@@ -26,7 +26,7 @@ def script_call(
     prefix: bytes = b"",
     sources: Sequence[Source] = (),
     library: str = "kyoto",
-    tag: int = 0,
+    value_type: int = 0,
     flags: int = 0,
     time_ms: int = 0,
 ) -> Call:
@@ -40,7 +40,7 @@ def script_call(
         prefix: prepended to each key that the script uses.
         sources: Lua to load before the function is looked up.
         library: the fallback library for the function: ``kyoto`` or ``tokyo``.
-        tag: the type of the strings that the script writes; 0 means text for UTF-8 and bytes otherwise.
+        value_type: the type of the strings that the script writes; 0 means text for UTF-8 and bytes otherwise.
         flags: the flags of the records that the script creates.
         time_ms: how long it may take; 0: :data:`TIME_MS_DEFAULT`.
     Raises:
@@ -50,7 +50,7 @@ def script_call(
         raise InvalidArgument("A script's arguments must be a mapping or a list, not a string. Nothing was changed.")
     given: Any = {} if arguments is None else dict(arguments) if isinstance(arguments, Mapping) else list(arguments)
     encoded = encode(given)
-    return ("script", database, prefix, list(sources), library, function, encoded, tag, flags, time_ms)
+    return ("script", database, prefix, list(sources), library, function, encoded, value_type, flags, time_ms)
 
 
 def script_result(answer: bytes, *, text: bool = True) -> Any:

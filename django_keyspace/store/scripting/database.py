@@ -37,7 +37,7 @@ from django_keyspace.operations.steps import Steppable
 from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.queries import READS, end_of_prefix
-from django_keyspace.store.record import COLLECTION_TYPES, Flag, Tag, inflate, payload_of, unpack_header
+from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, Flag, ValueType, inflate, payload_of, unpack_header
 from django_keyspace.store.replies import ReplyBudget
 from django_keyspace.store.scripting.values import decode, encode
 from django_keyspace.store.scripting.view import Condition, ViewTransaction
@@ -48,10 +48,11 @@ READ_BYTES_MAX: Final = 64 * 2**20
 """The limit for the keys and values that one method returns. Lua has no memory for more."""
 QUESTIONS_MAX: Final = 200_000
 
-_KINDS: Final[dict[str, int]] = {tag.name.lower(): int(tag) for tag in Tag}
+_KINDS: Final[dict[str, int]] = {value_type.name.lower(): int(value_type) for value_type in ValueType}
 _STRING_KINDS: Final = ("bytes", "text", "json", "msgpack", "raw", "pickle")
 _BYTES, _TEXT, _INTEGER, _FLOAT, _BOOLEAN = (
-    int(tag) for tag in (Tag.BYTES, Tag.TEXT, Tag.INTEGER, Tag.FLOAT, Tag.BOOLEAN)
+    int(value_type)
+    for value_type in (ValueType.BYTES, ValueType.TEXT, ValueType.INTEGER, ValueType.FLOAT, ValueType.BOOLEAN)
 )
 _NATIVE: Final[dict[int, Callable[[bytes], Any]]] = {_INTEGER: int, _FLOAT: float, _BOOLEAN: b"1".__eq__}
 
@@ -65,7 +66,7 @@ class ScriptDatabase(Steppable):
         now_ms: the time of the snapshot.
         number: number of the database.
         prefix: prepended to each key that the script uses.
-        tag: the type of the strings that the script writes; 0 infers it from the content.
+        value_type: the type of the strings that the script writes; 0 infers it from the content.
         flags: the flags of the records that the script creates.
 
     Attributes:
@@ -79,7 +80,7 @@ class ScriptDatabase(Steppable):
     builtins: ClassVar[frozenset[str]] = frozenset()
 
     def __init__(
-        self, txn: Any, environment: Environment, now_ms: int, number: int, prefix: bytes, tag: int, flags: int
+        self, txn: Any, environment: Environment, now_ms: int, number: int, prefix: bytes, value_type: int, flags: int
     ) -> None:
         self.calls: list[Call] = []
         self._view = ViewTransaction(txn, environment.databases[number])
@@ -88,7 +89,7 @@ class ScriptDatabase(Steppable):
         self._now_ms = now_ms
         self._number = number
         self._prefix = prefix
-        self._tag = tag
+        self._value_type = value_type
         self._flags = flags
         self._questions = 0
         self.check_interrupt: Callable[[], None] = lambda: None
@@ -150,16 +151,16 @@ class ScriptDatabase(Steppable):
             return _FLOAT, self._flags, repr(value).encode()
         if not isinstance(value, bytes):
             raise InvalidArgument(f"a value must be a string, a number or a boolean, not {_lua_name(value)}")
-        return self._string_tag(value, kind), self._flags, value
+        return self._string_type(value, kind), self._flags, value
 
-    def _string_tag(self, value: bytes, kind: Any) -> int:
+    def _string_type(self, value: bytes, kind: Any) -> int:
         if kind is not None:
             name = kind.decode(errors="replace") if isinstance(kind, bytes) else str(kind)
             if name not in _STRING_KINDS:
                 raise InvalidArgument(f"kind must be one of {', '.join(_STRING_KINDS)}, not {name!r:.40}")
             return _KINDS[name]
-        if self._tag:
-            return self._tag
+        if self._value_type:
+            return self._value_type
         try:
             value.decode()
         except UnicodeDecodeError:
@@ -168,9 +169,9 @@ class ScriptDatabase(Steppable):
 
     def _lua(self, record: bytes | None) -> Any:
         """Convert a record to a Lua value."""
-        if record is None or record[0] == Tag.PLACEHOLDER or record[0] in COLLECTION_TYPES:
+        if record is None or record[TYPE_AT] == ValueType.PLACEHOLDER or record[TYPE_AT] in COLLECTION_TYPES:
             return None
-        return _NATIVE.get(record[0], bytes)(self._payload(record))
+        return _NATIVE.get(record[TYPE_AT], bytes)(self._payload(record))
 
     def _payload(self, record: bytes) -> bytes:
         flags, payload = unpack_header(record)[1], payload_of(record)
@@ -250,8 +251,8 @@ class ScriptDatabase(Steppable):
             raise InvalidArgument(f"only a string can be appended, not {_lua_name(text)}")
         record = self._read("get", full)
         # The existing record decides between text and bytes, which Lua does not distinguish.
-        tag = unpack_header(record)[0] if record is not None else self._string_tag(text, None)
-        return int(self._write("append", full, (tag, self._flags, text), _kept_expire(expire)))
+        value_type = unpack_header(record)[0] if record is not None else self._string_type(text, None)
+        return int(self._write("append", full, (value_type, self._flags, text), _kept_expire(expire)))
 
     def remove(self, key: Any) -> bool:
         """Delete a key. Returns whether it existed."""
@@ -276,7 +277,7 @@ class ScriptDatabase(Steppable):
     def kind(self, key: Any) -> str | None:
         """Return what the value is stored as: "text", "integer" ..., or nil."""
         record = self._read("get", self._key(key))
-        return Tag(unpack_header(record)[0]).name.lower() if record is not None else None
+        return ValueType(unpack_header(record)[0]).name.lower() if record is not None else None
 
     def ttl(self, key: Any) -> float | None:
         """Return the seconds until a key expires, -1 if it never does, or nil if it is missing."""

@@ -15,8 +15,8 @@ from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import AFTER, MODELS_BASE, Expire, Value
 from django_keyspace.operations.searches import match_regex, match_similar
 from django_keyspace.store.kyoto.expiry import NEVER_S
-from django_keyspace.store.plain_values import is_integer, plain_bytes, text_tag_of
-from django_keyspace.store.record import Tag, deadline_of
+from django_keyspace.store.plain_values import is_integer, plain_bytes, text_type_of
+from django_keyspace.store.record import TYPE_AT, ValueType, deadline_of
 from django_keyspace.store.scripting import texts
 from django_keyspace.store.scripting.database import (
     ScriptDatabase,
@@ -112,8 +112,8 @@ class OriginalsDatabase(ScriptDatabase):
         return [plain_bytes(record, self._environment.limits.value_bytes_max), expires_s]
 
     def _typed(self, data: bytes) -> Value:
-        tag = int(Tag.INTEGER) if is_integer(data) else self._tag or text_tag_of(data)
-        return tag, self._flags, data
+        value_type = int(ValueType.INTEGER) if is_integer(data) else self._value_type or text_type_of(data)
+        return value_type, self._flags, data
 
     def record(self, key: Any) -> list[Any] | None:
         """Return the bytes under a key and when they expire, or nil."""
@@ -123,7 +123,7 @@ class OriginalsDatabase(ScriptDatabase):
     def take(self, key: Any) -> list[Any] | None:
         """Like :meth:`record`, and delete the key. A collection or a value with tags is kept."""
         record = self._read("get", self._key(key))
-        if record is None or record[0] == Tag.PLACEHOLDER:
+        if record is None or record[TYPE_AT] == ValueType.PLACEHOLDER:
             return None
         row = self._plain(record)
         self.remove(key)

@@ -26,9 +26,15 @@ from django_keyspace.backend.values import codec as codec_module
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.conf import make_config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, ValueTooLarge
-from django_keyspace.store.record import HEADER_BYTES, Flag, Tag, inflate, pack_header
+from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, inflate, pack_header
 
-NATIVE = {str: Tag.TEXT, bytes: Tag.BYTES, int: Tag.INTEGER, float: Tag.FLOAT, bool: Tag.BOOLEAN}
+NATIVE = {
+    str: ValueType.TEXT,
+    bytes: ValueType.BYTES,
+    int: ValueType.INTEGER,
+    float: ValueType.FLOAT,
+    bool: ValueType.BOOLEAN,
+}
 
 
 def codec(**options: Any) -> Codec:
@@ -144,7 +150,7 @@ SUBCLASSES = [
 def test_everything_else_keeps_its_type_through_pickle(value: Any) -> None:
     one = codec()
     tag, flags, _ = one.encode(value)
-    assert tag == Tag.PICKLE and flags & Flag.SIGNED
+    assert tag == ValueType.PICKLE and flags & Flag.SIGNED
     found = there_and_back(one, value)
     assert same(value, found)
     assert not isinstance(value, SafeString) or isinstance(found, SafeString)
@@ -166,7 +172,7 @@ def test_values_that_a_serializer_rejects(serializer: str, value: Any) -> None:
 
 def test_appended_text_must_be_utf8_and_within_the_limit() -> None:
     one = codec(value_bytes_max=10)
-    assert one.encode_uncompressed("ü") == (Tag.TEXT, Flag.EVICTABLE, "ü".encode())
+    assert one.encode_uncompressed("ü") == (ValueType.TEXT, Flag.EVICTABLE, "ü".encode())
     with pytest.raises(CannotSerialize):
         one.encode_uncompressed("\ud800")
     with pytest.raises(ValueTooLarge):
@@ -187,7 +193,7 @@ class Bomb:
 
 def forged(payload: bytes, *, signature: bytes = b"", compressed: bool = False) -> bytes:
     flags = (Flag.SIGNED if signature else 0) | (Flag.COMPRESSED if compressed else 0)
-    return record((Tag.PICKLE, int(flags), signature + payload))
+    return record((ValueType.PICKLE, int(flags), signature + payload))
 
 
 @pytest.mark.parametrize("serializer", VALUES)
@@ -268,12 +274,12 @@ def test_records_of_another_serializer_are_unreadable(writer: str, reader: str) 
 @pytest.mark.parametrize(
     ("tag", "flags", "payload"),
     [
-        (Tag.TEXT, 0, b"\xff"),
-        (Tag.INTEGER, 0, b"x"),
-        (Tag.FLOAT, 0, b""),
-        (Tag.JSON, 0, b"{"),
-        (Tag.MSGPACK, 0, b"\xc1"),
-        (Tag.TEXT, Flag.COMPRESSED, b"not zlib"),
+        (ValueType.TEXT, 0, b"\xff"),
+        (ValueType.INTEGER, 0, b"x"),
+        (ValueType.FLOAT, 0, b""),
+        (ValueType.JSON, 0, b"{"),
+        (ValueType.MSGPACK, 0, b"\xc1"),
+        (ValueType.TEXT, Flag.COMPRESSED, b"not zlib"),
         (200, 0, b"a tag of a later release"),
     ],
 )
@@ -293,7 +299,7 @@ def test_a_wrong_checksum_is_logged(caplog: pytest.LogCaptureFixture) -> None:
 
 def test_msgpack_of_a_later_release_decodes_to_plain_data() -> None:
     packed = msgpack.packb(msgpack.ExtType(5, b"x"))
-    found = codec(serializer="msgpack").decode(record((int(Tag.MSGPACK), 0, packed)))
+    found = codec(serializer="msgpack").decode(record((int(ValueType.MSGPACK), 0, packed)))
     assert found == msgpack.ExtType(5, b"x")
 
 
@@ -306,7 +312,7 @@ def test_compression_only_when_it_pays() -> None:
     _, flags, payload = one.encode("x" * 100)
     assert flags == Flag.EVICTABLE | Flag.COMPRESSED and len(payload) < 100
     noise = bytes(range(256))
-    assert one.encode(noise) == (Tag.BYTES, Flag.EVICTABLE, noise)
+    assert one.encode(noise) == (ValueType.BYTES, Flag.EVICTABLE, noise)
     for value in ("x" * 100, b"y" * 5_000, ["z" * 5_000], noise):
         assert there_and_back(one, value) == value
         assert codec().decode(record(one.encode(value))) == value, "readable where compression is off"
@@ -320,7 +326,7 @@ def test_auto_compresses_when_space_is_short_and_it_saves_a_third() -> None:
     config = make_config("/nowhere", {})
     assert config.compressor == "auto"
     roomy, crowded = Codec(config), Codec(config, lacks_room=lambda: True)
-    assert roomy.encode(page) == (Tag.TEXT, Flag.EVICTABLE, page.encode())
+    assert roomy.encode(page) == (ValueType.TEXT, Flag.EVICTABLE, page.encode())
     for value in (page, page * 10, {"page": page}, random.Random(1).randbytes(500).hex()):
         _, flags, payload = crowded.encode(value)
         assert flags & Flag.COMPRESSED and len(payload) < 600
@@ -341,7 +347,7 @@ def test_incompressible_data_is_skipped_without_an_attempt(monkeypatch: pytest.M
 
     monkeypatch.setattr(codec_module, "_deflate", counted)
     picture = random.Random(1).randbytes(3_000)
-    assert crowded.encode(picture) == (Tag.BYTES, Flag.EVICTABLE, picture) and not tried
+    assert crowded.encode(picture) == (ValueType.BYTES, Flag.EVICTABLE, picture) and not tried
     assert crowded.encode("Съешь же ещё этих мягких булок. " * 50)[1] & Flag.COMPRESSED and tried
 
 
@@ -377,7 +383,7 @@ def test_bulk_decoding_matches_single_decoding(options: dict[str, Any]) -> None:
     records: list[bytes | None] = [record(one.encode(value)) for value in values]
     damaged = bytearray(record(one.encode("damaged")))
     damaged[-1] ^= 1
-    records += [None, bytes(damaged), record((Tag.TEXT, 0, b"\xff"))]
+    records += [None, bytes(damaged), record((ValueType.TEXT, 0, b"\xff"))]
     found = one.decode_many(range(len(records)), records)
     assert list(found) == list(range(len(values)))
     assert all(same(found[number], value) for number, value in enumerate(values))

@@ -13,7 +13,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.values import codec
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import Flag, ValueType
 from tests.earlier_releases import release_source
 
 pytest.importorskip("blake3")
@@ -31,13 +31,17 @@ def test_only_large_evictable_pickles_have_the_new_type(store_folder: Path) -> N
     cache.set_many({"large": PAGE, "small": ["x"]})
     cache.set("tagged", PAGE, tags="t")
     kept.set("kept", PAGE)
-    assert [stored(cache, key)[0] for key in ("large", "small", "kept")] == [Tag.LARGE_PICKLE, Tag.PICKLE, Tag.PICKLE]
+    assert [stored(cache, key)[0] for key in ("large", "small", "kept")] == [
+        ValueType.LARGE_PICKLE,
+        ValueType.PICKLE,
+        ValueType.PICKLE,
+    ]
     for _ in range(2):
         assert kept.get_many(["large", "tagged", "kept"]) == dict.fromkeys(["large", "tagged", "kept"], PAGE)
 
 
 def test_the_signature_stays_the_same() -> None:
-    assert codec._sign(codec.keys_of_secrets(["secret"])[0], b"payload", Tag.LARGE_PICKLE, 0).hex() == SIGNATURE
+    assert codec._sign(codec.keys_of_secrets(["secret"])[0], b"payload", ValueType.LARGE_PICKLE, 0).hex() == SIGNATURE
 
 
 @pytest.mark.parametrize("signed", [True, False])
@@ -47,7 +51,7 @@ def test_a_changed_or_unsigned_record_is_not_loaded(store_folder: Path, signed: 
     tag, flags, payload = cache._encode(PAGE)
     for value in [
         (tag, flags, payload.replace(b"xx", b"xy", 1)),
-        (Tag.PICKLE, flags | Flag.SIGNED, payload),
+        (ValueType.PICKLE, flags | Flag.SIGNED, payload),
         (tag, flags, payload[16:]),
     ]:
         cache._send_operation("set", 0, b":1:k", value, None, "always")

@@ -16,7 +16,7 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.node.config import NodeConfig
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from django_keyspace.testing import RunningNode, running_node
 from tests.node.redis.helpers import address_of
 
@@ -225,7 +225,7 @@ def test_other_apis_do_not_see_the_internals_of_the_cache(redis_node: RunningNod
         assert client.memory_usage(":1:long") < 1_000
         assert client.strlen(":1:long") == kyoto.length(":1:long") == cache.script("size", ["long"]) == 5_000
         assert not kyoto.cas(":1:long", "x", "y") and kyoto.cas(":1:long", "x" * 5_000, "y")
-        kyoto._run_write("set", 0, b":1:busy", (int(Tag.PLACEHOLDER), 0, b"token"), None, "always")
+        kyoto._run_write("set", 0, b":1:busy", (int(ValueType.PLACEHOLDER), 0, b"token"), None, "always")
         assert [client.get(":1:busy"), kyoto.get(":1:busy"), cache.script("read", ["busy"])] == [None] * 3
     cache.close()
 

@@ -67,7 +67,7 @@ def instrument() -> None:
         try:
             original(store, context, txn_id, *rest)
         finally:  # an interrupt may follow the commit
-            if context.store.lmdb.info()["last_txnid"] == txn_id:
+            if context.environment.lmdb.info()["last_txnid"] == txn_id:
                 listeners[-1]("committed", (log.split(), context.revision))
 
     def write_meta(*arguments: Any, original: Any = startup._write_meta) -> None:

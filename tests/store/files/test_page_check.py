@@ -122,7 +122,7 @@ def test_readers_leave_a_short_file_unchanged(tmp_path: Path) -> None:
     leave_short(store)
     visited = open_store(tmp_path / "store", small_options(), ReadOnlyStore)
     assert isinstance(visited, ReadOnlyStore)
-    assert visited.visit(0, 0, "get", (0, b"k"))[0] is not None
+    assert visited.read_at(0, 0, "get", (0, b"k"))[0] is not None
     assert is_short(tmp_path / "store")
     forget_store(visited)
 

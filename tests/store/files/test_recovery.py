@@ -102,7 +102,7 @@ def test_a_local_replica_hides_dropped_records(store: Store) -> None:
     store._opened()
     store._close()
     replica = ReadOnlyStore(store.path, store.options)
-    assert [replica.visit(0, clock.wall_ms(), "get", (0, CACHED[0]))[0] for _ in range(2)] == [None, None]
+    assert [replica.read_at(0, clock.wall_ms(), "get", (0, CACHED[0]))[0] for _ in range(2)] == [None, None]
     replica.end("")
 
 

@@ -15,7 +15,7 @@ import pytest
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
 from django_keyspace.store import Store, open_store
-from django_keyspace.store.record import Flag, Tag
+from django_keyspace.store.record import Flag, ValueType
 from django_keyspace.store.retention.access_frequency import TICKS, UNKNOWN, USAGE_FILE, Usage
 from django_keyspace.store.retention.eviction import Address, Evictor
 from tests.store.helpers import MIB, counted, got, put, small_options, val
@@ -250,7 +250,7 @@ def test_other_processes_uses_count(make_store: MakeStore, store_folder: Path) -
 
 def test_a_lease_stays_until_it_ends_and_clear_deletes_it(make_store: MakeStore) -> None:
     store = make_store()
-    assert store.write("set", 0, b"lock", (int(Tag.TEXT), LEASE, b"me"), 600_000, "absent")
+    assert store.write("set", 0, b"lock", (int(ValueType.TEXT), LEASE, b"me"), 600_000, "absent")
     fill(store, 0, 5)
     assert got(store, b"lock") == b"me"
     assert store.write("clear", 0, False) and got(store, b"lock") is None
@@ -261,7 +261,7 @@ def test_a_store_full_of_leases_says_so(make_store: MakeStore) -> None:
     fill(store, 0, 1)
     with pytest.raises(NoSpace, match="held locks"):
         for index in range(5_000):
-            store.write("set", 0, b"%05d" % index + b"k" * 500, (int(Tag.TEXT), LEASE, b"me"), 600_000, "absent")
+            store.write("set", 0, b"%05d" % index + b"k" * 500, (int(ValueType.TEXT), LEASE, b"me"), 600_000, "absent")
     assert counted(store, b"page") == 0
     assert store.write("delete_many", 0, [b"%05d" % index + b"k" * 500 for index in range(500)]) == 500
     put(store, b"again", PAGE)
@@ -318,7 +318,7 @@ def test_culling_ignores_non_evictable_records_and_leases(make_store: MakeStore)
     store = make_store()
     for index in range(200):
         put(store, b"kept%03d" % index, b"x", kept=True)
-    assert store.write("set", 0, b"lock", (int(Tag.TEXT), LEASE, b"me"), 600_000, "absent")
+    assert store.write("set", 0, b"lock", (int(ValueType.TEXT), LEASE, b"me"), 600_000, "absent")
 
     def add(index: int) -> None:
         key = b"page%03d" % index

@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.exceptions import ScriptFailed
 from django_keyspace.store import Store
-from django_keyspace.store.record import HEADER_BYTES, Tag, unpack_header
+from django_keyspace.store.record import HEADER_BYTES, ValueType, unpack_header
 
 Run = Callable[..., Any]
 
@@ -65,27 +65,33 @@ def test_methods(run: Run, expression: str, wanted: Any) -> None:
 
 
 def test_stored_forms(run: Run, store: Store) -> None:
-    stored = {"'x'": Tag.TEXT, "'\\xff'": Tag.BYTES, "5": Tag.INTEGER, "5.0": Tag.FLOAT, "true": Tag.BOOLEAN}
-    for source, tag in stored.items():
+    stored = {
+        "'x'": ValueType.TEXT,
+        "'\\xff'": ValueType.BYTES,
+        "5": ValueType.INTEGER,
+        "5.0": ValueType.FLOAT,
+        "true": ValueType.BOOLEAN,
+    }
+    for source, value_type in stored.items():
         run(f"function f() db:set('k', {source}) end", flags=4)
-        assert unpack_header(store.read("get", 0, b"k"))[:2] == (tag, 4), source
-    run("function f(a) db:set('k', a.v) end", {"v": "{}"}, tag=int(Tag.JSON))
-    assert unpack_header(store.read("get", 0, b"k"))[0] == Tag.JSON
+        assert unpack_header(store.read("get", 0, b"k"))[:2] == (value_type, 4), source
+    run("function f(a) db:set('k', a.v) end", {"v": "{}"}, value_type=int(ValueType.JSON))
+    assert unpack_header(store.read("get", 0, b"k"))[0] == ValueType.JSON
     assert store.read("get", 0, b"k")[HEADER_BYTES:] == b"{}"
 
 
 def test_compressed_payloads_are_read_and_pickles_are_opaque(run: Run, store: Store) -> None:
     import zlib
 
-    store.write("set", 0, b"k", (int(Tag.TEXT), 1, zlib.compress(b"long" * 100)), None, "always")
+    store.write("set", 0, b"k", (int(ValueType.TEXT), 1, zlib.compress(b"long" * 100)), None, "always")
     assert run("function f() return db:get('k') end") == "long" * 100
-    store.write("set", 0, b"k", (int(Tag.PICKLE), 3, b"signature and pickle"), None, "always")
+    store.write("set", 0, b"k", (int(ValueType.PICKLE), 3, b"signature and pickle"), None, "always")
     assert run("function f() return {db:get('k'), db:kind('k'), db:rename('k', 'l')} end") == [
         "signature and pickle",
         "pickle",
         True,
     ]
-    assert unpack_header(store.read("get", 0, b"l"))[:2] == (Tag.PICKLE, 3)
+    assert unpack_header(store.read("get", 0, b"l"))[:2] == (ValueType.PICKLE, 3)
 
 
 def test_script_sees_only_its_prefix(run: Run, store: Store) -> None:

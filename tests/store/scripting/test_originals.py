@@ -12,7 +12,7 @@ import pytest
 from django_keyspace.exceptions import ScriptFailed, ScriptLimit, UnknownScript
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
-from django_keyspace.store.record import Tag, unpack_header
+from django_keyspace.store.record import ValueType, unpack_header
 from django_keyspace.store.scripting import ScriptRunner, script_call, script_result
 from django_keyspace.store.scripting import stash as stash_module
 from tests.store.scripting.conftest import LONG_MS
@@ -313,22 +313,22 @@ def test_kyoto_and_tokyo_files_coexist(store: Store) -> None:
 
 def test_stored_forms(kyoto: Run, store: Store) -> None:
     for lua, tag in {
-        "5": Tag.INTEGER,
-        "'5'": Tag.INTEGER,
-        "'05'": Tag.TEXT,
-        "'\\xff'": Tag.BYTES,
-        "0.5": Tag.TEXT,
+        "5": ValueType.INTEGER,
+        "'5'": ValueType.INTEGER,
+        "'05'": ValueType.TEXT,
+        "'\\xff'": ValueType.BYTES,
+        "0.5": ValueType.TEXT,
     }.items():
         kyoto(f"db:set('a', {lua})")
         assert unpack_header(store.read("get", 0, b"a"))[0] == tag, lua
-    store.write("set", 0, b"b", (int(Tag.BOOLEAN), 0, b"1"), None, "always")
-    store.write("set", 0, b"c", (int(Tag.TEXT), 1, zlib.compress(b"long" * 9)), None, "always")
+    store.write("set", 0, b"b", (int(ValueType.BOOLEAN), 0, b"1"), None, "always")
+    store.write("set", 0, b"c", (int(ValueType.TEXT), 1, zlib.compress(b"long" * 9)), None, "always")
     assert kyoto("db.b .. db.c") == b"1" + b"long" * 9
 
 
 def test_seize_keeps_what_it_cannot_return(run: Run, kyoto: Run, store: Store) -> None:
     store.write(*collection_call(0, "rpush", [b"jobs", b"job"]))
-    store.write("set", 0, b"tagged", (int(Tag.PLACEHOLDER), 0, b"tags and value"), None, "always")
+    store.write("set", 0, b"tagged", (int(ValueType.PLACEHOLDER), 0, b"tags and value"), None, "always")
     for key in ("jobs", "tagged"):
         assert run(f"function f() return db:seize('{key}') end") is None
         assert kyoto(f"tostring((db:seize('{key}')))") == b"nil"
@@ -354,7 +354,7 @@ def test_expiries_travel_with_values(kyoto: Run, store: Store) -> None:
 
 
 def test_tokyos_writes_keep_expiries_that_others_set(tokyo: Run, store: Store) -> None:
-    store.write("set", 0, b"n", (int(Tag.INTEGER), 0, b"1"), 1_000_000, "always")
+    store.write("set", 0, b"n", (int(ValueType.INTEGER), 0, b"1"), 1_000_000, "always")
     tokyo("{_addint('n', 1), _putcat('n', 5), _adddouble('n', 1)}")
     assert 900_000 < store.read("ttl", 0, b"n") <= 1_000_000
     tokyo("_put('n', 1)")
@@ -373,7 +373,7 @@ def test_reads_in_every_database_are_validated_at_commit(store: Store) -> None:
 
         def write_many(self, calls: Any) -> list[Any]:
             if not attempts:
-                store.write("set", 2, b"a", (int(Tag.INTEGER), 0, b"7"), None, "always")
+                store.write("set", 2, b"a", (int(ValueType.INTEGER), 0, b"7"), None, "always")
             attempts.append(1)
             return store.write_many(calls)
 
@@ -382,7 +382,7 @@ def test_reads_in_every_database_are_validated_at_commit(store: Store) -> None:
 
 
 def test_an_alias_sees_its_own_keys_only(run: Run, store: Store) -> None:
-    store.write("set", 0, b"other", (int(Tag.TEXT), 0, b"x"), None, "always")
+    store.write("set", 0, b"other", (int(ValueType.TEXT), 0, b"x"), None, "always")
     source = f"""{KT}function f(inmap, outmap)
       db.a, db.b = 1, 2
       local cursor = db:cursor()

@@ -18,7 +18,7 @@ from django_keyspace.exceptions import (
     ScriptTimeout,
 )
 from django_keyspace.store import Store
-from django_keyspace.store.record import Tag
+from django_keyspace.store.record import ValueType
 from django_keyspace.store.scripting import database, pool
 from tests.store.scripting.hostile import ENDLESS, GREEDY, NOT_LUA, REFUSED, TAMPERING
 
@@ -53,7 +53,7 @@ def batches(table: dict[str, str]) -> list[Any]:
 @pytest.fixture
 def kept(store: Store) -> Iterator[Callable[[], dict[bytes, bytes]]]:
     """Puts a record into the store, and answers all records; they must be the same in the end."""
-    store.write("set", 0, b"kept", (int(Tag.TEXT), 0, b"value"), None, "always")
+    store.write("set", 0, b"kept", (int(ValueType.TEXT), 0, b"value"), None, "always")
 
     def everything() -> dict[bytes, bytes]:
         rows, _ = store.read("list", 0, b"", b"", False, True, 1000, True)
@@ -124,7 +124,7 @@ def test_not_lua(run: Callable[..., Any], kept: Callable[[], Any], scripts: dict
 
 @pytest.mark.parametrize("name", TAMPERING)
 def test_nothing_leaks_into_the_next_script(run: Callable[..., Any], store: Store, name: str) -> None:
-    store.write("set", 0, b"kept", (int(Tag.TEXT), 0, b"value"), None, "always")
+    store.write("set", 0, b"kept", (int(ValueType.TEXT), 0, b"value"), None, "always")
     before = run(SANE)
     assert before[3] == "value"
     run(f"function f() {TAMPERING[name]} end")
@@ -146,7 +146,7 @@ def test_endless_script_does_not_block_others(run: Callable[..., Any], store: St
     thread.start()
     try:
         for number in range(200):
-            store.write("set", 0, b"other", (int(Tag.INTEGER), 0, b"%d" % number), None, "always")
+            store.write("set", 0, b"other", (int(ValueType.INTEGER), 0, b"%d" % number), None, "always")
             assert store.read("exists", 0, b"other")
         for number in range(20):
             assert run("function f() return db:increment('mine') end") == number + 1
