@@ -1,0 +1,111 @@
+"""Finds the tags of the tables that an SQL statement reads and writes.
+
+This is a scan for words, not a parser. In doubt, a statement reads and writes every table that it names.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+tracked_tags: Final[set[str]] = set()
+"""The class tags of all tracked models."""
+
+_QUOTED: Final = r'"[^"]*"|`[^`]*`'
+_NAME: Final = rf"(?:{_QUOTED}|[\w$]+)"
+_TARGET: Final = rf"(?:only\s+)?(?:{_NAME}\s*\.\s*)*(?P<table>(?>{_NAME}))"
+_NOT_CODE: Final = re.compile(rf"({_QUOTED})|'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_WORD: Final = re.compile(r"(?:order|group)\s+by\b|\w+")  # tables are often named "order" and "group"
+_INSERT: Final = re.compile(rf"insert\s+(?:ignore\s+|or\s+ignore\s+)?into\s*{_TARGET}")
+_UPDATE: Final = re.compile(rf"update\s*{_TARGET}\s*(?:(?:as\s+)?{_NAME}\s+)?set\b")
+_DELETE: Final = re.compile(rf"delete\s+from\s*{_TARGET}(?!\s*,)")
+_QUERY: Final = re.compile(r"[\s(]*(?:select|with|values|table|explain|declare|show|pragma|set|lock)\b")
+_CHANGE: Final = re.compile(
+    rf"{_QUOTED}|\bfor\s+(?:no\s+key\s+)?update\b|\b(insert|update|delete|merge|replace)\b(?!\s*\()"
+)
+_PARENTHESES: Final = re.compile(r"\([^()]*\)")
+_ASSIGNMENT: Final = re.compile(rf"\s*({_NAME})\s*=")
+
+
+@dataclass(frozen=True)
+class Table:
+    """What tracking knows about a table.
+
+    Attributes:
+        tags: the class tags of its models. Empty if the table is not tracked.
+        excluded_columns: an UPDATE of only these columns invalidates nothing.
+        cascades: the tags of the tables that the database itself may change when a row is deleted.
+        dependents: the tags of all tables that refer to it, directly or not, for ``TRUNCATE ... CASCADE``.
+    """
+
+    tags: frozenset[str]
+    excluded_columns: frozenset[str] = frozenset()
+    cascades: frozenset[str] = frozenset()
+    dependents: frozenset[str] = frozenset()
+
+
+class Access(NamedTuple):
+    """The tags that a statement's result depends on, and those that it invalidates."""
+
+    reads: frozenset[str]
+    writes: frozenset[str] = frozenset()
+
+
+def plain_name(name: str) -> str:
+    """Return the name of a table or column in lower case, without quotes and schema."""
+    return name.replace("`", '"').rpartition('"."')[2].strip('"').lower()
+
+
+class Scanner:
+    """Scans statements for some tables, which are given by their :func:`plain_name`."""
+
+    def __init__(self, tables: Mapping[str, Table]) -> None:
+        self._tables = tables
+        self._by_word: dict[str, list[tuple[str, Table]]] = {}
+        for name, table in tables.items():
+            self._by_word.setdefault(max(_WORD.findall(name), key=len, default=""), []).append((name, table))
+
+    def scan(self, sql: str) -> Access:
+        """Return what a statement, or several with semicolons between them, reads and writes."""
+        text = sql.replace("%s", "?").lower()
+        words = set(_WORD.findall(text))  # also in literals, which may hold the code of a DO block
+        named = [table for word in self._by_word.keys() & words for name, table in self._by_word[word] if name in text]
+        if not named:
+            return Access(frozenset())
+        tags = _union(table.tags for table in named)
+        code = _NOT_CODE.sub(lambda found: found[1] or " ", text) if re.search(r"'|--|/\*", text) else text
+        statements = [part.strip() for part in code.split(";") if part.strip()]
+        if all(map(_only_reads, statements)):
+            return Access(tags)
+        if len(statements) == 1 and (writes := self._ordinary_write(statements[0])) is not None:
+            return Access(tags - writes, writes)
+        indirect = _union(table.dependents if "cascade" in words else table.cascades for table in named)
+        return Access(tags, tags | indirect)
+
+    def _ordinary_write(self, code: str) -> frozenset[str] | None:
+        """Return the tags that a write to a single table invalidates, or None for any other statement."""
+        found = _INSERT.match(code) or _UPDATE.match(code) or _DELETE.match(code)
+        if found is None:
+            return None
+        table = self._tables.get(plain_name(found["table"]), Table(frozenset()))
+        if found.re is _UPDATE and table.excluded_columns and _sets_only(code[found.end() :], table.excluded_columns):
+            return frozenset()
+        return table.tags | table.cascades if found.re is _DELETE else table.tags
+
+
+def _only_reads(code: str) -> bool:
+    return _QUERY.match(code) is not None and not any(_CHANGE.findall(code))
+
+
+def _sets_only(assignments: str, columns: frozenset[str]) -> bool:
+    count = 1
+    while count:
+        assignments, count = _PARENTHESES.subn("?", assignments)
+    found = map(_ASSIGNMENT.match, assignments.partition(" returning ")[0].split(","))
+    return all(each is not None and plain_name(each[1]) in columns for each in found)
+
+
+def _union(sets: Iterable[frozenset[str]]) -> frozenset[str]:
+    return frozenset[str]().union(*sets)
