@@ -16,8 +16,8 @@ from django_keyspace.backend.tagging import computations, transactions
 from django_keyspace.backend.tagging.computations import Computation, depends_on
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.backend.tagging.registry import Registry, is_key_value_model
+from django_keyspace.backend.tagging.tagger import Tagger, invalidate_in
 from django_keyspace.backend.waiting_steps import Waiting
-from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store.tag_records import TAGS_MAX
 
 __all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register"]
@@ -39,7 +39,7 @@ class computation:
         computations.note_use()
         self._computation = Computation()
         for cache in _caches():
-            Waiting(cache)._run(cache._read_start(self._computation))
+            Waiting(cache)._run(Tagger(cache).read_start(self._computation))
         self._computation.__enter__()
         return self
 
@@ -50,7 +50,7 @@ class computation:
         computations.note_use()
         self._computation = Computation()
         for cache in _caches():
-            await Waiting(cache)._arun(cache._read_start(self._computation))
+            await Waiting(cache)._arun(Tagger(cache).read_start(self._computation))
         self._computation.__enter__()
         return self
 
@@ -90,9 +90,8 @@ def invalidate(*tags: object) -> bool:
         KeyspaceError: a store is unreachable. The other aliases were invalidated, and this process keeps retrying.
     """
     names = names_of(tags)
-    for connection in transactions.open_transactions():
-        computations.note_uncommitted(transactions.defer(connection, names, _invalidate_or_log))
-    return _invalidate(names)
+    computations.defer_until_commit(names, transactions.open_transactions(), _invalidate_or_log)
+    return invalidate_in(_caches(), names)
 
 
 async def ainvalidate(*tags: object) -> bool:
@@ -121,7 +120,7 @@ def register(model: ModelClass, /, *more: type) -> ModelClass:
 def _changed(names: Collection[str], connection: Any) -> None:
     is_deferred = connection is not None and transactions.in_transaction(connection)
     if is_deferred:
-        computations.note_uncommitted(transactions.defer(connection, names, _invalidate_or_log))
+        computations.defer_until_commit(names, [connection], _invalidate_or_log)
     if not is_deferred or transactions.in_test_case(connection):
         _invalidate_or_log(names)
 
@@ -129,24 +128,9 @@ def _changed(names: Collection[str], connection: Any) -> None:
 def _invalidate_or_log(names: Collection[str]) -> None:
     """The change is committed, so an outage of the cache must not fail it."""
     try:
-        _invalidate(names)
+        invalidate_in(_caches(), names)
     except OUTAGES as error:
         logger.error("Tags could not be invalidated. This process keeps retrying: %s", error)
-
-
-def _invalidate(names: Collection[str]) -> bool:
-    caches = {(cache._alias_state.store_id, cache.key_prefix): cache for cache in _caches()}
-    is_done, errors = True, dict[KeyspaceCache, KeyspaceError]()
-    # Until the last alias is done, a page in an earlier one can pick up its old fragments. A second round removes those.
-    for cache in [*caches.values(), *list(caches.values())[:-1]]:
-        try:
-            if cache not in errors:
-                is_done &= cache._run(cache._invalidate_names(names))
-        except OUTAGES as error:
-            errors[cache] = error
-    for failure in errors.values():
-        raise failure
-    return is_done
 
 
 def _caches() -> list[KeyspaceCache]:

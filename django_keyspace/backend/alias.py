@@ -6,9 +6,9 @@ everything expensive is here, once per ``LOCATION`` and ``OPTIONS``.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django_keyspace.backend.fallbacks import OutageLog
 from django_keyspace.backend.pending_deletes import InvalidatingEngine
@@ -22,6 +22,8 @@ from django_keyspace.store import Counters, open_store
 
 if TYPE_CHECKING:
     from django_keyspace.client.local_replica import Replica
+    from django_keyspace.client.remote import RemoteEngine
+    from django_keyspace.client.replica_engine import LocalReplicaEngine
 
 _REMEMBERED_MAX: Final = 256
 
@@ -36,8 +38,8 @@ class AliasState:
         counters: hits and misses of this process.
         outages: counts the errors that became misses.
         store_id: the location and the database.
-        pending: repeats failed invalidations of tags, and releases of leases.
-        invalidations: with ``on_error="miss"``, the same object. It then also remembers the keys of failed writes.
+        pending: repeats failed invalidations of tags and releases of leases. With ``on_error="miss"`` it is also the
+            engine, and remembers the keys of failed writes.
         last_status: status of the last call, per thread and task.
         last_read: where the last read with a level was answered, per thread and task.
         safe_engine: the engine with safe reads, whatever the option ``consistency`` says.
@@ -53,48 +55,76 @@ class AliasState:
         self.last_read: ContextVar[ReadNote | None] = ContextVar("django_keyspace_last_read", default=None)
         self.revalidate_from_s = 0.0
         self.scripts: dict[str, str] = {}
-        self.replica: Replica | None = None
-        self.engine: Engine
-        if config.is_remote:
-            from django_keyspace.client.remote import remote_engine
-
-            remote = remote_engine(
-                config.location,
-                timeout_ms=config.timeout_ms,
-                leader_timeout_ms=config.leader_timeout_ms,
-                security=config.security,
-            )
-            self.safe_engine: Engine = remote
-            self.engine = self.safe_engine
-            if config.replica is not None:
-                from django_keyspace.client.local_replica import replica_of
-                from django_keyspace.client.replica_engine import LocalReplicaEngine, leveled
-
-                self.replica = replica_of(remote, config.replica, config.security, config.replica_by_default)
-                self.engine = self.safe_engine = reading_engine = LocalReplicaEngine(remote, self.replica)
-                if config.node_level != "safe":
-                    self.engine = leveled(
-                        reading_engine, config.consistency, config.max_staleness_ms, self.last_read.set
-                    )
-            elif config.node_level != "safe":
-                self.engine = LeveledEngine(
-                    self.safe_engine, config.consistency, config.max_staleness_ms, self.last_read.set
-                )
-            if config.consistency == REQUEST:
-                from django_keyspace.backend.request_reads import RequestEngine
-
-                self.engine = RequestEngine(self.safe_engine, config, self.last_read.set)
-            self.counters = Counters()
-            self.codec = Codec(config, lacks_room=Fullness(remote))
-        else:
-            store = open_store(config.location, config.store)
-            self.engine = self.safe_engine = EmbeddedEngine(store, config.timeout_ms)
-            self.counters = store.counters
-            self.codec = Codec(config, lacks_room=store.is_filling)
         self.store_id = (config.location, config.database)
-        self.pending = InvalidatingEngine(self.engine, config, remote if config.is_remote else None)
+        base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)
         self.invalidations = self.pending if config.on_error == "miss" else None
-        self.engine = self.invalidations or self.engine
+        if isinstance(base, EmbeddedEngine):
+            self.counters, self.codec = base.store.counters, Codec(config, lacks_room=base.store.is_filling)
+        else:
+            self.counters, self.codec = Counters(), Codec(config, lacks_room=Fullness(base))
+
+
+class Stack(NamedTuple):
+    """The layers of an alias's engine, from the store upwards. docs/internals/backend.md has a diagram."""
+
+    base: EmbeddedEngine | RemoteEngine
+    replica: Replica | None
+    safe: Engine
+    pending: InvalidatingEngine
+    top: Engine
+
+
+def build_engine(config: Config, note: Callable[[ReadNote], Any]) -> Stack:
+    """Stack the engines that an alias's options ask for. ``note`` learns where each read with a level was answered."""
+    base = _remote(config) if config.is_remote else _embedded(config)
+    remote = None if isinstance(base, EmbeddedEngine) else base
+    beside = _beside_replica(remote, config) if remote else None
+    safe = beside or base
+    leveled = _with_level(safe, beside, config, note) if remote else safe
+    pending = InvalidatingEngine(leveled, config, remote)
+    top = pending if config.on_error == "miss" else leveled
+    return Stack(base, beside.replica if beside else None, safe, pending, top)
+
+
+def _embedded(config: Config) -> EmbeddedEngine:
+    return EmbeddedEngine(open_store(config.location, config.store), config.timeout_ms)
+
+
+# A site with a folder does not pay for importing the following layers.
+def _remote(config: Config) -> RemoteEngine:
+    from django_keyspace.client.remote import remote_engine
+
+    return remote_engine(
+        config.location,
+        timeout_ms=config.timeout_ms,
+        leader_timeout_ms=config.leader_timeout_ms,
+        security=config.security,
+    )
+
+
+def _beside_replica(remote: RemoteEngine, config: Config) -> LocalReplicaEngine | None:
+    if config.replica is None:
+        return None
+    from django_keyspace.client.local_replica import replica_of
+    from django_keyspace.client.replica_engine import LocalReplicaEngine
+
+    return LocalReplicaEngine(remote, replica_of(remote, config.replica, config.security, config.replica_by_default))
+
+
+def _with_level(
+    safe: Engine, beside: LocalReplicaEngine | None, config: Config, note: Callable[[ReadNote], Any]
+) -> Engine:
+    if config.consistency == "safe":
+        return safe
+    if config.consistency == REQUEST:
+        from django_keyspace.backend.request_reads import RequestEngine
+
+        return RequestEngine(safe, config, note)
+    if beside is not None:
+        from django_keyspace.client.replica_engine import leveled
+
+        return leveled(beside, config.consistency, config.max_staleness_ms, note)
+    return LeveledEngine(safe, config.consistency, config.max_staleness_ms, note)
 
 
 _runtimes: dict[Config, AliasState] = {}

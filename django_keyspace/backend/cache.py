@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import logging
 import os
 import platform
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from time import monotonic
 from typing import Any, ClassVar, Final
@@ -41,10 +40,10 @@ from django_keyspace.backend.running_requests import note_key
 from django_keyspace.backend.scripts import configured_sources
 from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import Flight
-from django_keyspace.backend.tagging import checking, computations, tag_store, transactions
-from django_keyspace.backend.tagging.computations import FRAGMENT_PREFIX, UNKNOWN_START, Computation, Dependencies
+from django_keyspace.backend.tagging import checking, computations
+from django_keyspace.backend.tagging.computations import FRAGMENT_PREFIX, Computation
 from django_keyspace.backend.tagging.computations import current as current_computation
-from django_keyspace.backend.tagging.names import names_of
+from django_keyspace.backend.tagging.tagger import Tagger, with_dependencies
 from django_keyspace.backend.timeouts import Timeout, duration_ms, expire_of_backend_timeout, make_deadline, make_expire
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
@@ -59,7 +58,6 @@ from django_keyspace.exceptions import (
     KeyspaceError,
     MissingKey,
     NotANumber,
-    NotSupported,
     WrongType,
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, KEY_BYTES_MAX, UNCHANGED, Call, Expire, ops, searches
@@ -70,9 +68,7 @@ from django_keyspace.redirects import live_caches
 from django_keyspace.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.store.record import FINGERPRINT_BYTES, TYPE_AT, ValueType, revision_of
 from django_keyspace.store.scripting import Source, script_call, script_result
-from django_keyspace.store.tag_records import CHECK_TAGS, TAGGED, TAGS_MAX, Current, tag_key, tag_names
-
-logger = logging.getLogger("django_keyspace.backend")
+from django_keyspace.store.tag_records import CHECK_TAGS, TAGGED, Current, tag_names
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _OLD_NODE_RETRY_S: Final = 600
@@ -199,10 +195,10 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _failed(self, call: Call, error: KeyspaceError) -> Any:
         """Raise an operation's error; or, with ``on_error="miss"``, make an outage a miss."""
         self._set_last_status(status_of_error(error))
-        invalidations = self._alias_state.invalidations
-        if isinstance(error, OUTAGES) and (invalidations is not None or call[0] == "invalidate"):
+        answers_misses = self._alias_state.config.on_error == "miss"
+        if isinstance(error, OUTAGES) and (answers_misses or call[0] == "invalidate"):
             self._alias_state.pending.remember(call, error)
-        if invalidations is None or not isinstance(error, OUTAGES) or call[0] not in MISS_ANSWERS:
+        if not answers_misses or not isinstance(error, OUTAGES) or call[0] not in MISS_ANSWERS:
             raise error
         self._alias_state.outages.note(self._alias_state.config.location, error)
         return MISS_ANSWERS[call[0]](call[1:], error)
@@ -325,7 +321,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             raise InvalidArgument("nx and xx exclude each other. Pass only one of them.")
         presence: ops.Presence = "absent" if nx else "present" if xx else "always"
         call = ("set", self._database, self._key(key, version), self._encode(value), self._expire(timeout), presence)
-        stored: bool = yield self._with_dependencies(call, key, tags)
+        stored: bool = yield with_dependencies(self, call, key, tags)
         return stored
 
     _set_slowly, _aset_slowly = twins(_set)
@@ -422,7 +418,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             return []
         full = self._key_list(list(data), version)
         pairs = list(zip(full, self._alias_state.codec.encode_many(data.values()), strict=True))
-        stored = yield self._with_dependencies(("set_many", self._database, pairs, self._expire(timeout)), None, tags)
+        stored = yield with_dependencies(self, ("set_many", self._database, pairs, self._expire(timeout)), None, tags)
         return [] if stored else list(data)
 
     set_many, aset_many = twins(_set_many)
@@ -760,20 +756,9 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         Returns:
             True; False if ``on_error="miss"`` has postponed it.
         """
-        names = names_of(tags)
-        self._require_evictable()
-        for connection in transactions.open_transactions():
-            computations.note_uncommitted(transactions.defer(connection, names, self._invalidate_now))
-        return (yield from self._invalidate_names(names))
+        return (yield from Tagger(self).invalidate(tags))
 
     invalidate_tags, ainvalidate_tags = twins(_invalidate_tags)
-
-    def _invalidate_names(self, names: Collection[str]) -> Steps[bool]:
-        keys = [tag_key(self.key_prefix, name) for name in names]
-        return not keys or bool((yield "invalidate", self._database, keys))
-
-    def _invalidate_now(self, names: Collection[str]) -> None:
-        self._run(self._invalidate_names(names))
 
     def _tags_of(self, key: Any, version: Any = None) -> Steps[list[str]]:
         """Return the tags of a key's value, in order. A missing or invalidated value has none."""
@@ -785,44 +770,6 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         )
 
     tags_of, atags_of = twins(_tags_of)
-
-    def _declared(self, tags: object) -> Collection[str]:
-        names = computations.declared(tags)
-        if names:
-            self._require_evictable()
-        return names
-
-    def _require_evictable(self) -> None:
-        if not self._alias_state.config.evictable:
-            raise NotSupported("Tags need an evictable alias, since an invalidation drops values. Use another alias.")
-
-    def _dependencies(self, key: object, tags: object = None) -> Dependencies | None:
-        """Return the declared and the inherited tags of a value that is stored now, or None."""
-        if tags is None and current_computation() is None:
-            return None
-        found = computations.dependencies(key, self._declared(tags), self.key_prefix, self._alias_state.store_id)
-        if found is None or (self._alias_state.config.evictable and len(found.names) <= TAGS_MAX):
-            return found
-        reason = computations.too_many_tags()
-        if not self._alias_state.config.evictable:
-            reason = "It has inherited tags, so it was not cached. Use an evictable alias."
-        logger.error("Key %s: %s", shown(key), reason)
-        return Dependencies((), self.key_prefix, UNKNOWN_START)
-
-    def _with_dependencies(self, call: Call, key: object, tags: object) -> Call:
-        dependencies = self._dependencies(key, tags)
-        return call if dependencies is None else (*call, dependencies)
-
-    def _read_start(self, computation: Computation) -> Steps[None]:
-        """Note the store's invalidation log, unless an enclosing computation has done so. Run it with ``Waiting``."""
-        store = self._alias_state.store_id
-        if store not in computation.starts and computations.start_of(store) is None:
-            computation.starts[store] = UNKNOWN_START
-            if computations.is_in_use() and self._alias_state.config.evictable:
-                with contextlib.suppress(*OUTAGES):  # then no tagged value is stored
-                    computation.starts[store] = yield from tag_store.read_start(
-                        self._database, self._alias_state.config.consistency
-                    )
 
     # ------------------------------------------------------------------------------------------- several operations
 
@@ -1269,7 +1216,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         is_plain = stale_timeout is None and tags is None
         if is_plain and (value := self.get(key, _MISSING, version)) is not _MISSING:
             return value
-        with Computation(self._declared(tags)) as computation:
+        with Computation(Tagger(self).declared(tags)) as computation:
             if not is_plain:
                 value = self.get(key, _MISSING, version) if stale_timeout is None else _MISSING
                 if value is not _MISSING and computation.has_required_tags():
@@ -1277,7 +1224,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             flight = self._flight(key, default, timeout, version, lock, stale_timeout)
             if flight is not None:
                 return flight._run(flight.steps(computation, is_looked_up=stale_timeout is None))
-            Waiting(self)._run(self._read_start(computation))
+            Waiting(self)._run(Tagger(self).read_start(computation))
             computation.begin()
             if callable(default):
                 default = default()
@@ -1300,7 +1247,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         is_plain = stale_timeout is None and tags is None
         if is_plain and (value := await self.aget(key, _MISSING, version)) is not _MISSING:
             return value
-        with Computation(self._declared(tags)) as computation:
+        with Computation(Tagger(self).declared(tags)) as computation:
             if not is_plain:
                 value = await self.aget(key, _MISSING, version) if stale_timeout is None else _MISSING
                 if value is not _MISSING and computation.has_required_tags():
@@ -1308,7 +1255,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             flight = self._flight(key, default, timeout, version, lock, stale_timeout)
             if flight is not None:
                 return await flight._arun(flight.steps(computation, is_looked_up=stale_timeout is None))
-            await Waiting(self)._arun(self._read_start(computation))
+            await Waiting(self)._arun(Tagger(self).read_start(computation))
             computation.begin()
             if callable(default):
                 default = default()
@@ -1356,7 +1303,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         make_expire(0 if timeout is DEFAULT_TIMEOUT else timeout)
         self._flight("key", None, timeout, version, lock, stale_timeout)
         if tags is not None and (isinstance(tags, type) or not callable(tags)):
-            tags = list(self._declared(tags))
+            tags = list(Tagger(self).declared(tags))
         return Memoize(self, timeout, prefix, version, lock, stale_timeout, key, tags)
 
     def _flight(

@@ -1,4 +1,4 @@
-"""The part of the cache that its locks, batches and single flights may use."""
+"""The part of the cache that its locks, batches, single flights and tags may use."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from django_keyspace.backend.alias import AliasState
-    from django_keyspace.backend.tagging.computations import Computation, Dependencies
     from django_keyspace.operations import Call, Value
     from django_keyspace.operations.steps import Steps
     from django_keyspace.status_codes import Status
@@ -15,6 +14,8 @@ if TYPE_CHECKING:
 
 class CacheCore(Protocol):
     """Implemented by ``KeyspaceCache``. The names have underscores because they are not part of its API for sites."""
+
+    key_prefix: str
 
     @property
     def _alias_state(self) -> AliasState:
@@ -49,12 +50,6 @@ class CacheCore(Protocol):
 
     def _plan(self, call: Call) -> Steps[Any]:
         """Return the steps of an operation, with ``MAX_ENTRIES`` and unreadable records taken into account."""
-
-    def _read_start(self, computation: Computation) -> Steps[None]:
-        """Note where a computation starts, so that later invalidations of tags keep its result out of the cache."""
-
-    def _dependencies(self, key: object, tags: object = None) -> Dependencies | None:
-        """Return the tags of a value that is stored now, or None."""
 
     def _execute(self, call: Call) -> Any:
         """Plan and send an operation. With ``on_error="miss"``, an outage is a miss."""

@@ -11,24 +11,34 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
 from django_keyspace._utils.process_id import process_id
+from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.effects import EffectRunner, Sleep
-from django_keyspace.backend.late_deletes import Failure, LateDeletes
+from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import Engine
 from django_keyspace.conf import Config
-from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, UnknownOutcome
+from django_keyspace.exceptions import (
+    KeyspaceError,
+    LocalError,
+    NoConnection,
+    NotSupported,
+    UnknownOperation,
+    UnknownOutcome,
+)
 from django_keyspace.operations import BY_KEY, DATA_READS, OPERATIONS, Call, named_keys, ops, safe_read
-from django_keyspace.operations.range_scans import SLICE_KEYS
+from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
+from django_keyspace.store.record import FLAGS_AT, Flag, revision_of, unchanged
 from django_keyspace.store.tag_records import LOG_KEY, RESERVED_PREFIX
 
 if TYPE_CHECKING:
@@ -47,10 +57,91 @@ _RELEASE_ATTEMPTS: Final = 10
 """A claim may still reach the store after its release, so a release that finds nothing is sent this many times."""
 _IN_TRANSIT_MS: Final = 50
 """A write with an unknown outcome counts as done this long after its start, although its caller waits longer."""
+_STATUS_AGE_MS_MAX: Final = 100
 _READS: Final = DATA_READS & BY_KEY
 _WITHOUT_RECORDS: Final = frozenset(
     name for name, row in OPERATIONS.items() if row.kind == "read" and not row.parameters
 )
+
+
+@dataclass(eq=False)
+class _Failure:
+    """When a call failed, by the host's steady clock, and a revision that the store had reached by then."""
+
+    at_ms: int
+    revision: int | None = None
+
+
+class _Attempt:
+    """The steps of one attempt to send an alias's pending deletes.
+
+    A non-evictable record is deleted only if its revision is one that the store had reached at the failure. A folder's revision
+    is read at that moment. A node looks it up afterwards (``store/revision_history.py``).
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._database = config.database
+        self._asked_ms: int | None = None
+        self._log_clock_offset_ms = 0
+        self._has_kept_records = True
+
+    def delete_keys(self, failures: Mapping[bytes, _Failure]) -> Steps[list[bytes]]:
+        """Delete keys. Returns those that changed meanwhile, and need another attempt."""
+        if (yield from self._needs_care()):
+            return (yield from self._delete_older(failures))
+        yield from ops.delete_many(self._database, list(failures))
+        return []
+
+    def delete_range(self, call: Call, failure: _Failure) -> Steps[None]:
+        """Retry a ``delete_range``."""
+        _, database, prefix, matches, atomic = call
+        if not (yield from self._needs_care()):
+            yield from delete_range(database, prefix, matches, atomic)
+            return
+        scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
+        for page in scan:
+            keys = list(filter(matches, scan.take((yield page))))
+            while keys:
+                keys = yield from self._delete_older(dict.fromkeys(keys, failure))
+
+    def _needs_care(self) -> Steps[bool]:
+        """Return whether the database may have non-evictable records."""
+        if self._asked_ms is None or boot_ms() - self._asked_ms > _STATUS_AGE_MS_MAX:
+            status = yield from ops.status()
+            self._asked_ms = boot_ms()
+            # The reply's latency and rounding can only move a failure further into the past.
+            self._log_clock_offset_ms = status["log_time_ms"] - self._asked_ms - 2
+            self._has_kept_records = status["kept_records_by_database"][self._database] > 0
+        return self._has_kept_records or not self._config.evictable
+
+    def _delete_older(self, failures: Mapping[bytes, _Failure]) -> Steps[list[bytes]]:
+        found = zip(failures, (yield from latest_records(self._database, list(failures))), strict=True)
+        records = {key: record for key, record in found if record is not None}
+        kept = [key for key, record in records.items() if not record[FLAGS_AT] & Flag.EVICTABLE]
+        yield from self._find_revisions([failures[key] for key in kept])
+        for key in kept:
+            if revision_of(records[key])[0] > (failures[key].revision or 0):
+                del records[key]
+                logger.warning(
+                    "A failed delete of %s in %s was not repeated, because the record is not evictable and may be newer than "
+                    "the failure. Delete it again if it is outdated.",
+                    shown(key.decode(errors="replace")),
+                    self._config.location,
+                )
+        if not records:
+            return []
+        swaps = [("cas", self._database, unchanged(key, record), None, None) for key, record in records.items()]
+        answers = yield from ops.batch(swaps)
+        return [key for key, (word, result) in zip(records, answers, strict=True) if word == "ok" and not result[0]]
+
+    def _find_revisions(self, failures: Sequence[_Failure]) -> Steps[None]:
+        unknown = [failure for failure in dict.fromkeys(failures) if failure.revision is None]
+        if unknown and self._config.is_remote:
+            times_ms = [max(failure.at_ms + self._log_clock_offset_ms, 0) for failure in unknown]
+            with contextlib.suppress(UnknownOperation, NotSupported):  # a node of an earlier release
+                for failure, revision in zip(unknown, (yield from ops.revisions_at(times_ms)), strict=True):
+                    failure.revision = revision
 
 
 class _Claim:
@@ -77,9 +168,9 @@ class InvalidatingEngine(EffectRunner):
         self._config = config
         self._remote = remote
         # An entry with another failure was added again while it was being sent.
-        self._tags: dict[bytes, Failure] = {}
-        self._keys: dict[bytes, Failure] = {}
-        self._ranges: dict[Call, Failure] = {}
+        self._tags: dict[bytes, _Failure] = {}
+        self._keys: dict[bytes, _Failure] = {}
+        self._ranges: dict[Call, _Failure] = {}
         self._releases: dict[Call, int] = {}
         self._clear: Call = ("clear", config.database, False)
         self._claims: dict[int, ref[_Claim]] = {}
@@ -124,7 +215,7 @@ class InvalidatingEngine(EffectRunner):
         failure = None
         for target in _outdated_by(call, self._config.evictable):
             failure = failure or self._failure(error)
-            pending: dict[Any, Failure] = self._ranges
+            pending: dict[Any, _Failure] = self._ranges
             if isinstance(target, bytes):
                 pending = self._tags if target.startswith(RESERVED_PREFIX) else self._keys
             if target not in pending and len(self._keys) + len(self._ranges) + len(self._tags) >= DELETES_MAX:
@@ -140,15 +231,15 @@ class InvalidatingEngine(EffectRunner):
             self._releases[release] = _RELEASE_ATTEMPTS
         self._start_thread()
 
-    def _failure(self, error: KeyspaceError | None) -> Failure:
+    def _failure(self, error: KeyspaceError | None) -> _Failure:
         now_ms = boot_ms()
-        failure = Failure(min(now_ms, getattr(error, "_began_ms", now_ms) + _IN_TRANSIT_MS))
+        failure = _Failure(min(now_ms, getattr(error, "_began_ms", now_ms) + _IN_TRANSIT_MS))
         if self._remote is None:  # a folder can be read while writes fail
             with contextlib.suppress(KeyspaceError):
                 failure.revision = self.engine.read(*safe_read(("get_many", self._config.database, [])))[1]
         return failure
 
-    def _overflow(self, failure: Failure) -> None:
+    def _overflow(self, failure: _Failure) -> None:
         consequence = "Further deletes are lost: repeat them when the store is reachable again."
         if self._config.evictable:
             self._ranges[self._clear] = failure
@@ -235,12 +326,12 @@ class InvalidatingEngine(EffectRunner):
             self._start_thread()
 
     def _send_deletes(self) -> Steps[None]:
-        deletes = LateDeletes(self._config)
+        deletes = _Attempt(self._config)
         size = 8  # small at first, since every call tries this during an outage
         ranges: list[Call] = []
         while self._tags or self._keys or self._ranges:
-            done: dict[Any, Failure]
-            pending: dict[Any, Failure]
+            done: dict[Any, _Failure]
+            pending: dict[Any, _Failure]
             with contextlib.suppress(LocalError):  # a retry would be refused again
                 if self._tags:
                     # Without the log, no running computation stores its result.
@@ -293,11 +384,11 @@ def _retry(reference: ref[InvalidatingEngine]) -> None:
         del engine
 
 
-def _first(pending: dict[bytes, Failure], count: int) -> dict[bytes, Failure]:
+def _first(pending: dict[bytes, _Failure], count: int) -> dict[bytes, _Failure]:
     return _entries(pending, list(islice(pending, count)))
 
 
-def _entries(pending: dict[Any, Failure], targets: list[Any]) -> dict[Any, Failure]:
+def _entries(pending: dict[Any, _Failure], targets: list[Any]) -> dict[Any, _Failure]:
     return {target: failure for target in targets if (failure := pending.get(target)) is not None}
 
 

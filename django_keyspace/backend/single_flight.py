@@ -26,6 +26,7 @@ from django_keyspace.backend.memoize import legible_key
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.tagging.computations import Computation
+from django_keyspace.backend.tagging.tagger import Tagger
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.exceptions import KeyspaceError
@@ -180,7 +181,7 @@ class Flight(Lease):
                     guard = placeholder = ("value", key, _PLACEHOLDER, token)
                     marker = (_PLACEHOLDER, _PLACEHOLDER_FLAGS, token)
                     yield from self._try(("cas", database, unchanged(key, record), marker, self._placeholder_ms))
-                yield from self._cache._read_start(self._computation)
+                yield from Tagger(self._cache).read_start(self._computation)
                 self._computation.begin()
                 value = yield Compute(self._default)
                 if guard is not None:
@@ -204,7 +205,7 @@ class Flight(Lease):
         cache, database = self._cache, self._cache._database
         release = ("cas", database, owned_by(self._full, owner), None, None)
         with self._computation.storing():
-            tags = cache._dependencies(self._key)
+            tags = Tagger(cache).dependencies(self._key)
         try:
             if tags is not None:
                 (encoded,) = yield from tag_store.with_tags(

@@ -151,7 +151,7 @@ def failing_writes(cache: KeyspaceCache) -> Iterator[None]:
         raise LockTimeout("The writer is frozen.")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cache._alias_state.invalidations.engine, "write", fail)
+        patch.setattr(cache._alias_state.pending.engine, "write", fail)
         yield
 
 
@@ -208,7 +208,7 @@ def test_backlog_overflow_clears_the_cache(
 def test_no_call_overtakes_inflight_deletes(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = folder_cache(store_folder)
     cache.set_many({"a": "old", "b": "old"})
-    engine, started, finish = cache._alias_state.invalidations, threading.Event(), threading.Event()
+    engine, started, finish = cache._alias_state.pending, threading.Event(), threading.Event()
     write = engine.engine.write
     monkeypatch.setattr(engine.engine, "write", lambda *call: started.set() or (finish.wait(60) and write(*call)))
     engine.remember(("delete", 0, b":1:a"))
@@ -226,7 +226,7 @@ def test_no_call_overtakes_inflight_deletes(store_folder: Path, monkeypatch: pyt
 @pytest.mark.usefixtures("_no_retries")
 def test_an_interrupt_at_any_line_loses_no_delete(node: RunningNode) -> None:
     cache = cache_of(node)
-    deletes = cache._alias_state.invalidations
+    deletes = cache._alias_state.pending
     number, line = 0, None
     while line is None or line.left <= 0:
         number += 1
@@ -294,7 +294,7 @@ def test_failed_renewals_and_increments_keep_locks_and_counters(store_folder: Pa
 def test_backlog_is_deduplicated_and_does_not_block_other_keys(store_folder: Path) -> None:
     cache = folder_cache(store_folder)
     cache.set_many({f"p{number}:k": "old" for number in range(100)} | {"a:gone": 1})
-    engine = cache._alias_state.invalidations
+    engine = cache._alias_state.pending
     with failing_writes(cache):
         for _ in range(100):
             cache.delete_pattern("*:gone")

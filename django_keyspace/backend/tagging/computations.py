@@ -6,15 +6,15 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from django_keyspace.backend.tagging.names import names_of
-from django_keyspace.backend.tagging.transactions import DeferredInvalidation, open_invalidations
-from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.backend.tagging.tables import tracked_tags
+from django_keyspace.backend.tagging.transactions import DeferredInvalidation, Invalidate, defer, open_invalidations
 from django_keyspace.store.tag_records import TAGS_MAX, tag_names
 
 PAGE_PREFIX: Final = "views.decorators.cache.cache_page."
@@ -85,7 +85,7 @@ class Computation:
     def begin(self) -> None:
         """Forget the tags of an old value, and start with the declared ones."""
         self.names = set()
-        _add(self._required)
+        add(self._required)
 
     @contextmanager
     def storing(self) -> Iterator[None]:
@@ -121,22 +121,6 @@ def is_in_use() -> bool:
     return _is_in_use
 
 
-def declared(tags: object) -> Collection[str]:
-    """Return the names of a call's ``tags`` argument. Raises InvalidArgument."""
-    if tags is None:
-        return ()
-    note_use()
-    names = names_of(tags)
-    if len(names) > TAGS_MAX:
-        raise InvalidArgument(too_many_tags())
-    return names
-
-
-def too_many_tags() -> str:
-    """Return the message for a value beyond the limit."""
-    return f"A value can have at most {TAGS_MAX:,} tags, so it was not cached. Tag it with a model class instead of its objects."
-
-
 def depends_on(*tags: object) -> None:
     """Tag everything that is being computed for the cache: values, fragments and the page.
 
@@ -146,10 +130,11 @@ def depends_on(*tags: object) -> None:
         InvalidArgument: something is not a tag.
     """
     note_use()
-    _add(names_of(tags))
+    add(names_of(tags))
 
 
-def _add(names: Collection[str]) -> None:
+def add(names: Collection[str]) -> None:
+    """Add the names of tags to the running computations."""
     for computation in enclosing():
         if len(computation.names) <= TAGS_MAX:
             computation.names.update(names)
@@ -166,19 +151,23 @@ def accept_hit(record: bytes) -> bool:
         names = tag_names(record)
         if any(not invalidation.names.isdisjoint(names) for invalidation in pending):
             return False
-        _add(names)
+        add(names)
     return True
 
 
-def note_uncommitted(invalidation: DeferredInvalidation) -> None:
-    """Keep the running computations out of the cache unless a transaction commits."""
-    for computation in enclosing():
-        computation.invalidations.add(invalidation)
+def defer_until_commit(names: Collection[str], connections: Iterable[Any], invalidate: Invalidate) -> None:
+    """Invalidate tags when the connections' transactions commit. Until then, the running computations are not cached."""
+    for connection in connections:
+        invalidation = defer(connection, names, invalidate)
+        for computation in enclosing():
+            computation.invalidations.add(invalidation)
 
 
 def open_fragment(key: str) -> None:
     """Collect tags for ``{% cache %}``, which renders its fragment between a miss and a ``set``."""
     fragment = Computation(fragment=key)
+    # A view loads rows and a fragment renders them, so the fragment depends on the tables that were read so far.
+    fragment.names.update(*(outer.names & tracked_tags for outer in enclosing()))
     if sum(1 for _ in enclosing()) >= _DEPTH_MAX:  # fragments whose rendering failed were never closed
         fragment._parent = next((outer for outer in enclosing() if outer.fragment is None), None)
     _current.set(fragment)
@@ -201,7 +190,7 @@ def start_of(store: StoreId) -> bytes | None:
 def dependencies(key: object, tags: Collection[str], key_prefix: str, store: StoreId) -> Dependencies | None:
     """Return what a value that is stored now depends on, or None if it has no tags. Closes the key's fragment."""
     running, names = list(enclosing()), set(tags)
-    _add(tags)
+    add(tags)
     fragment = next((each for each in running if each.fragment is not None and each.fragment == key), None)
     while running and running[-1].fragment is not None and running[-1] is not fragment:
         running.pop()  # it may have failed to render long ago
