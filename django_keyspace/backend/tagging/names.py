@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from django.utils.functional import Promise
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.memoize import legible_key, loaded_pk
+from django_keyspace.backend.memoize import legible_key
+from django_keyspace.backend.primary_keys import loaded_key
+from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.exceptions import InvalidArgument
 
 TAG_BYTES_MAX: Final = 700
+
+logger = logging.getLogger("django_keyspace.backend")
+
+registered_tags: Final[set[str]] = set()
+"""The class tags of the registered models. A migration's version of a model has the same tag."""
+_warned: Final[set[str]] = set()
 
 
 def names_of(tags: object) -> set[str]:
@@ -20,7 +29,36 @@ def names_of(tags: object) -> set[str]:
     Raises:
         InvalidArgument: something is not text, a saved model instance or a model class.
     """
-    return set(_names(tags, levels=2))
+    return {name for tag in each_tag(tags) for name in _names(tag)}
+
+
+def dependency_names(tags: object) -> set[str]:
+    """Like :func:`names_of`, for tags that a value depends on. Warns once of each model whose changes invalidate nothing."""
+    names: set[str] = set()
+    for tag in each_tag(tags):
+        names.update(_names(tag))
+        model = tag if isinstance(tag, type) else tag.__class__
+        if not isinstance(tag, str) and _is_model(model):
+            _warn_if_unwatched(model)
+    return names
+
+
+def each_tag(tags: Any, levels: int = 2) -> Iterator[Any]:
+    """Yield the items of nested iterables, or the argument itself. Items are not checked."""
+    if (
+        levels
+        and isinstance(tags, Iterable)
+        and not (isinstance(tags, str | bytes | Promise) or _is_model(tags.__class__))
+    ):
+        for each in tags:
+            yield from each_tag(each, levels - 1)
+    else:
+        yield tags
+
+
+def is_unsaved(tag: Any) -> bool:
+    """Return whether something is a model instance without a primary key."""
+    return not isinstance(tag, type) and _is_model(tag.__class__) and tag.pk is None
 
 
 def lineage(model: Any) -> list[Any]:
@@ -29,28 +67,55 @@ def lineage(model: Any) -> list[Any]:
     return [concrete, *getattr(concrete._meta, "all_parents", ())]
 
 
+def shares_key(model: Any, table: Any) -> bool:
+    """Return whether a model has the primary key of a table of its lineage. ``Child(pk=7)`` sets only its own field."""
+    field = model._meta.pk
+    while field is not table._meta.pk and getattr(field.remote_field, "parent_link", False):
+        field = field.target_field
+    return field is table._meta.pk
+
+
+def class_names(model: Any) -> list[str]:
+    """Return the names of a model's class tag: one for each of its tables."""
+    return [table._meta.label_lower for table in lineage(model)]
+
+
+def is_registered(model: Any) -> bool:
+    """Return whether a model shares rows with a registered one."""
+    return not registered_tags.isdisjoint(class_names(model))
+
+
 def instance_name(model: Any, pk: object) -> str:
-    """Return the name of the tag of a model's object."""
-    return legible_key(f"{model._meta.label_lower}:", str(pk))
+    """Return the name of the tag of a model's object, however its key is spelled."""
+    return legible_key(f"{model._meta.label_lower}:", str(loaded_key(model._meta.pk, pk)))
 
 
-def _names(tag: Any, levels: int) -> Iterator[str]:
+def _names(tag: Any) -> Iterator[str]:
     if isinstance(tag, str):
         yield _checked(str.__str__(tag))
     elif isinstance(tag, type) and _is_model(tag):
-        yield from (model._meta.label_lower for model in lineage(tag))
+        yield from class_names(tag)
     elif _is_model(tag.__class__):  # not type(): request.user is a lazy object
         if tag.pk is None:
             raise InvalidArgument(f"A {tag.__class__.__name__} without a primary key cannot be a tag. Save it first.")
         for model in lineage(tag.__class__):
-            pk = loaded_pk(tag)
-            yield instance_name(model, pk if model._meta.pk is tag._meta.pk else getattr(tag, model._meta.pk.attname))
-    elif levels and isinstance(tag, Iterable) and not isinstance(tag, bytes | Promise):
-        for each in tag:
-            yield from _names(each, levels - 1)
+            yield instance_name(model, tag.pk if shares_key(tag, model) else getattr(tag, model._meta.pk.attname))
+            if model._meta.label_lower in tracked_tags:  # tracking invalidates tables, not rows
+                yield model._meta.label_lower
     elif getattr(tag, "is_anonymous", False) is not True:  # an anonymous user never changes
         raise InvalidArgument(
             f"A tag must be text, a saved model instance or a model class, not {shown(tag, 80)}. Nothing was changed."
+        )
+
+
+def _warn_if_unwatched(model: Any) -> None:
+    tables = class_names(model)
+    if registered_tags.isdisjoint(tables) and tracked_tags.isdisjoint(tables) and tables[0] not in _warned:
+        _warned.add(tables[0])
+        logger.warning(
+            "The model %s is used as a tag, but saving or deleting its objects invalidates nothing. "
+            "Pass it to tags.track() or tags.register() in AppConfig.ready().",
+            model._meta.label,
         )
 
 

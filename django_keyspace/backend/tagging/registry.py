@@ -10,7 +10,7 @@ from django.db.models import signals
 from django.db.models.fields.related import lazy_related_operation
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.tagging.names import instance_name, lineage, names_of
+from django_keyspace.backend.tagging.names import class_names, instance_name, lineage, names_of, registered_tags
 from django_keyspace.exceptions import InvalidArgument
 
 
@@ -40,6 +40,7 @@ class Registry:
         if not isinstance(model, type) or meta is None or getattr(meta, "abstract", False):
             raise InvalidArgument(f"tags.register() takes concrete model classes, not {shown(model, 80)}.")
         self._registered.update(lineage(model))
+        registered_tags.update(class_names(model))
         if not is_key_value_model(model):
             signals.class_prepared.connect(self._watch)
             for models in list(meta.apps.all_models.values()):

@@ -1,0 +1,39 @@
+"""Gives a primary key the form in which a query returns it, so that one row has one tag and one memoized result."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import ValidationError
+from django.utils import timezone
+
+
+def loaded_key(field: Any, value: Any) -> object:
+    """Return a field's value as a query would: ``"7"`` is 7 for an integer field. An invalid value is returned as it is."""
+    if isinstance(value, Enum):
+        value = value.value
+    if value is None or not hasattr(field, "to_python"):
+        return value
+    with suppress(ValidationError, ValueError, TypeError, ArithmeticError):
+        if isinstance(value, tuple | list) and hasattr(field, "fields"):  # a composite key
+            return tuple(loaded_key(*part) for part in zip(field.fields, value, strict=True))
+        while getattr(field, "one_to_one", False) or getattr(field, "many_to_one", False):
+            field = field.target_field
+        return _normalized(field, field.to_python(value))
+    return value
+
+
+def _normalized(field: Any, value: object) -> object:
+    if isinstance(value, Decimal) and getattr(field, "decimal_places", None) is not None:
+        return value.quantize(Decimal(1).scaleb(-field.decimal_places), context=field.context)
+    if isinstance(value, datetime) and settings.USE_TZ:
+        aware = value if timezone.is_aware(value) else timezone.make_aware(value, timezone.get_default_timezone())
+        return aware.astimezone(UTC)
+    if isinstance(value, memoryview | bytearray):
+        return bytes(value)
+    return value

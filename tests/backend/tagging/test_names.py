@@ -1,0 +1,80 @@
+"""The names of tags."""
+
+from __future__ import annotations
+
+import datetime
+import logging
+import uuid
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from django.db import models
+from django.test.utils import isolate_apps
+from django.utils.functional import SimpleLazyObject
+
+from django_keyspace import tags
+from django_keyspace.backend.tagging.names import dependency_names, names_of
+from django_keyspace.backend.tagging.tables import tracked_tags
+
+KEY = uuid.UUID(int=0xABC)
+NOON = datetime.datetime(2024, 5, 1, 12, tzinfo=datetime.UTC)
+
+
+class Size(models.IntegerChoices):
+    LARGE = 7
+
+
+def model(name: str, base: type = models.Model, **fields: Any) -> Any:
+    meta = type("Meta", (), {"app_label": "django_keyspace"})
+    return type(name, (base,), {"__module__": __name__, "Meta": meta, **fields})
+
+
+@pytest.mark.parametrize(
+    ("field", "loaded", "spellings"),
+    [
+        (models.IntegerField(primary_key=True), 7, ["7", "07", 7.0, Decimal("7.0"), Size.LARGE]),
+        (models.CharField(primary_key=True), "7", [7, Size.LARGE]),
+        (models.UUIDField(primary_key=True), KEY, [KEY.hex, str(KEY).upper(), KEY.int]),
+        (models.DecimalField(primary_key=True, max_digits=5, decimal_places=2), Decimal("1.50"), ["1.5", 1.5]),
+        (models.DateField(primary_key=True), NOON.date(), ["2024-5-1", datetime.datetime(2024, 5, 1)]),
+        (models.DateTimeField(primary_key=True), NOON, ["2024-05-01T14:00+02:00", "2024-05-01 21:00"]),
+        (models.BinaryField(primary_key=True), b"k", [memoryview(b"k"), bytearray(b"k")]),
+    ],
+)
+@isolate_apps("django_keyspace")
+def test_one_row_has_one_tag(settings: Any, field: Any, loaded: object, spellings: list[object]) -> None:
+    settings.USE_TZ, settings.TIME_ZONE = True, "Asia/Tokyo"
+    row = model("Spelled", key=field)
+    detail = model("SpelledDetail", row=models.OneToOneField(row, models.CASCADE, primary_key=True))
+    pair = model(
+        "SpelledPair",
+        pk=models.CompositePrimaryKey("row", "number"),
+        row=models.ForeignKey(row, models.CASCADE),
+        number=models.IntegerField(),
+    )
+    child = model("SpelledChild", row)
+    if " " not in str(loaded):
+        assert names_of(row(pk=loaded)) == {f"django_keyspace.spelled:{loaded}"}
+    for spelling in spellings:
+        assert names_of([row(pk=spelling), detail(pk=spelling)]) == names_of([row(pk=loaded), detail(pk=loaded)])
+        assert names_of(pair(pk=(spelling, "1"))) == names_of(pair(pk=(loaded, 1)))
+        assert names_of(child(pk=spelling)) == names_of(child(pk=loaded, key=loaded))
+
+
+@isolate_apps("django_keyspace")
+def test_a_model_that_invalidates_nothing_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    forgotten, watched, tracked, manual = map(model, ["Forgotten", "Watched", "Followed", "OnlyInvalidated"])
+    tags.register(watched)
+    tracked_tags.add("django_keyspace.followed")
+    try:
+        with caplog.at_level(logging.WARNING):
+            names_of(manual)
+            dependency_names(["text", watched, model("WatchedChild", watched), tracked])
+            assert dependency_names(tracked(pk=1)) == {"django_keyspace.followed", "django_keyspace.followed:1"}
+            assert not caplog.messages
+            dependency_names([SimpleLazyObject(lambda: forgotten(pk=1)), forgotten(pk=2), forgotten])
+    finally:
+        tracked_tags.remove("django_keyspace.followed")
+    (message,) = caplog.messages
+    assert "django_keyspace.Forgotten" in message and "tags.track()" in message
