@@ -56,6 +56,7 @@ OPTIONS: Final[dict[str, str]] = {
     "evictable": "whether records may be evicted and cleared as a cache's, default True.",
     "on_error": "'raise' (default), or 'miss': an unreachable store reads as empty.",
     "consistency": "'safe' (default), 'request', 'lease', 'session' or 'dirty': what reads from nodes promise.",
+    "request_check": "'safe' (default) or 'lease': the level at which 'request' asks a cluster what has changed.",
     "max_staleness_ms": "maximum age of a request, session or dirty read, in milliseconds; default: 50 for 'request', else none.",
     "leader_timeout_ms": "how long a call may search for a leader, in milliseconds; default: timeout_ms.",
     "replica": "data folder of a node on this host, or 'auto': reads come from its store. Default: 'auto' with a Unix socket.",
@@ -111,6 +112,7 @@ class Config:
     read_cache_bytes: int = 16_000_000
     model_prefix: str | None = None
     original: Config | None = None
+    request_check: str = "safe"
 
     @property
     def as_written(self) -> Config:
@@ -134,6 +136,7 @@ _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
     "compressor": (None, *COMPRESSORS),
     "on_error": ON_ERROR,
     "consistency": (*LEVELS, REQUEST),
+    "request_check": ("safe", "lease"),
     "signed": (True, False),
     "evictable": (True, False),
 }
@@ -270,6 +273,7 @@ _PLAIN_OPTIONS: Final = (
     "on_error",
     "scan_warning_keys",
     "consistency",
+    "request_check",
     "max_staleness_ms",
     "leader_timeout_ms",
 )

@@ -8,6 +8,8 @@ it was sent. A read is served from memory if it belongs to a running request, an
 - this process's last write to any alias, since any write can acquire a lock or announce a claim;
 - the request's last read that bypassed the held records, since it may have shown a later state.
 
+With the option ``request_check``, a request's fetches trust the leader's lease in place of a majority.
+
 No call waits for a lock, because a signal handler may use the cache at any line.
 """
 
@@ -75,6 +77,7 @@ class RequestEngine(Steppable):
         self._database = config.database
         staleness_ms = STALENESS_MS_DEFAULT if config.max_staleness_ms is None else config.max_staleness_ms
         self._staleness_ns = staleness_ms * _MS
+        self._check_level = config.request_check
         self._note = note
         self._held = shared_read_cache(config.read_cache_bytes)
         self._copy = _Copy()
@@ -182,10 +185,11 @@ class RequestEngine(Steppable):
         try:
             # Once the copy is confirmed, its node need not ask a majority for each further record.
             is_safe = not self._is_confirmed(copy, sent_ns)
-            answer, _, _, node = yield from ops.at("safe" if is_safe else "dirty", 0, None, call)
+            level = "safe" if running_requests.current() is None else self._check_level
+            answer, _, _, node = yield from ops.at(level if is_safe else "dirty", 0, None, call)
             if not is_safe and answer[0] != copy.identity:  # another node has answered
                 is_safe = True
-                answer, _, _, node = yield from ops.safe_read((*call[:-1], (0, 0, [])))
+                answer, _, _, node = yield from ops.at(level, 0, None, (*call[:-1], (0, 0, [])))
         except UnknownOperation:
             self._ask_from_ns = sent_ns + _OLD_NODE_RETRY_NS
             self._hits = self._misses = 0

@@ -370,6 +370,19 @@ def test_reads_are_safe_with_a_node_of_an_earlier_release(address: str) -> None:
         assert cache.get("k") == value
 
 
+@pytest.mark.parametrize("check", ["safe", "lease"])
+def test_only_the_checks_of_a_request_use_the_lease_and_only_on_demand(address: str, check: str) -> None:
+    (cache, _), levels = connect(address, **({"request_check": check} if check == "lease" else {})), []
+    engine = cache._alias_state.engine
+    engine._execute = lambda call: levels.append(call[1]) or engine.engine.execute(*call)
+    cache.get("checks")
+    cache.get("follows")
+    cache.lock("job").locked()
+    running_requests._finish()
+    cache.get("outside")
+    assert levels == [check, "dirty", "safe", "safe"]
+
+
 def test_a_folder_accepts_the_option(store_folder: Path) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": LONG})
     assert cache.get_or_set("k", 1, tags="t", lock=True) == cache.get("k") == 1
@@ -446,7 +459,8 @@ def test_a_restore_is_noticed(address: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.stress
-def test_threads_see_every_finished_write_through_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("check", ["safe", pytest.param("lease", marks=pytest.mark.exhaustive)])
+def test_threads_see_every_finished_write_through_a_failover(monkeypatch: pytest.MonkeyPatch, check: str) -> None:
     monkeypatch.setattr(own_writes, "note", lambda: None)
     written, reads, stale, stop = dict.fromkeys("abc", 0), [], [], threading.Event()
 
@@ -459,8 +473,8 @@ def test_threads_see_every_finished_write_through_a_failover(monkeypatch: pytest
                 stale.extend(key for key in expected if found.get(key, 0) < expected[key])
                 reads.append(1)
 
-    with running_cluster() as cluster:
-        (cache, _), writer = connect(cluster.location), OtherProcess(cluster.location).cache
+    with running_cluster(**({"lease_drift_max": 0.1} if check == "lease" else {})) as cluster:
+        (cache, _), writer = connect(cluster.location, request_check=check), OtherProcess(cluster.location).cache
         threads = [threading.Thread(target=serve) for _ in range(4)]
         for thread in threads:
             thread.start()
