@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, StorageError
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.write_queue import BYTES_MAX, CALLS_MAX, Done, Proposal, WriteQueue, bytes_of, calls_of
-from django_keyspace.operations import BY_KEY, Call
+from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys
 from django_keyspace.operations.collections import is_brief
 from django_keyspace.operations.results import Members
 
@@ -30,6 +30,14 @@ GROUPS_MAX: Final = 2
 INLINE_CALLS_MAX: Final = 128
 """The most quick writes in a group that is written on the loop's thread, which requires that commits do not sync."""
 INLINE_BYTES_MAX: Final = 64 * 1024
+INLINE_BLOCK_KEYS_MAX: Final = 32
+"""The most keys that the blocks of such a group may name together."""
+_COSTLY: Final = frozenset(
+    name
+    for name, row in OPERATIONS.items()
+    if row.bounds.stores in ("copy", "expansion") or row.bounds.returns == "records"
+)
+"""Operations that copy or return stored records, which may be large."""
 INLINE_MS_MAX: Final = 5
 """After a group on the loop's thread takes longer than this, groups go to the store's thread for a back-off period."""
 AWAY_S_MIN: Final = 0.05
@@ -275,10 +283,13 @@ class LocalLog:
         """Write a group on this thread and return the results. Returns None if the store's thread should write it."""
         if size_bytes > INLINE_BYTES_MAX or began_s < self._write_inline_from_s or len(calls) > INLINE_CALLS_MAX:
             return None
+        blocks = []
         for call in calls:
             inner = call[5] if call[0] == "once" else call
             if inner[0] not in BY_KEY and not is_brief(inner):
-                return None
+                blocks.append(inner)
+        if blocks and not _are_small_blocks(blocks):
+            return None
         try:
             results = self._store.write_many(calls, wait_s=0)
         except LockTimeout:
@@ -320,3 +331,28 @@ class LocalLog:
         self._queue.deliver(group, results)
         for callback in self._callbacks:
             callback(len(results))
+
+
+def _are_small_blocks(calls: list[Call]) -> bool:
+    """Return whether calls are blocks that name few keys, and together copy or return at most one stored record.
+
+    Such blocks stay within the limits of ``store/costs.py``, like a single write, so they need no estimate.
+    """
+    parts, keys, costly = list(calls), 0, 0
+    while parts:
+        call = parts.pop()
+        if call[0] in BLOCKS:
+            conditions = call[1] if call[0] == "atomic" else ()
+            if any(condition[0] == "range" for _, condition in conditions):
+                return False
+            keys += len(conditions)
+            parts += call[-1]
+        elif call[0] in BY_KEY or is_brief(call):
+            named = len(named_keys(call) or ()) or 1
+            keys += named
+            costly += named if call[0] in _COSTLY else 0
+        else:
+            return False
+        if keys > INLINE_BLOCK_KEYS_MAX or costly > 1:
+            return False
+    return True

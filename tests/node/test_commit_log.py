@@ -215,9 +215,36 @@ async def test_inline_write_does_not_overtake_queued_writes() -> None:
     assert log.write_at_once(SET, 10, 1) == ["did set"]
 
 
+APPEND = ("append", 0, b"log")
+INVALIDATION = ("batch", [APPEND, ("delete_many", 0, [b"a", b"b"])])
+ABSENT = (0, ("absent", b"k"))
+
+
+@pytest.mark.parametrize("block", [INVALIDATION, ("atomic", [ABSENT] * 16, [("batch", [SET] * 16)])])
+async def test_small_blocks_are_written_inline(block: tuple[Any, ...]) -> None:
+    store, call = QuickStore(), ("once", b"session", 1, 1, False, block, None)
+    log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
+    log.propose([SET, call], 10, lambda results: None)
+    await turn()
+    assert (store.here, len(store.groups)) == ([[SET, call]], 0)
+
+
 @pytest.mark.parametrize(
     ("calls", "size_bytes"),
-    [([SET] * 129, 10), ([SET], 100_000), ([SET, ("clear", 0, True)], 10), ([("batch", [])], 1)],
+    [
+        ([SET] * 129, 10),
+        ([SET], 100_000),
+        ([SET, ("clear", 0, True)], 10),
+        ([("batch", [("batch", [("prune", 0, b"")])])], 10),
+        ([("batch", [("atomic", [(0, ("range", b"a", b"z", b""))], [SET])])], 10),
+        ([("atomic", [ABSENT] * 32, [SET])], 10),
+        ([("batch", [("delete_many", 0, [b"k"] * 33)])], 10),
+        ([("batch", [("delete_many", 0, [])] * 33)], 10),
+        ([("batch", [SET] * 17)] * 2, 10),
+        ([("batch", [APPEND, APPEND])], 10),
+        ([("batch", [("get_many", 0, [b"a", b"b"])])], 10),
+        ([("batch", [("collection_write", 0, "sunionstore", [b"a", b"b"])])], 10),
+    ],
 )
 async def test_other_groups_go_to_the_stores_thread(calls: list[Any], size_bytes: int) -> None:
     store = QuickStore()
