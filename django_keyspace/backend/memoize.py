@@ -9,7 +9,6 @@ Texts longer than 150 characters, or with spaces or unprintable characters, are 
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 from collections import OrderedDict
@@ -28,12 +27,12 @@ from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.base import BaseCache
 from django.core.cache.backends.dummy import DummyCache
-from django.core.exceptions import ValidationError
 from django.utils.datastructures import MultiValueDict
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
 from django_keyspace._utils.signatures import signature_of
+from django_keyspace.backend.primary_keys import loaded_key
 from django_keyspace.exceptions import InvalidArgument
 
 if TYPE_CHECKING:
@@ -337,7 +336,7 @@ def _model_identity(instance: Any, name: str) -> object:
         raise InvalidArgument(
             f"{name} was called with a {type(instance).__name__} without a primary key. Save it first, or pass key=."
         )
-    pk = loaded_pk(instance)
+    pk = loaded_key(getattr(instance._meta, "pk", None), pk)
     database = getattr(getattr(instance, "_state", None), "db", None)
     if hasattr(instance._meta, "using"):  # a key-value model
         database = database or instance._meta.using
@@ -349,15 +348,6 @@ def _model_identity(instance: Any, name: str) -> object:
         entry: dict[str, Any] = settings.DATABASES.get(database, {})
         database = entry.get("TEST", {}).get("MIRROR") or database
     return pk if database in (None, "default") else {database: pk}
-
-
-def loaded_pk(instance: Any) -> object:
-    """Return an object's primary key with the type that a query gives it: ``Model(pk="7")`` has the key 7."""
-    pk, field = instance.pk, getattr(instance._meta, "pk", None)
-    if isinstance(pk, str | int) and hasattr(field, "to_python"):
-        with contextlib.suppress(ValidationError):
-            pk = field.to_python(pk.value if isinstance(pk, Enum) else pk)  # type: ignore[union-attr]
-    return pk
 
 
 def legible_key(stem: str, text: str) -> str:

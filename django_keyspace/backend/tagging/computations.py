@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from django_keyspace.backend.tagging.names import names_of
+from django_keyspace.backend.tagging.names import dependency_names
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.backend.tagging.transactions import DeferredInvalidation, Invalidate, defer, open_invalidations
 from django_keyspace.store.tag_records import TAGS_MAX, tag_names
@@ -130,7 +130,7 @@ def depends_on(*tags: object) -> None:
         InvalidArgument: something is not a tag.
     """
     note_use()
-    add(names_of(tags))
+    add(dependency_names(tags))
 
 
 def add(names: Collection[str]) -> None:

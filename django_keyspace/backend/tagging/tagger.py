@@ -13,7 +13,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations, tag_store, transactions
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, Dependencies
-from django_keyspace.backend.tagging.names import names_of
+from django_keyspace.backend.tagging.names import dependency_names, names_of
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotSupported
 from django_keyspace.operations import Call
@@ -39,7 +39,7 @@ class Tagger:
         if tags is None:
             return ()
         computations.note_use()
-        names = names_of(tags)
+        names = dependency_names(tags)
         if len(names) > TAGS_MAX:
             raise InvalidArgument(_TOO_MANY)
         if names:

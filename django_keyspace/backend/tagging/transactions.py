@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from django.conf import settings
 
+from django_keyspace.exceptions import NotSupported
+
 Invalidate = Callable[[Collection[str]], object]
 
 _deferred: Final[ContextVar[tuple[DeferredInvalidation, ...]]] = ContextVar("django_keyspace_deferred", default=())
@@ -58,6 +60,28 @@ def in_test_case(connection: Any) -> bool:
 
 def _is_of_test_case(block: object) -> bool:
     return getattr(block, "_from_testcase", False)
+
+
+def innermost_block(connection: Any) -> object:
+    """Return the innermost open ``atomic`` block, or None."""
+    return connection.atomic_blocks[-1] if connection.atomic_blocks else None
+
+
+def require_autocommit(connection: Any) -> None:
+    """Raise NotSupported if the site commits by hand. Django announces no such commit, so no invalidation could follow it."""
+    if _is_manual(connection):
+        raise NotSupported(
+            f"Tags cannot follow a transaction of the database {connection.alias!r} while its autocommit is off, because Django "
+            "does not announce the commit. Roll back, and use transaction.atomic() with autocommit on. If the models are neither "
+            "registered nor tracked, you can also invalidate right after commit()."
+        )
+
+
+def _is_manual(connection: Any) -> bool:
+    """Return whether autocommit is off for another reason than an ``atomic`` block."""
+    if connection.connection is None:
+        return False
+    return not (connection.commit_on_exit if connection.in_atomic_block else connection.autocommit)
 
 
 def open_savepoints(connection: Any) -> frozenset[str]:
