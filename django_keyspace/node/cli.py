@@ -82,15 +82,15 @@ class Flag:
         return "--" + self.word.replace("_", "-")
 
 
-FLAGS: Final = (
+_BASICS: Final = (
     Flag("id", "NAME", None, "The node's name. It is recorded in the data folder."),
+    Flag("data", "DIR", None, "The data folder. It is created with mode 0700 if it does not exist."),
     Flag(
         "listen",
         "HOST:PORT",
         LISTEN_DEFAULT,
         "Address for clients. Any address but loopback requires a secret. Port 0 picks a free port.",
     ),
-    Flag("data", "DIR", None, "The data folder. It is created if it does not exist."),
     Flag(
         "durability",
         "WORD",
@@ -115,6 +115,23 @@ FLAGS: Final = (
         is_number=True,
     ),
     Flag(
+        "scripts",
+        "PATH",
+        None,
+        f"Lua files or folders, separated by {os.pathsep}. Every client can call their functions.",
+        short=("-scr", "-ext"),
+    ),
+    Flag(
+        "http",
+        "HOST:PORT",
+        None,
+        "Address for /healthz, /readyz, /metrics and /status. Except on loopback, the last two require the token in "
+        "KEYSPACE_HTTP_TOKEN.",
+    ),
+    Flag("log_format", "WORD", "text", "Log plain text, or one JSON object per line.", choices=LOG_FORMATS),
+)
+_SECURITY: Final = (
+    Flag(
         "secret_file",
         "FILE",
         None,
@@ -124,32 +141,13 @@ FLAGS: Final = (
     Flag("tls_key", "FILE", None, "The certificate's key (PEM)."),
     Flag("tls_ca", "FILE", None, "Require client certificates signed by one of these authorities (PEM)."),
     Flag(
-        "http",
-        "HOST:PORT",
+        "replica_group",
+        "GROUP",
         None,
-        "Address for /healthz, /readyz, /metrics and /status. Except on loopback, the last two require the token in "
-        "KEYSPACE_HTTP_TOKEN.",
+        "Unix group that may read the node's store, for the cache option replica.",
     ),
-    Flag(
-        "redis",
-        "HOST:PORT",
-        None,
-        "Address for Redis clients. Their password is the node's secret, which is required except on loopback.",
-    ),
-    Flag(
-        "kyoto",
-        "HOST:PORT",
-        None,
-        "Address for Kyoto Tycoon clients. The protocol has no password, so any address but loopback requires --tls-ca.",
-    ),
-    Flag("tyrant", "HOST:PORT", None, "Address for Tokyo Tyrant clients. The rules of --kyoto apply."),
-    Flag(
-        "scripts",
-        "PATH",
-        None,
-        f"Lua files or folders, separated by {os.pathsep}. Every client can call their functions.",
-        short=("-scr", "-ext"),
-    ),
+)
+_CLUSTER: Final = (
     Flag(
         "peer",
         "NAME=HOST:PORT",
@@ -164,30 +162,6 @@ FLAGS: Final = (
         None,
         "Join the cluster of these members as a learner. Ignored after the first start.",
         is_first=True,
-    ),
-    Flag(
-        "log",
-        "ADDRESS",
-        None,
-        "Keep the log in etcd: etcd://HOST:PORT,HOST:PORT/NAME, or etcds:// for TLS. Nodes with the same address form a "
-        "cluster.",
-    ),
-    Flag("etcd_ca", "FILE", None, "Authorities that sign etcd's certificates (PEM). Default: the system's."),
-    Flag("etcd_cert", "FILE", None, "Client certificate for etcd (PEM)."),
-    Flag("etcd_key", "FILE", None, "Key of the client certificate for etcd (PEM)."),
-    Flag("etcd_user", "NAME", None, "User name for etcd."),
-    Flag(
-        "etcd_password_file",
-        "FILE",
-        None,
-        "File with the password for etcd. Alternatively, set KEYSPACE_ETCD_PASSWORD.",
-    ),
-    Flag(
-        "shared_snapshots",
-        "DIR",
-        None,
-        "With --log: a snapshot folder that all nodes share. Lagging nodes restore from it, and a single node can prune "
-        "the log.",
     ),
     Flag(
         "advertise",
@@ -222,14 +196,59 @@ FLAGS: Final = (
         None,
         "Authorities that sign the certificates of other nodes (PEM). Default: those of --tls-ca, or the system's.",
     ),
-    Flag(
-        "replica_group",
-        "GROUP",
-        None,
-        "Unix group that may read the node's store, for the cache option replica.",
-    ),
-    Flag("log_format", "WORD", "text", "Log plain text, or one JSON object per line.", choices=LOG_FORMATS),
 )
+_ETCD: Final = (
+    Flag(
+        "log",
+        "ADDRESS",
+        None,
+        "Keep the log in etcd: etcd://HOST:PORT,HOST:PORT/NAME, or etcds:// for TLS. Nodes with the same address form a "
+        "cluster.",
+    ),
+    Flag("etcd_ca", "FILE", None, "Authorities that sign etcd's certificates (PEM). Default: the system's."),
+    Flag("etcd_cert", "FILE", None, "Client certificate for etcd (PEM)."),
+    Flag("etcd_key", "FILE", None, "Key of the client certificate for etcd (PEM)."),
+    Flag("etcd_user", "NAME", None, "User name for etcd."),
+    Flag(
+        "etcd_password_file",
+        "FILE",
+        None,
+        "File with the password for etcd. Alternatively, set KEYSPACE_ETCD_PASSWORD.",
+    ),
+    Flag(
+        "shared_snapshots",
+        "DIR",
+        None,
+        "With --log: a snapshot folder that all nodes share. Lagging nodes restore from it, and a single node can prune "
+        "the log.",
+    ),
+)
+_OTHER_PROTOCOLS: Final = (
+    Flag(
+        "redis",
+        "HOST:PORT",
+        None,
+        "Address for Redis clients. Their password is the node's secret, which is required except on loopback.",
+    ),
+    Flag(
+        "kyoto",
+        "HOST:PORT",
+        None,
+        "Address for Kyoto Tycoon clients. The protocol has no password, so any address but loopback requires --tls-ca.",
+    ),
+    Flag("tyrant", "HOST:PORT", None, "Address for Tokyo Tyrant clients. The rules of --kyoto apply."),
+)
+
+GROUPS: Final = {
+    "basics": _BASICS,
+    "security": _SECURITY,
+    "cluster": _CLUSTER,
+    "etcd": _ETCD,
+    "other protocols": _OTHER_PROTOCOLS,
+}
+"""The flags by their heading in the help."""
+
+FLAGS: Final = tuple(row for rows in GROUPS.values() for row in rows)
 """All flags of a node."""
 
 CONFIG_FLAG: Final = "--config"
@@ -245,23 +264,29 @@ def add_arguments(parser: argparse.ArgumentParser, defaults: Mapping[str, Any] |
         ConfigurationError: a name in ``defaults`` matches no flag.
     """
     given = lower_words(defaults)
-    for row in FLAGS:
-        default = given.get(row.word, row.default)
-        parser.add_argument(
-            row.flag,
-            *row.short,
-            metavar=None if row.choices else row.metavar,
-            choices=row.choices,
-            type=row.kind,
-            action="append" if row.is_repeated else "store",
-            help=row.help + (f" Default: {default}." if default is not None else ""),
-        )
-    parser.add_argument(
+    groups = {title: parser.add_argument_group(title) for title in GROUPS}
+    for title, rows in GROUPS.items():
+        for row in rows:
+            default = given.get(row.word, row.default)
+            groups[title].add_argument(
+                row.flag,
+                *row.short,
+                metavar=None if row.choices else row.metavar,
+                choices=row.choices,
+                type=row.kind,
+                action="append" if row.is_repeated else "store",
+                help=row.help + (f" Default: {default}.".replace("%", "%%") if default is not None else ""),
+            )
+    groups["basics"].add_argument(
         CONFIG_FLAG,
         metavar="FILE",
         help='TOML file with these options, such as listen = "127.0.0.1:7080" or max_bytes = "2G".',
     )
-    parser.add_argument("--check", action="store_true", help="Validate the configuration and exit.")
+    groups["basics"].add_argument(
+        "--check",
+        action="store_true",
+        help="Validate the configuration, certificates and scripts without touching the data, and exit.",
+    )
 
 
 def lower_words(defaults: Mapping[str, Any] | None) -> dict[str, Any]:
