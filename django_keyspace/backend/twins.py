@@ -67,4 +67,5 @@ def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: A
     for twin, twin_name in ((method, name), (amethod, f"a{name}")):
         functools.update_wrapper(twin, steps)
         twin.__name__, twin.__qualname__ = twin_name, f"{owner}.{twin_name}"
+        twin.__annotations__ = {**steps.__annotations__, "return": result}
         twin.__signature__ = signature.replace(return_annotation=result)
