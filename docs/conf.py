@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 import re
+import sys
+from pathlib import Path
 from typing import Any
 
+import django
+from django.conf import settings
+from sphinx.ext.napoleon import Config, GoogleDocstring
+
 import django_keyspace
+
+sys.path.insert(0, str(Path(__file__).parent))
+settings.configure(INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", "django_keyspace"])
+django.setup()
 
 project = "django-keyspace"
 author = "django-keyspace contributors"
@@ -16,12 +26,14 @@ root_doc = "docs/index"
 include_patterns = ["*.md", "docs/**.md", "benchmarks/README.md", "example_project/README.md"]
 source_suffix = {".md": "markdown"}
 myst_heading_anchors = 4
+add_module_names = False
+toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = "django-keyspace"
 html_copy_source = False
 html_static_path = ["_static"]
-html_css_files = ["tables.css"]
+html_css_files = ["tables.css", "reference.css"]
 html_js_files = ["tables.js"]
 highlight_language = "text"  # of blocks that name none: what a terminal shows
 
@@ -46,6 +58,18 @@ def add_contents(app: Any, docname: str, source: list[str]) -> None:
         source[0] += f"\n```{{toctree}}\n:hidden:\n{caption}\n" + "\n".join(pages) + "\n```\n"
 
 
+def add_reference(app: Any, docname: str, source: list[str]) -> None:
+    """Generate the pages of the API reference."""
+    import api_reference
+
+    folder, _, name = docname.rpartition("/")
+    if folder == "docs/reference":
+        style = Config(napoleon_use_ivar=True, napoleon_use_rtype=False)
+        source[0] = api_reference.expanded(name, source[0], lambda text: str(GoogleDocstring(text, style)))
+        app.env.note_reread()  # the code may have changed although the page's file has not
+
+
 def setup(app: Any) -> None:
     """Called by Sphinx."""
     app.connect("source-read", add_contents)
+    app.connect("source-read", add_reference)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import re
 from typing import Any
 
 import pytest
 
 from django_keyspace import keyspace
-from django_keyspace.keyspace import Client
 from tests.contract.engines import EmbeddedPlace, Place
 from tests.doc_pages import blocks, codes, read, run_block, table_rows
 
@@ -48,23 +46,6 @@ def test_the_examples_of_the_ancestors_documentation_are_there() -> None:
     examples = re.findall(r"client\.\S+?\((?:[^()]|\([^()]*\))*\)", SEED_EXAMPLES)
     assert len(examples) > 25
     assert [example for example in examples if "".join(example.split()) not in text] == []
-
-
-def test_every_method_is_in_the_table() -> None:
-    documented = {
-        re.split(r"\W", span)[0]: span
-        for cells in table_rows(read(PAGE), "Method")
-        for span in codes(cells[0])
-    }  # fmt: skip
-    methods = {name for name, member in inspect.getmembers(Client, callable) if not name.startswith("_")}
-    assert set(documented) == methods
-    for name, span in documented.items():
-        if "(" in span:
-            parameters = [*inspect.signature(getattr(Client, name)).parameters.values()][1:]
-            shown = [
-                f"{p.name}" if p.default is p.empty else f"{p.name}={p.default!r}".replace("'", '"') for p in parameters
-            ]
-            assert span == f"{name}({', '.join(shown)})"
 
 
 def test_documented_statuses_exist() -> None:

@@ -24,7 +24,9 @@ class Site:
         }
         self.environment = inherited | {"TMPDIR": str(self.temporary), "PYTHONWARNINGS": "error"}
         self.python("-m", "django", "startproject", "mysite", ".")
-        caches, models, *_ = (block.text for block in blocks(read("README.md")) if block.language == "python")
+        code = [block.text for block in blocks(read("README.md")) if block.language == "python"]
+        caches = "\n".join(text for text in code if text.startswith("CACHES"))
+        (models,) = (text for text in code if "(kv.Model)" in text)
         self.configure(f"INSTALLED_APPS += ['django_keyspace', 'shop']\n{caches}\n{settings}")
         self.write("pytest.ini", "[pytest]\nDJANGO_SETTINGS_MODULE = mysite.settings\npython_files = *test_*.py\n")
         shutil.copytree(HERE / "cache_only", root / "shop")
