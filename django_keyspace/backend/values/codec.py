@@ -21,6 +21,8 @@ import logging
 import pickle
 import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import date
+from decimal import Decimal
 from functools import lru_cache, partial
 from hashlib import blake2b
 from hmac import compare_digest
@@ -37,7 +39,7 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging.computations import accept_hit
 from django_keyspace.backend.values.codec_errors import CannotPickle
 from django_keyspace.backend.values.codec_errors import Unreadable as Unreadable
-from django_keyspace.backend.values.read_cache import Payload, clear_read_caches, shared_read_cache
+from django_keyspace.backend.values.read_cache import Address, Payload, clear_read_caches, shared_read_cache
 from django_keyspace.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
@@ -74,6 +76,9 @@ security_logger = logging.getLogger("django.security.django_keyspace")
 _SIGNED_FROM: Final = HEADER_BYTES + SIGNATURE_BYTES
 _HELD_BYTES_MIN: Final = 8192
 """Resending a shorter record is faster than a conditional read."""
+_DECODED_BYTES_MAX: Final = 1024
+"""The largest pickle that the read cache keeps decoded."""
+_IMMUTABLE: Final = frozenset({str, int, float, bool, bytes, type(None), Decimal, date})
 _INNER: Final = b"\xff"
 """Appended to a key, it addresses the record inside a tagged value in the read cache."""
 _COMPRESSED: Final = int(Flag.COMPRESSED)
@@ -371,6 +376,10 @@ class Codec:
                 if payload is None:
                     payload = self._unpack(record, value_type, flags, checksum)
                     self._read_cache.offer(address, record, payload)
+                elif type(payload) is dict:
+                    return payload.copy()
+                elif type(payload) is memoryview and value_type == _PICKLE:
+                    return self._load_view(address, payload)
             elif value_type == _TEXT and not flags & _ENCLOSED and crc32(text := record[HEADER_BYTES:]) == checksum:
                 return text.decode()  # Fast path: saves a call and a memoryview.
             else:
@@ -386,6 +395,16 @@ class Codec:
         except Exception as error:
             reraise_interrupt(error, partial(self._load_again, record))
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
+
+    def _load_view(self, address: Address, view: memoryview) -> Any:
+        """Load a held pickle. For a small one, decide once whether later reads can copy the value."""
+        if len(view) > _DECODED_BYTES_MAX:
+            return pickle.loads(view)
+        value = pickle.loads(payload := bytes(view))
+        is_flat = type(value) is dict and _IMMUTABLE.issuperset(map(type, (*value, *value.values())))
+        # A different pickle may call a function, whose result can change from one read to the next.
+        self._read_cache.replace(address, view, value.copy() if is_flat and _dump_pickle(value) == payload else payload)
+        return value
 
     def _decode_tagged(self, record: bytes, key: bytes) -> Any:
         if type(record) is not Current:
@@ -457,27 +476,35 @@ class Codec:
         """Decode several records as :meth:`decode` does. Returns a dict by key, without missing and unreadable records."""
         values: dict[Any, Any] = {}
         unpack, checksum_of, decode = content_of, crc32, self.decode
-        held, identity, loads = self._read_cache.payload, self._identity, pickle.loads
+        entry_at, identity, loads, used = self._read_cache.entry_at, self._identity, pickle.loads, []
         for key, record, stored_key in zip(keys, records, stored_keys or repeat(b""), strict=False):
             if record is None:
                 continue
-            value_type, flags, checksum = unpack(record)
             try:
                 # Fast paths for plain text and for verified pickles: they save a call for each record.
-                if (
-                    value_type == _TEXT
-                    and not flags & _ENCLOSED
-                    and checksum_of(payload := record[HEADER_BYTES:]) == checksum
-                ):
-                    values[key] = payload.decode()
-                elif value_type in _PICKLES and (verified := held((identity, stored_key), record)) is not None:
-                    values[key] = loads(verified)
-                else:
-                    values[key] = decode(record, stored_key)
+                if (value_type := record[0]) == _TEXT:
+                    _, flags, checksum = unpack(record)
+                    if not flags & _ENCLOSED and checksum_of(payload := record[HEADER_BYTES:]) == checksum:
+                        values[key] = payload.decode()
+                        continue
+                elif value_type in _PICKLES and (entry := entry_at(address := (identity, stored_key))):
+                    used.append(address)
+                    verified = entry[1] if entry[0] == record else self._read_cache.payload(address, record)
+                    if type(verified) is dict:
+                        values[key] = verified.copy()
+                        continue
+                    if verified is not None:
+                        values[key] = (
+                            self._load_view(address, verified) if type(verified) is memoryview else loads(verified)
+                        )
+                        continue
+                values[key] = decode(record, stored_key)
             except Unreadable:
                 continue
             except Exception as error:
                 reraise_interrupt(error, partial(self._load_again, record))
+        if used:
+            self._read_cache.use_all(used)
         return values
 
     def _unpack(self, record: bytes, value_type: int, flags: int, checksum: int) -> Payload:

@@ -1,6 +1,7 @@
 """Keeps verified and decompressed payloads in the process, so that each record is unpacked only once.
 
 The store is still asked on every read. A payload is reused only if the store has the same bytes, so it is never stale.
+A small dict of immutable values is kept decoded, and each caller gets a copy.
 The consistency level ``request`` keeps its records here too, within the same limit.
 """
 
@@ -8,16 +9,20 @@ from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
-from typing import Final
+from sys import getsizeof
+from typing import Any, Final
 
 from django_keyspace.store.record import HEADER_BYTES, same_signature
 
 Address = tuple[object, bytes]
 """The owner of an entry, such as the codec that has accepted the record, and the record's key."""
 Payload = bytes | memoryview
+Held = Payload | dict[Any, Any]
 
 _ENTRY_BYTES: Final = 700
 """The Python objects of an entry, without their data."""
+_VIEW_BYTES: Final = 300
+"""The part of that which a memoryview takes."""
 _ADMISSION_INTERVAL: Final = 31
 """A full cache admits one record in this many.
 
@@ -29,12 +34,16 @@ class ReadCache:
     """Drops the least recently used entries beyond ``max_bytes``.
 
     It has no lock, because a signal handler may read the cache at any line. An interrupt can only make ``used_bytes`` too high.
+
+    Attributes:
+        entry_at: returns the record at an address, what is held for it and their size; or None.
     """
 
     def __init__(self, max_bytes: int) -> None:
         self.used_bytes = 0
         self._max_bytes = max_bytes
-        self._entries: OrderedDict[Address, tuple[bytes, Payload, int]] = OrderedDict()
+        self._entries: OrderedDict[Address, tuple[bytes, Held, int]] = OrderedDict()
+        self.entry_at = self._entries.get
         self._refused = 0
 
     def record(self, address: Address) -> bytes | None:
@@ -50,6 +59,12 @@ class ReadCache:
         except KeyError:
             return None
 
+    def use_all(self, addresses: list[Address]) -> None:
+        """Count entries as recently used. Fast path: their order does not matter while the cache is half empty."""
+        if 2 * self.used_bytes > self._max_bytes:
+            for address in addresses:
+                self.use(address)
+
     def discard(self, address: Address) -> None:
         """Drop an entry, if it is held."""
         if (entry := self._entries.pop(address, None)) is not None:
@@ -61,7 +76,7 @@ class ReadCache:
             if address[0] is owner:
                 self.discard(address)
 
-    def payload(self, address: Address, record: bytes) -> Payload | None:
+    def payload(self, address: Address, record: bytes) -> Held | None:
         """Return the payload of this record, or None if it is not held."""
         entry = self._entries.get(address)
         if entry is not None:
@@ -82,10 +97,22 @@ class ReadCache:
             if self._refused % _ADMISSION_INTERVAL or 2 * size_bytes > self._max_bytes:
                 return
             self.shrink(self._max_bytes - size_bytes)
-        entry = (record, payload, size_bytes)
-        self.used_bytes += size_bytes
+        self._add(address, (record, payload, size_bytes))
+
+    def replace(self, address: Address, view: memoryview, held: bytes | dict[Any, Any]) -> None:
+        """Hold a copy or a decoded dict in place of a payload, unless the entry has changed meanwhile."""
+        entry = self._entries.get(address)
+        if entry is not None and entry[1] is view:
+            parts = (held, *held, *held.values()) if isinstance(held, dict) else (held,)
+            size_bytes = entry[2] - _VIEW_BYTES + sum(map(getsizeof, parts))
+            self.discard(address)
+            self._add(address, (entry[0], held, size_bytes))
+            self.shrink(self._max_bytes)
+
+    def _add(self, address: Address, entry: tuple[bytes, Held, int]) -> None:
+        self.used_bytes += entry[2]
         if self._entries.setdefault(address, entry) is not entry:
-            self._release(size_bytes)
+            self._release(entry[2])
 
     def shrink(self, size_bytes: int) -> None:
         """Drop entries until at most this many bytes are used."""

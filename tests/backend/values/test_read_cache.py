@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import pickle
 import tracemalloc
+from collections import OrderedDict
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +39,72 @@ def test_every_read_is_current_and_a_new_object(location: str, compressor: str |
     assert cache.get("k") == [PAGE, 2]
     writer.clear()
     assert cache.get("k") is None
+
+
+def reads_of(cache: KeyspaceCache, key: str) -> list[Any]:
+    return [value for _ in range(3) for value in (cache.get_many([key]).get(key), cache.get(key))]
+
+
+@pytest.mark.parametrize("tags", [None, "t"])
+def test_a_popular_flat_dict_is_copied_and_stays_current(
+    cache: KeyspaceCache, settings: Any, monkeypatch: pytest.MonkeyPatch, tags: str | None
+) -> None:
+    loads, loaded = pickle.loads, []
+    monkeypatch.setattr(pickle, "loads", lambda payload: loaded.append(1) or loads(payload))
+    for number in range(2):
+        cache.set("k", row := {"id": number, "title": "é", "price": Decimal("1.50"), None: 0.5}, tags=tags)
+        for _ in range(3):
+            for value in reads_of(cache, "k"):
+                assert value == row
+                value.clear()
+    assert len(loaded) == 4
+    settings.SECRET_KEY = "another key"
+    assert reads_of(cache, "k") == [None] * 6
+
+
+_numbers = itertools.count()
+
+
+def next_number() -> int:
+    return next(_numbers)
+
+
+class Changing:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return next_number, ()
+
+
+class Key(str):
+    __slots__ = ("note",)
+
+
+def test_only_what_cannot_change_is_shared_between_callers(cache: KeyspaceCache) -> None:
+    cache.set_many({"list": {"a": [1]}, "tuple": {"a": ([1],)}, "key": {Key("a"): 1}, "call": {"a": Changing()}})
+    cache.set("subclass", OrderedDict(a=1))
+    for key, part in [("list", lambda row: row["a"]), ("tuple", lambda row: row["a"][0]), ("key", min)]:
+        parts = list(map(part, reads_of(cache, key)))
+        assert len(set(map(id, parts))) == 6, key
+    assert len({row["a"] for row in reads_of(cache, "call")}) == 6
+    assert set(map(type, reads_of(cache, "subclass"))) == {OrderedDict}
+
+
+def test_decoded_dicts_count_towards_the_limit(store_folder: Path) -> None:
+    cache, held = (
+        KeyspaceCache(str(store_folder), {"OPTIONS": {"read_cache_bytes": 100_001}}),
+        shared_read_cache(100_001),
+    )
+    cache.set_many({number: {f"field{n}": n + 0.5 for n in range(40)} for number in range(60)})
+    tracemalloc.start()
+    try:
+        for _ in range(3):
+            assert len(cache.get_many(range(60))) == 60
+        before_bytes = tracemalloc.get_traced_memory()[0]
+        assert 80_000 < held.used_bytes <= 100_001
+        held.shrink(0)
+        assert 50_000 < before_bytes - tracemalloc.get_traced_memory()[0] < 110_000
+    finally:
+        tracemalloc.stop()
+    assert held.used_bytes == 0
 
 
 def test_a_changed_payload_under_a_known_signature_is_refused(cache: KeyspaceCache) -> None:
