@@ -17,10 +17,11 @@ from django_keyspace.backend.tagging.computations import Computation, depends_on
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.backend.tagging.registry import Registry, is_key_value_model
 from django_keyspace.backend.tagging.tagger import Tagger, invalidate_in
+from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.backend.waiting_steps import Waiting
 from django_keyspace.store.tag_records import TAGS_MAX
 
-__all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register"]
+__all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register", "track"]
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -99,6 +100,23 @@ async def ainvalidate(*tags: object) -> bool:
     return await sync_to_async(invalidate)(*tags)
 
 
+def track(*models_or_app_labels: object, exclude: object = ()) -> None:
+    """Make pages, fragments and values depend on the tables that their queries name, and let each write invalidate them.
+
+    Call it in ``AppConfig.ready()``. Calls add up, and the exclusions of any call apply to all.
+
+    Arguments:
+        models_or_app_labels: model classes, or names such as ``"shop"`` and ``"shop.Product"``. By default all models,
+            except for sessions, the admin's log and the users' ``last_login``.
+        exclude: apps, models and fields, such as ``"shop.Product.views"``. An UPDATE of excluded fields alone
+            invalidates nothing.
+    Raises:
+        InvalidArgument: a name is unknown, or the models are not loaded yet.
+    """
+    computations.note_use()
+    _tracker.add(models_or_app_labels, exclude)
+
+
 def register(model: ModelClass, /, *more: type) -> ModelClass:
     """Invalidate an object and its class when it is saved or deleted, or its many-to-many relations change.
 
@@ -138,3 +156,4 @@ def _caches() -> list[KeyspaceCache]:
 
 
 _registry = Registry(_changed)
+_tracker = Tracker(_changed)

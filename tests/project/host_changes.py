@@ -75,6 +75,7 @@ def snapshot():
             "warnings.filters": list(warnings.filters),
             "settings.CACHES": copy.deepcopy(settings.CACHES),
             "apps.all_models": [label for label, found in apps.all_models.items() if is_ours(found)],
+            "connection.execute_wrappers": list(django.db.connection.execute_wrappers),
             "connection.run_on_commit": bool(django.db.connection.run_on_commit),
         }
         | {thread.name: True for thread in threading.enumerate() if thread.name != SHORT_LIVED}
@@ -97,6 +98,12 @@ def use_tags():
     from django_keyspace import tags
 
     tags.register(apps.get_model("contenttypes.ContentType"))
+
+
+def track_tables():
+    from django_keyspace import tags
+
+    tags.track()
 
 
 def use_model():
@@ -131,7 +138,7 @@ if hasattr(os, "register_at_fork"):
     note_calls(os, "register_at_fork")
 __import__("pytest")
 changes, before = {}, snapshot()
-for step in import_package, django.setup, use_cache, create_cluster_cache, use_tags, use_model:
+for step in import_package, django.setup, use_cache, create_cluster_cache, use_tags, track_tables, use_model:
     step()
     after = snapshot()
     changes[step.__name__] = sorted(name for name in before | after if before.get(name) != after.get(name))

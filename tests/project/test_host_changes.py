@@ -33,7 +33,7 @@ def test_the_page_lists_exactly_the_patches_of_a_process(tmp_path: Path) -> None
     changes = {step: set(names) - listed("Hook") for step, names in json.loads(done.stdout).items()}
     assert set().union(*changes.values()) == listed("What")
     assert changes["import_package"] == {"sys.meta_path"}
-    assert changes["use_cache"] == changes["use_tags"] == set()
+    assert changes["use_cache"] == changes["use_tags"] == changes["track_tables"] == set()
 
 
 def test_only_the_listed_functions_depend_on_their_caller() -> None:

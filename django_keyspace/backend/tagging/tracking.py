@@ -1,0 +1,253 @@
+"""The models of ``tags.track()``, and the execute wrapper that turns their queries into tags and invalidations."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import lru_cache
+from itertools import islice
+from typing import Any, Final, Self
+
+from django.apps import AppConfig, apps
+from django.conf import settings
+from django.db import connections
+from django.db.backends.signals import connection_created
+from django.db.models import DO_NOTHING, Field, Model
+from django.db.models.signals import class_prepared
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.tagging import computations, transactions
+from django_keyspace.backend.tagging.names import lineage
+from django_keyspace.backend.tagging.registry import is_key_value_model
+from django_keyspace.backend.tagging.tables import Access, Scanner, Table, plain_name, tracked_tags
+from django_keyspace.exceptions import InvalidArgument
+
+logger = logging.getLogger("django_keyspace.backend")
+
+_BUSY_MODELS: Final = frozenset(
+    {"django.contrib.sessions.base_session.AbstractBaseSession", "django.contrib.admin.models.LogEntry"}
+)
+_SCANS_KEPT: Final = 1024
+_KEPT_CHARACTERS_MAX: Final = 16_000
+
+
+class Tracker:
+    """The execute wrapper of every database connection.
+
+    Args:
+        changed: gets the names of changed tags, and the database connection that changed them.
+    """
+
+    def __init__(self, changed: Callable[[Collection[str], Any], None]) -> None:
+        self._changed = changed
+        self._tracks_all = False
+        self._included: set[Any] = set()
+        self._excluded: set[Any] = set()
+        self._models: set[Any] = set()
+        self._scan: Callable[[str], Access] | None = None
+
+    def add(self, included: Collection[object], excluded: object) -> None:
+        """Track apps and models, or all of them, except for some apps, models and fields. Raises InvalidArgument."""
+        if not apps.models_ready:
+            raise InvalidArgument(
+                "tags.track() was called before the models were loaded. Call it in AppConfig.ready()."
+            )
+        if isinstance(excluded, str) or not isinstance(excluded, Iterable):
+            excluded = () if excluded is None else [excluded]
+        wanted, unwanted = set(map(_resolved, included)), set(map(_resolved, excluded))
+        if field := next((each for each in wanted if isinstance(each, Field)), None):
+            raise InvalidArgument(f"tags.track() cannot track the field {field} alone. Name its model.")
+        self._tracks_all |= not wanted
+        self._included |= wanted
+        self._excluded |= unwanted
+        for registry in {apps, *(each._meta.apps for each in wanted if isinstance(each, type))}:
+            self._models.update(model for app in registry.all_models.values() for model in app.values())
+        self._update()
+        class_prepared.connect(self._add_late_model)
+        connection_created.connect(self._install)
+        for connection in connections.all(initialized_only=True):
+            self._install(connection)
+
+    def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+        """Run a statement. Add the tags that it reads to the running computations, and invalidate those that it writes."""
+        connection = context["connection"]
+        text = sql if type(sql) is str else _text_of(sql, connection)
+        reads, writes = (self._scan or self._new_scan())(text)
+        if reads:
+            computations.add(reads)
+        if not writes:
+            return execute(sql, params, many, context)
+        transactions.require_autocommit(connection)
+        try:
+            result = execute(sql, params, many, context)
+            if connection.vendor == "sqlite" and not connection.in_atomic_block and context["cursor"].description:
+                result = context["cursor"].cursor = _FetchedCursor(context["cursor"])
+            return result
+        finally:  # a failed statement may have written some rows
+            if logger.isEnabledFor(logging.DEBUG):
+                logger.debug("A write invalidates %s: %.300s", ", ".join(sorted(writes)), text)
+            self._changed(writes, connection)
+
+    def _install(self, connection: Any, **details: object) -> None:
+        if self not in connection.execute_wrappers:
+            connection.execute_wrappers.insert(0, self)  # an open execute_wrapper() block will pop the last one
+
+    def _add_late_model(self, sender: Any, **details: object) -> None:
+        if _has_table(sender) and sender._meta.apps is apps:  # migrations have registries of their own
+            self._models.add(sender)
+            self._update()
+
+    def _update(self) -> None:
+        """Work out which tables are tracked."""
+        named = self._tables_of(self._included, with_relatives=True)
+        if self._tracks_all:
+            named |= {_table(model) for model in self._models if not _is_busy(model)}
+        tracked = named - self._tables_of(self._excluded, with_relatives=False)
+        tags = {lineage(model)[0]._meta.label_lower for model in self._models if _table(model) in tracked}
+        tracked_tags.update(tags)
+        tracked_tags.intersection_update(tags)
+        self._scan = None
+
+    def _tables_of(self, chosen: set[Any], *, with_relatives: bool) -> set[str]:
+        """Return the tables of apps, models and many-to-many fields. Relatives are parents and all ``through`` models."""
+        models = {
+            lineage(model)[0]
+            for model in self._models
+            if model in chosen or (model._meta.app_label in chosen and (with_relatives or not model._meta.proxy))
+        }
+        if with_relatives:
+            models = {parent for model in models for parent in lineage(model)}
+        tables = set(map(_table, models))
+        for model in self._models:
+            for field in model._meta.local_many_to_many:
+                through = field.remote_field.through
+                if not isinstance(through, type):  # not loaded yet, or a field without a table
+                    continue
+                is_own = model in models and (with_relatives or through._meta.auto_created)  # type: ignore[attr-defined]
+                if is_own or field in chosen or (with_relatives and field.remote_field.model in models):
+                    tables.add(_table(through))
+        return tables
+
+    def _new_scan(self) -> Callable[[str], Access]:
+        """Describe the tables. This waits for the first query, because a new model's relations are resolved after its signal."""
+        self._update()
+        tags, columns, cascades, dependents = (defaultdict[str, set[str]](set) for _ in range(4))
+        named = self._tables_of(self._included, with_relatives=True)
+        for model in list(self._models):
+            table = _table(model)
+            tags[table] |= {model._meta.label_lower} & tracked_tags
+            for field in model._meta.local_concrete_fields:
+                if field in self._excluded or (_is_last_login(field) and table not in named):
+                    columns[table].add(plain_name(field.column))
+                if field.remote_field and isinstance(field.remote_field.model, type):
+                    dependents[_table(field.remote_field.model)].add(table)
+                    if _is_left_to_database(field.remote_field.on_delete):
+                        cascades[_table(field.remote_field.model)].add(table)
+
+        def reached(table: str, edges: dict[str, set[str]]) -> frozenset[str]:
+            return frozenset(tag for other in _reachable(table, edges) for tag in tags[other])
+
+        scan = Scanner(
+            {
+                name: Table(
+                    frozenset(own), frozenset(columns[name]), reached(name, cascades), reached(name, dependents)
+                )
+                for name, own in list(tags.items())
+            }
+        ).scan
+        kept = lru_cache(_SCANS_KEPT)(scan)
+
+        def memoized(sql: str) -> Access:
+            return kept(sql) if len(sql) <= _KEPT_CHARACTERS_MAX else scan(sql)
+
+        self._scan = memoized
+        return memoized
+
+
+class _FetchedCursor:
+    """Stands in for an SQLite cursor whose rows were fetched at once.
+
+    SQLite commits a write with RETURNING when its last row is fetched, and the invalidation must follow the commit.
+    """
+
+    def __init__(self, wrapper: Any) -> None:
+        self._wrapper, self._cursor = wrapper, wrapper.cursor
+        self._rows: Iterator[Any] = iter(wrapper.fetchall())
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("execute"):
+            self._wrapper.cursor, self._rows = self._cursor, self._cursor
+        return getattr(self._cursor, name)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._rows)
+
+    def fetchone(self) -> Any:
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        return list(islice(self._rows, self._cursor.arraysize if size is None else size))
+
+    def fetchall(self) -> list[Any]:
+        return list(self._rows)
+
+
+def _resolved(given: Any) -> Any:
+    """Return the app label, model or field that an argument of ``track()`` names."""
+    found = given.label if isinstance(given, AppConfig) else getattr(given, "field", given)
+    if isinstance(found, str):
+        label, *names = found.split(".", 2)
+        if label in apps.app_configs and not names:
+            return label
+        found = apps.app_configs[label].models.get(names[0].lower()) if label in apps.app_configs else None
+        if found is not None and len(names) == 2:
+            fields = (*found._meta.concrete_fields, *found._meta.many_to_many)
+            found = next((field for field in fields if names[1] in (field.name, field.attname)), None)
+    if isinstance(found, Field) or _has_table(found):
+        return found
+    raise InvalidArgument(
+        f"tags.track() knows no app, model with a table or field {shown(given, 80)}. Use a model class, or a name such as "
+        "'shop', 'shop.Product' or 'shop.Product.views'. Key-value models need tags.register()."
+    )
+
+
+def _has_table(model: Any) -> bool:
+    is_model = isinstance(model, type) and issubclass(model, Model) and model is not Model
+    return is_model and not is_key_value_model(model) and not model._meta.abstract
+
+
+def _table(model: Any) -> str:
+    return plain_name(model._meta.db_table)
+
+
+def _is_busy(model: type) -> bool:
+    return any(f"{base.__module__}.{base.__name__}" in _BUSY_MODELS for base in model.__mro__)
+
+
+def _is_last_login(field: Any) -> bool:
+    return field.name == "last_login" and field.model._meta.label_lower == settings.AUTH_USER_MODEL.lower()
+
+
+def _is_left_to_database(on_delete: object) -> bool:
+    """Return True for ``DB_CASCADE`` and its kin, and for ``DO_NOTHING``, which often stands for a handwritten cascade."""
+    return on_delete is DO_NOTHING or type(on_delete).__name__ == "DatabaseOnDelete"
+
+
+def _reachable(start: str, edges: dict[str, set[str]]) -> set[str]:
+    found, waiting = set[str](), [start]
+    while waiting:
+        new = edges[waiting.pop()] - found
+        found |= new
+        waiting += new
+    return found
+
+
+def _text_of(sql: Any, connection: Any) -> str:
+    """Return the text of a statement that is bytes, or was composed with psycopg."""
+    if isinstance(sql, bytes):
+        return sql.decode(errors="replace")
+    return str(sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql)

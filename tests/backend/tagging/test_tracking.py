@@ -1,0 +1,248 @@
+"""``tags.track()``: its arguments, and how it meets connections, aliases and checks. Also see ``random_writes.py``."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.apps import apps
+from django.contrib.contenttypes.models import ContentType
+from django.contrib.sessions.models import Session
+from django.core.cache import cache, caches
+from django.db import connection, connections, models, transaction
+from django.db.backends.signals import connection_created
+from django.db.models.signals import class_prepared
+from django.template import Context, Template
+from django.test.utils import isolate_apps
+
+from django_keyspace import kv, tags
+from django_keyspace.backend.tagging.tables import tracked_tags
+from django_keyspace.backend.tagging.tracking import Tracker
+from django_keyspace.exceptions import InvalidArgument, NotSupported
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+OURS = "django_keyspace.backend.KeyspaceCache"
+
+
+@pytest.fixture(autouse=True)
+def tracker(settings: Any, store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tracker]:
+    settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": store_folder}}
+    settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
+    tracker = Tracker(tags._tracker._changed)
+    monkeypatch.setattr(tags, "_tracker", tracker)
+    yield tracker
+    class_prepared.disconnect(tracker._add_late_model)
+    connection_created.disconnect(tracker._install)
+    connection.execute_wrappers.clear()
+    tracked_tags.clear()
+
+
+@pytest.fixture(scope="module")
+def shop(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
+    def model(name: str, base: type = models.Model, proxy: bool = False, **fields: object) -> Any:
+        meta = type("Meta", (), {"app_label": "django_keyspace", "proxy": proxy})
+        return type(name, (base,), {"__module__": __name__, "Meta": meta, **fields})
+
+    with isolate_apps("django_keyspace"):
+        label, rack = model("Label"), model("Rack")
+        ware = model(
+            "Ware",
+            price=models.IntegerField(default=3),
+            views=models.IntegerField(default=0),
+            labels=models.ManyToManyField(label),
+            rack=models.ForeignKey(rack, models.DO_NOTHING, null=True),
+        )
+        tool, deal = model("Tool", ware), model("Deal", ware, proxy=True)
+    with django_db_blocker.unblock(), connection.schema_editor() as editor:
+        for each in (label, rack, ware, tool):
+            editor.create_model(each)
+    yield SimpleNamespace(Label=label, Rack=rack, Ware=ware, Tool=tool, Deal=deal)
+    with django_db_blocker.unblock(), connection.schema_editor() as editor:
+        for each in (tool, ware, rack, label):
+            editor.delete_model(each)
+
+
+def drops(read: Callable[[], object], write: Callable[[], object]) -> bool:
+    cache.delete("value")
+    cache.get_or_set("value", read)
+    assert "value" in cache
+    write()
+    return "value" not in cache
+
+
+def test_all_models_but_sessions_are_tracked_unless_these_are_named() -> None:
+    tags.track()
+    assert "contenttypes.contenttype" in tracked_tags
+    assert not drops(Session.objects.count, Session.objects.all().delete)
+    tags.track("sessions")
+    assert drops(Session.objects.count, Session.objects.all().delete)
+
+
+@pytest.mark.parametrize(
+    "name", ["contenttypes", "contenttypes.ContentType", ContentType, apps.get_app_config("contenttypes")], ids=str
+)
+def test_apps_and_models_are_named_in_several_ways(name: object) -> None:
+    tags.track(name)
+    assert tracked_tags == {"contenttypes.contenttype"}
+    tags.track("sessions", exclude=name)
+    assert tracked_tags == {"sessions.session"}
+
+
+@pytest.mark.parametrize(
+    ("included", "excluded", "expected"),
+    [
+        ("Tool", "", "tool ware ware_labels"),
+        ("Deal", "", "ware ware_labels"),
+        ("Label", "", "label ware_labels"),
+        ("Label Tool", "Deal", "label tool"),
+        ("Tool", "Tool Label", "ware ware_labels"),
+    ],
+)
+def test_a_model_brings_its_parents_and_relations(shop: Any, included: str, excluded: str, expected: str) -> None:
+    tags.track(*map(vars(shop).get, included.split()), exclude=map(vars(shop).get, excluded.split()))
+    assert tracked_tags == {f"django_keyspace.{name}" for name in expected.split()}
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["shopp", "", "sessions.Sesion", "sessions.Session.dat", "django.contrib.sessions", 7, models.Model, kv.Model],
+)
+def test_an_unknown_name_is_refused_and_changes_nothing(name: object) -> None:
+    for call in (lambda: tags.track("sessions", name), lambda: tags.track(exclude=[name])):
+        with pytest.raises(InvalidArgument, match="Use a model class"):
+            call()
+    assert not tracked_tags and not connection.execute_wrappers
+
+
+def test_a_single_field_and_an_early_call_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(InvalidArgument, match="Name its model"):
+        tags.track("sessions.Session.expire_date")
+    with monkeypatch.context() as patch, pytest.raises(InvalidArgument, match=r"AppConfig\.ready"):
+        patch.setattr(apps, "models_ready", False)
+        tags.track()
+
+
+def test_excluded_fields(shop: Any) -> None:
+    tags.track(shop.Ware, ContentType, exclude=[shop.Tool.views, shop.Ware.labels, "contenttypes.ContentType.model"])
+    ware, count = shop.Ware.objects.create(), shop.Ware.objects.count
+    assert not drops(count, lambda: shop.Ware.objects.update(views=models.F("views") + 1))
+    assert not drops(count, lambda: ware.save(update_fields=["views"]))
+    assert not drops(ware.labels.count, ware.labels.create)
+    assert not drops(ContentType.objects.count, lambda: ContentType.objects.filter(pk=0).update(model=""))
+    assert drops(count, lambda: shop.Ware.objects.update(views=1, price=4))
+
+
+def test_a_delete_reaches_tables_whose_cascade_is_left_to_the_database(shop: Any) -> None:
+    tags.track(shop.Ware)
+    assert not drops(shop.Ware.objects.count, shop.Rack.objects.create)
+    assert drops(shop.Ware.objects.count, shop.Rack.objects.all().delete)
+
+
+def test_an_object_stands_for_its_table(shop: Any) -> None:
+    tags.track(shop.Ware)
+    ware = shop.Ware.objects.create()
+    assert drops(lambda: tags.depends_on(ware), lambda: shop.Ware.objects.update(price=4))
+    assert drops(shop.Ware.objects.count, lambda: tags.invalidate(ware))
+
+
+def test_a_model_that_is_defined_later_is_tracked(monkeypatch: pytest.MonkeyPatch) -> None:
+    tags.track()
+    monkeypatch.setitem(apps.all_models, "late", {})
+    type("Note", (models.Model,), {"__module__": __name__, "Meta": type("Meta", (), {"app_label": "late"})})
+    cache.get_or_set("value", lambda: connection.cursor().execute("SELECT 1 AS late_note").fetchall())
+    assert cache.tags_of("value") == ["late.note"]
+
+
+def test_a_fragment_depends_on_a_cached_value_that_its_view_has_read(shop: Any) -> None:
+    def render() -> str:
+        with tags.computation():
+            context = Context({"count": cache.get_or_set("count", shop.Label.objects.count)})
+            return Template("{% load cache %}{% cache 600 labels %}{{ count }}{% endcache %}").render(context)
+
+    tags.track(shop.Label)
+    count = cache.get_or_set("count", shop.Label.objects.count)
+    assert render() == str(count)
+    shop.Label.objects.create()
+    assert render() == str(count + 1)
+
+
+def test_async_queries_and_other_threads_are_tracked(shop: Any) -> None:
+    def write() -> None:
+        with closing(connections["default"]):
+            shop.Label.objects.create()
+
+    tags.track(shop.Label)
+    async_to_sync(cache.aget_or_set)("count", shop.Label.objects.acount)
+    assert cache.tags_of("count") == ["django_keyspace.label"]
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(write).result()
+    assert "count" not in cache
+
+
+def test_the_wrapper_is_installed_once_and_outlasts_a_block_of_another(tracker: Tracker) -> None:
+    with connection.execute_wrapper(lambda execute, *arguments: execute(*arguments)):
+        tags.track()
+    connection.close()
+    connection.ensure_connection()
+    assert connection.execute_wrappers == [tracker]
+
+
+def test_sqlite_has_committed_a_write_with_returning_before_the_invalidation(shop: Any, tracker: Tracker) -> None:
+    def look(*arguments: object) -> None:
+        with closing(sqlite3.connect(connection.settings_dict["NAME"])) as other:
+            seen.extend(other.execute("SELECT id FROM django_keyspace_label WHERE id < 0"))
+
+    seen: list[object] = []
+    tracker._changed = look
+    tags.track(shop.Label)
+    with connection.cursor() as cursor:
+        result = cursor.execute("INSERT INTO django_keyspace_label VALUES (-4), (-3), (-2), (-1) RETURNING id")
+        assert len(seen) == 4
+        assert [result.fetchone(), *cursor.fetchmany(2), *cursor] == seen
+        assert (cursor.fetchall(), cursor.fetchone(), cursor.rowcount) == ([], None, 4)
+        cursor.execute("SELECT 7")
+        assert cursor.fetchall() == [(7,)]
+
+
+def test_an_alias_that_is_not_evictable_still_stores_values_that_query(
+    shop: Any, settings: Any, tmp_path: Path
+) -> None:
+    lasting = {"BACKEND": OURS, "LOCATION": tmp_path / "lasting", "OPTIONS": {"evictable": False}}
+    settings.CACHES = {**settings.CACHES, "lasting": lasting}
+    tags.track(shop.Label)
+    count = caches["lasting"].get_or_set("count", shop.Label.objects.count)
+    shop.Label.objects.create()
+    assert caches["lasting"].incr("count") == count + 1
+
+
+def test_with_autocommit_off_a_tracked_write_is_refused_before_it_runs(shop: Any) -> None:
+    tags.track(shop.Label)
+    count = shop.Label.objects.count()
+    transaction.set_autocommit(False)
+    try:
+        shop.Rack.objects.create()
+        with pytest.raises(NotSupported, match="autocommit"):
+            connection.cursor().execute("INSERT INTO django_keyspace_label DEFAULT VALUES")
+        assert shop.Label.objects.count() == count
+    finally:
+        transaction.rollback()
+        transaction.set_autocommit(True)
+
+
+def test_the_log_names_the_table_and_the_statement_but_no_values(shop: Any, caplog: pytest.LogCaptureFixture) -> None:
+    tags.track(shop.Ware)
+    with caplog.at_level(logging.DEBUG, "django_keyspace.backend"):
+        shop.Ware.objects.count()
+        shop.Ware.objects.update(price=1234)
+    assert caplog.messages == [
+        'A write invalidates django_keyspace.ware: UPDATE "django_keyspace_ware" SET "price" = %s'
+    ]
