@@ -1,0 +1,49 @@
+"""Cached pages, fragments and values follow random writes of every kind: see ``random_writes.py``."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.doc_pages import ROOT
+from tests.postgresql import running_postgresql
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize(
+        "way",
+        ["track", pytest.param("register", marks=pytest.mark.xfail(reason="signals miss some writes", strict=False))],
+    ),
+]
+
+
+def run(way: str, *options: str) -> None:
+    command = [sys.executable, "-m", "tests.backend.tagging.random_writes", way, *options]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    assert "nothing stale" in done.stdout
+
+
+@pytest.fixture
+def postgresql_port() -> Iterator[int]:
+    with running_postgresql() as port:
+        yield port
+
+
+def test_on_sqlite(way: str) -> None:
+    run(way, "--rounds=1")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+def test_longer_on_sqlite(way: str) -> None:
+    run(way, "--seed=2")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+def test_on_postgresql(way: str, postgresql_port: int) -> None:
+    run(way, "--seed=3", f"--postgresql={postgresql_port}")
