@@ -11,7 +11,9 @@ from django.views.static import serve
 
 urlpatterns = []
 if apps.is_installed("django.contrib.admin"):
-    urlpatterns.append(path("admin/", admin.site.urls))
+    from docsite.staff import staff
+
+    urlpatterns += [path("admin/", admin.site.urls), path("staff/", staff)]
     for label in ("admin", "django_keyspace"):
         folder = Path(apps.get_app_config(label).path, "static", label)
         urlpatterns.append(path(f"static/{label}/<path:path>", serve, {"document_root": folder}))

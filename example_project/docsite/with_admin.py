@@ -5,8 +5,10 @@ from __future__ import annotations
 from docsite import settings as site
 from docsite.settings import *  # noqa: F403
 
-INSTALLED_APPS = site.INSTALLED_APPS + [
-    f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "messages")
+INSTALLED_APPS = [
+    *site.INSTALLED_APPS,
+    *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "messages")),
+    "docsite.apps.StaffConfig",
 ]
 MIDDLEWARE = site.MIDDLEWARE + [
     "django.contrib.auth.middleware.AuthenticationMiddleware",
