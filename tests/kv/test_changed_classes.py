@@ -19,6 +19,7 @@ from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv import checks
 from django_keyspace.kv.persistence import field_changes, key_migration
+from django_keyspace.store.record import ValueType
 from tests.kv.drift import drift
 
 pytestmark = pytest.mark.usefixtures("embedded_alias", "no_waiting_for_readers")
@@ -271,6 +272,25 @@ def test_only_text_from_during_a_rollback_is_parsed() -> None:
         each.save()
     reindex(model := define(x=f.JSONField()))
     assert records(model) == [{"id": n, "x": x} for n, x in enumerate(["123", [2], [1]], 1)]
+
+
+STORED_WITH_FORMER_FIELDS = {
+    b"mchanged.item\0": b"\x81\xa7indexes\x80",
+    b"mchanged.item\0fields": b"\x84\xa6format\x01\xa7version\x01\xa6fields\x82\xa2id\x94\xa2id\xa3int\xc2\xc0"
+    b"\xa1x\x94\xa1x\xa3str\xc2\xc0\xa6former\x81\xa4gone\x94\xa1c\xa3int\xc2\xc0",
+    b"mchanged.item\0layout": b"\x85\xa6format\x01\xa3key\x92\x01\x92\xa2id\xa3int\xabdefinitions\x80\xa6filled\x80"
+    b"\xa8verified\xc3",
+    b"rchanged.item\0!\x01": b"\x84\xa2id\x01\xa5@json\x81\xa1x\xa3123\xa1x\xa3123\xa4gone\x07",
+}
+"""What 0.4.0 stores once a JSONField has become a TextField, and a field with the column ``c`` was removed."""
+
+
+def test_stored_sample_with_former_fields() -> None:
+    storage = (model := define(x=f.JSONField(), back=f.IntegerField(db_column="c")))._storage()
+    pairs = [(key, (ValueType.MSGPACK.value, 0, payload)) for key, payload in STORED_WITH_FORMER_FIELDS.items()]
+    storage._send_operation("set_many", storage.database, pairs, None)
+    reindex(model)
+    assert records(model) == [{"id": 1, "x": "123", "back": 7}]
 
 
 def test_a_key_is_narrowed_only_if_it_stays_distinct() -> None:
