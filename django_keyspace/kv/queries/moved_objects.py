@@ -45,7 +45,7 @@ class MoveTracker:
 
     def read(self, *call: Any) -> Steps[Any]:
         """Return the result of a read, and note the state of the store that it saw."""
-        answer, revision, *_ = yield from ops.at("safe", 0, None, call)
+        answer, revision, *_ = yield from ops.safe_read(call)
         if self._start is None:
             self._start = revision
         self.saw_writes |= revision != self._start

@@ -34,6 +34,7 @@ from django_keyspace.management.cluster.node_reports import older_node
 from django_keyspace.management.targets import Target
 from django_keyspace.management.transfer.backup_file import BackupWriter, Damage, Description, require_target
 from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
+from django_keyspace.operations import safe_read
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
 from django_keyspace.protocol.security import Security
@@ -153,7 +154,7 @@ def source_of(target: Target, member: str | None = None, *, may_be_stale: bool =
     if not may_be_stale:
         # Every write acknowledged so far is in the log up to this index.
         try:
-            index = target.engine.execute("at", "safe", 0, None, ("exists", 0, b"backup"))[1]
+            index = target.engine.execute(*safe_read(("exists", 0, b"backup")))[1]
         except NoLeader as error:
             raise NoLeader(f"{error} Use --stale to back up {chosen.name} anyway.") from error
         _await_index(nodes, chosen, index)
