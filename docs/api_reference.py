@@ -129,7 +129,15 @@ def cache_page() -> Iterator[Part]:
     yield entry("backend.batch.Atomic", beyond=batch.value)
     yield from map(entry, ["backend.batch.Reply", "backend.locks.Lock", "backend.memoize.Memoized"])
     yield "## Helpers"
-    yield from map(entry, ["cache.get_cache", "client.consistency.session", "middleware.SessionTokenMiddleware"])
+    yield from map(
+        entry,
+        [
+            "cache.get_cache",
+            "client.consistency.session",
+            "client.consistency.LastRead",
+            "middleware.SessionTokenMiddleware",
+        ],
+    )
     yield Entry("prometheus.StoreCollector", import_module(f"{PACKAGE}.prometheus").StoreCollector)
 
 
@@ -337,7 +345,8 @@ def description(item: Entry, convert: Callable[[str], str]) -> str:
     has_docstring = isinstance(value, type | property) or inspect.isfunction(value)
     paragraphs = [convert(inspect.getdoc(value) or "") if has_docstring else "", item.note]
     if kind_of(value) == "exception":
-        paragraphs.insert(0, "Bases: " + ", ".join(f":exc:`~{public_name(base)}`" for base in value.__bases__))
+        bases = ", ".join(f":exc:`~{public_name(base)}`" for base in value.__bases__)
+        paragraphs.append(f"Bases: {bases}." + (f" Code: ``{value.code}``." if hasattr(value, "code") else ""))
     text = "\n\n".join(filter(None, paragraphs))
     return re.sub(r"(?<=:raises )[\w, ]+(?=:)", lambda names: qualified(names[0], item.path), text)
 

@@ -12,12 +12,12 @@ from django.core.cache.backends.base import BaseCache
 from django.core.management import get_commands, load_command_class
 from django.core.management.base import BaseCommand
 
-from django_keyspace import keyspace, kv, kyoto
+from django_keyspace import exceptions, keyspace, kv, kyoto
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.locks import Lock
 from django_keyspace.node.cli import add_arguments
 from docs import api_reference
-from tests.doc_pages import ROOT, read
+from tests.doc_pages import ROOT, codes, read
 
 OVERRIDABLE = {
     "make_key",
@@ -84,6 +84,14 @@ def test_models_list_their_methods_but_not_those_that_need_sql(declared: list[st
     assert not {"kv.QuerySet.raw", "kv.Model.save_base", "kv.Model.key_bytes"} & set(declared)
 
 
+def test_every_error_is_listed_with_its_code() -> None:
+    listed = re.findall(r"py:exception:: (\w+).+?Code: ``([\w-]+)``", page("errors"), flags=re.DOTALL)
+    errors = inspect.getmembers(
+        exceptions, lambda cls: isinstance(cls, type) and issubclass(cls, exceptions.KeyspaceError)
+    )
+    assert dict(listed) == {name: error.code for name, error in errors}
+
+
 def test_fixtures_are_listed() -> None:
     assert re.findall(r"^- `(\w+)`", page("testing"), flags=re.MULTILINE) == ["keyspace_caches", "keyspace_node"]
 
@@ -92,7 +100,7 @@ def test_methods_come_in_three_tiers() -> None:
     django, additions, borrowed = (dict(methods) for _, methods in api_reference.tiers())
     assert all(hasattr(BaseCache, name) for name in django)
     assert not any(hasattr(BaseCache, name) for name in additions | borrowed)
-    assert {preferred.strip("`") for preferred in borrowed.values()} <= {*django, *additions}
+    assert {codes(preferred)[0] for preferred in borrowed.values()} <= {*django, *additions}
     assert page("cache").count("Prefer :meth:") == len(borrowed)
 
 

@@ -432,22 +432,14 @@ def test_administrative_requests_are_documented() -> None:
     assert documented == set(map(signature_of, operations.CONTROLS.values()))
 
 
-def test_errors_are_documented() -> None:
-    rows = table_rows(read("docs/errors.md"), "Class")
-    documented = {codes(cells[0])[0]: codes(cells[1]) for cells in rows}
-    in_code = {
-        name: [cls.code]
-        for name, cls in vars(exceptions).items()
-        if isinstance(cls, type) and issubclass(cls, KeyspaceError)
-    }
-    assert documented == in_code
-
-
-@pytest.mark.parametrize("heading", ["Wrong calls", "Scripts", "Storage", "Nodes"])
-def test_the_first_error_of_a_section_is_the_base_of_the_others(heading: str) -> None:
+@pytest.mark.parametrize(
+    ("heading", "base"),
+    [("Wrong calls", exceptions.LocalError), ("Nodes", exceptions.TransportError), ("Other errors", KeyspaceError)],
+)
+def test_errors_stand_under_their_base(heading: str, base: type) -> None:
     section = read("docs/errors.md").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    base, *others = (getattr(exceptions, codes(cells[0])[0]) for cells in table_rows(section, "Class"))
-    assert all(issubclass(error, base) for error in others)
+    errors = [getattr(exceptions, codes(cells[0])[0]) for cells in table_rows(section, "Class")]
+    assert errors and all(issubclass(error, base) for error in errors)
 
 
 def test_loggers_are_documented() -> None:

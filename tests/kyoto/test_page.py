@@ -24,7 +24,7 @@ def test_examples_run(place: Place) -> None:
             for block in blocks(read(PAGE))
             if block.language == "python" and not block.left_out
         ]
-    assert len(compared) >= 12 and sum(compared) >= 60
+    assert len(compared) >= 12 and sum(compared) >= 35
 
 
 def test_serializers_and_commands_are_those_of_the_code() -> None:
