@@ -342,6 +342,8 @@ def directive(path: str, value: Any, options: Iterable[str] = ()) -> list[str]:
 def description(item: Entry, convert: Callable[[str], str]) -> str:
     """Return an entry's docstring and note as reStructuredText."""
     value = getattr(item.value, "__func__", item.value)
+    if item.twin is not None and f":meth:`{item.twin.__name__}`" in (value.__doc__ or ""):
+        value = item.twin  # a fast path that is written by hand leaves the description to its twin
     has_docstring = isinstance(value, type | property) or inspect.isfunction(value)
     paragraphs = [convert(inspect.getdoc(value) or "") if has_docstring else "", item.note]
     if kind_of(value) == "exception":
