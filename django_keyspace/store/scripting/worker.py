@@ -27,73 +27,40 @@ _PRELUDE: Final = ("values.lua", "database.lua", "sandbox.lua")
 
 
 _NOBODY: Final = 65534
-_SYSTEM_CALLS: Final = {
-    # The architecture as the kernel names it; prlimit64; then clone, fork, vfork, execve, execveat, clone3, ptrace,
-    # process_vm_readv and _writev, kill, tkill, tgkill, pidfd_open, pidfd_send_signal, open, creat, openat, openat2,
-    # open_by_handle_at, socket, socketpair, io_uring_setup, memfd_create, unshare, setns, mount, bpf, setrlimit.
-    "x86_64": (
-        0xC000003E,
-        302,
-        (
-            56,
-            57,
-            58,
-            59,
-            322,
-            435,
-            101,
-            310,
-            311,
-            62,
-            200,
-            234,
-            434,
-            424,
-            2,
-            85,
-            257,
-            437,
-            304,
-            41,
-            53,
-            425,
-            319,
-            272,
-            308,
-        )
-        + (165, 321, 160),
-    ),
-    "aarch64": (
-        0xC00000B7,
-        261,
-        (
-            220,
-            221,
-            281,
-            435,
-            117,
-            270,
-            271,
-            129,
-            130,
-            131,
-            434,
-            424,
-            56,
-            437,
-            265,
-            198,
-            199,
-            425,
-            279,
-            97,
-            268,
-            40,
-            280,
-            164,
-        ),
-    ),
+_MACHINES: Final = {"x86_64": (0, 0xC000003E), "aarch64": (1, 0xC00000B7)}
+"""Each machine's column in the tables below, and the kernel's number for its architecture."""
+_PRLIMIT64: Final = (302, 261)
+_REFUSED_CALLS: Final[dict[str, tuple[int, int | None]]] = {
+    "clone": (56, 220),
+    "fork": (57, None),
+    "vfork": (58, None),
+    "execve": (59, 221),
+    "execveat": (322, 281),
+    "clone3": (435, 435),
+    "ptrace": (101, 117),
+    "process_vm_readv": (310, 270),
+    "process_vm_writev": (311, 271),
+    "kill": (62, 129),
+    "tkill": (200, 130),
+    "tgkill": (234, 131),
+    "pidfd_open": (434, 434),
+    "pidfd_send_signal": (424, 424),
+    "open": (2, None),
+    "creat": (85, None),
+    "openat": (257, 56),
+    "openat2": (437, 437),
+    "open_by_handle_at": (304, 265),
+    "socket": (41, 198),
+    "socketpair": (53, 199),
+    "io_uring_setup": (425, 425),
+    "memfd_create": (319, 279),
+    "unshare": (272, 97),
+    "setns": (308, 268),
+    "mount": (165, 40),
+    "bpf": (321, 280),
+    "setrlimit": (160, 164),
 }
+"""The numbers of the system calls that a worker may not make. None: the machine has no such call."""
 
 
 def read_frame() -> bytes:
@@ -280,10 +247,12 @@ def filter_system_calls(control: Any) -> None:
     Arguments:
         control: as in :func:`confine`.
     """
-    known = _SYSTEM_CALLS.get(os.uname().machine)
+    known = _MACHINES.get(os.uname().machine)
     if control is None or known is None:
         return
-    architecture, prlimit, refused = known
+    column, architecture = known
+    prlimit = _PRLIMIT64[column]
+    refused = [number for numbers in _REFUSED_CALLS.values() if (number := numbers[column]) is not None]
     # Classic BPF over struct seccomp_data: the number of the call is at 0, the architecture at 4, the second argument at 24.
     load, equal, at_least, answer = 0x20, 0x15, 0x35, 0x06
     steps = [(load, 0, 0, 4), (equal, 0, len(refused) + 6, architecture), (load, 0, 0, 0)]
