@@ -11,13 +11,13 @@ from functools import cached_property
 from hashlib import sha1
 from typing import Any
 
-from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.exceptions import InvalidArgument, ScriptFailed, ScriptSyntaxError
 from django_keyspace.operations import KEEP, WRITES, Call
 from django_keyspace.store.record import unchanged
 from django_keyspace.store.redis.commands import find_command
 from django_keyspace.store.redis.errors import VALUE_ERRORS, error_reply
 from django_keyspace.store.redis.protocol import ErrorReply
-from django_keyspace.store.redis.scripts import reply_to_lua
+from django_keyspace.store.redis.scripts import evaluate, reply_to_lua
 from django_keyspace.store.redis.table import Context
 from django_keyspace.store.redis.values import EVICTABLE
 from django_keyspace.store.scripting.database import methods_of, read_budget
@@ -27,7 +27,8 @@ from django_keyspace.store.scripting.originals import OriginalsDatabase
 class RedisDatabase(OriginalsDatabase):
     """The host's side of the script library ``redis``."""
 
-    builtins = frozenset({"exec"})
+    builtins = frozenset({"exec", "exec_scripts"})
+    lua_builtins = frozenset({"exec_scripts"})
 
     @cached_property
     def _command_context(self) -> Context:
@@ -38,10 +39,35 @@ class RedisDatabase(OriginalsDatabase):
         self, requests: list[list[bytes]], conditions: list[list[Any]], flags: int = EVICTABLE
     ) -> list[object] | None:
         """Run a transaction. Returns its replies, or None if a watched key has changed."""
+        return self.exec_scripts(requests, conditions, flags, {})
+
+    def exec_scripts(
+        self, requests: list[list[bytes]], conditions: list[list[Any]], flags: int, sources: dict[bytes, bytes]
+    ) -> list[object] | None:
+        """Like :meth:`exec`, with ``EVALSHA`` for the scripts in ``sources``."""
         self._flags = flags
         if not all(self._holds(number, (kind.decode(), *rest)) for number, (kind, *rest) in conditions):
             return None
-        return read_budget().collect(self._command(request, keeps_types=True) for request in requests)
+        return read_budget().collect(
+            self._evaluate(sources.get(request[1]), request[1:])
+            if request[0] == b"evalsha"
+            else self._command(request, keeps_types=True)
+            for request in requests
+        )
+
+    def _evaluate(self, source: bytes | None, arguments: list[bytes]) -> object:
+        """Run a script of a transaction. If it fails, only its own writes are undone."""
+        context = self._command_context
+        database = context.database
+        self.begin()
+        try:
+            reply = self._run(evaluate(context, None if source is None else source.decode(), arguments))
+        except (ErrorReply, ScriptFailed, ScriptSyntaxError) as error:
+            reply = error_reply(error)
+            self.finish(commits=False)
+        self.finish(commits=True)
+        context.database = database  # SELECT in a script ends with the script
+        return reply_to_lua(reply)
 
     def command(self, request: list[bytes]) -> object:
         """Run a command, and return its reply or its error as a Lua value.
@@ -66,7 +92,8 @@ class RedisDatabase(OriginalsDatabase):
 
     def rollback(self) -> None:
         """Discard the writes of a script that has failed."""
-        self.calls.clear()
+        if not self.finish(commits=False):
+            self.calls.clear()
 
     def sha1hex(self, data: bytes) -> str:
         """Return the SHA-1 digest of a string."""
@@ -78,6 +105,8 @@ class RedisDatabase(OriginalsDatabase):
     def _execute(self, call: Call) -> Any:
         self.check_interrupt()
         match call:
+            case "script", *_ if self.run_script is not None:
+                return self.run_script(call)
             case "batch", calls:
                 return [("ok", self._execute(inner)) for inner in calls]
             case "atomic", conditions, calls:

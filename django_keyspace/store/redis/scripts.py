@@ -19,9 +19,7 @@ from django_keyspace.store.redis.protocol import (
     Status,
     flattened,
 )
-from django_keyspace.store.redis.table import (
-    command,
-)
+from django_keyspace.store.redis.table import Context, command
 from django_keyspace.store.redis.values import integer_of
 from django_keyspace.store.scripting import script_call, script_result
 
@@ -31,6 +29,7 @@ if TYPE_CHECKING:
 SCRIPTS_MAX: Final = 1_000
 SCRIPT_BYTES_MAX: Final = 100_000
 LIBRARY: Final = "redis"
+EVALS: Final = ("eval", "evalsha")
 _ARRAYS: Final = {kind.__name__.encode(): kind for kind in (SetReply, PairsReply, MapReply)}
 
 
@@ -67,19 +66,24 @@ def eval_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("evalsha", -3, "server")
 def evalsha(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
+    return evaluate(session, session.listener.scripts.get(arguments[0]), arguments)
+
+
+def evaluate(context: Context, source: str | None, arguments: Sequence[bytes]) -> Steps[object]:
+    """Run ``EVALSHA``. The source is None if the digest is unknown."""
     digest, number, *rest = arguments
-    source, keys = session.listener.scripts.get(digest), integer_of(number)
-    if source is None:
-        raise ErrorReply("NOSCRIPT No matching script. Please use EVAL.")
+    keys = integer_of(number)
     if not 0 <= keys <= len(rest):
         raise ErrorReply(f"ERR Number of keys can't be {'negative' if keys < 0 else 'greater than number of args'}")
+    if source is None:
+        raise ErrorReply("NOSCRIPT No matching script. Please use EVAL.")
     answer = yield script_call(
-        session.database,
+        context.database,
         "_redis_eval",
         (digest.lower(), rest[:keys], rest[keys:]),
         sources=[("user_script", f"function _redis_script(KEYS, ARGV) {source}\nend")],
         library=LIBRARY,
-        flags=session.flags,
+        flags=context.flags,
     )
     return reply_from_lua(script_result(answer, text=False))
 

@@ -15,7 +15,7 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import unchanged
 from django_keyspace.store.redis.errors import VALUE_ERRORS, error_reply
 from django_keyspace.store.redis.protocol import NULL_ARRAY, OK, ErrorReply, Request
-from django_keyspace.store.redis.scripts import LIBRARY, reply_from_lua
+from django_keyspace.store.redis.scripts import EVALS, LIBRARY, reply_from_lua
 from django_keyspace.store.redis.table import ALL_KEYS, Command, Context, NeedsIsolation, command
 from django_keyspace.store.redis.values import EVICTABLE
 from django_keyspace.store.replies import dropped_reply
@@ -45,7 +45,7 @@ class Transaction:
 
     def add(self, row: Command, request: Request, limits: Limits) -> None:
         """Queue a command. Raises :class:`ErrorReply`."""
-        if row.kind == "server":
+        if row.kind == "server" and row.name not in EVALS:
             raise ErrorReply(f"ERR Command '{row.name}' not allowed inside a transaction")
         self._size_bytes += sum(map(len, request[1:]))
         if len(self.queue) >= BATCH_OPERATIONS_MAX or self._size_bytes > 2 * limits.value_bytes_max:
@@ -119,6 +119,8 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
 
 def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
     """Return the replies, or None if a watched key has changed."""
+    if any(row.name in EVALS for row, _ in queue):
+        return (yield from _run_with_scripts(session, queue, conditions))
     isolated = run_isolated(session, [request for _, request in queue], conditions)
     try:
         return (yield from _run_as_one_operation(session, queue, conditions))
@@ -133,6 +135,19 @@ def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps
             return (yield from isolated)
         except (ScriptLimit, ValueTooLarge):
             raise error from None
+
+
+def _run_with_scripts(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
+    """Like :func:`run_isolated`. Each script becomes ``EVALSHA``, so that its source is sent once."""
+    scripts, requests = session.listener.scripts, []
+    sources: dict[bytes, str] = {}
+    for row, request in queue:
+        if row.name in EVALS:
+            digest = scripts.put(request[1]) if row.name == "eval" else request[1]
+            if (source := scripts.get(digest)) is not None:
+                sources[digest] = source
+        requests.append([b"evalsha", digest, *request[2:]] if row.name in EVALS else request)
+    return (yield from _isolated(session, "exec_scripts", (requests, conditions, session.flags, sources)))
 
 
 def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
@@ -184,6 +199,10 @@ def run_isolated(context: Context, requests: Sequence[Request], conditions: Cond
     """Run commands atomically in ``isolation.py``. Returns their replies, or None if a condition does not hold."""
     # Nodes of 0.2.0 take no flags, and write evictable records.
     arguments = (requests, conditions) if context.flags == EVICTABLE else (requests, conditions, context.flags)
-    answer = yield script_call(context.database, "exec", arguments, library=LIBRARY, time_ms=ISOLATED_TIME_MS)
+    return _isolated(context, "exec", arguments)
+
+
+def _isolated(context: Context, function: str, arguments: Sequence[object]) -> Steps[list[object] | None]:
+    answer = yield script_call(context.database, function, arguments, library=LIBRARY, time_ms=ISOLATED_TIME_MS)
     replies = script_result(answer, text=False)
     return None if replies is None else [reply_from_lua(reply) for reply in replies]

@@ -73,11 +73,15 @@ class ScriptDatabase(Steppable):
         calls: what the script has written, as operations in their order.
         methods: those that Lua may call, by name.
         builtins: names of the methods that a caller may run in place of a Lua function.
+        lua_builtins: those builtins that run scripts themselves, through ``run_script``.
+        run_script: runs the operation ``script`` on this database, and returns its encoded result.
         check_interrupt: raises if the script has to stop. Long-running methods call it.
     """
 
     methods: ClassVar[dict[str, Callable[..., Any]]] = {}
     builtins: ClassVar[frozenset[str]] = frozenset()
+    lua_builtins: ClassVar[frozenset[str]] = frozenset()
+    run_script: Callable[[Call], bytes] | None = None
 
     def __init__(
         self, txn: Any, environment: Environment, now_ms: int, number: int, prefix: bytes, value_type: int, flags: int
@@ -390,7 +394,7 @@ def _reads_too_much(limit_bytes: float) -> ScriptLimit:
 
 def methods_of(kind: type) -> dict[str, Callable[..., Any]]:
     """Return the methods of a class that Lua may call: all public ones, except those that are for the host."""
-    own = {"answer", "conditions", "methods", "builtins", "log_lines"}
+    own = {"answer", "conditions", "methods", "builtins", "lua_builtins", "run_script", "log_lines"}
     return {name: method for name, method in vars(kind).items() if not name.startswith("_") and name not in own}
 
 

@@ -8,6 +8,7 @@ and replicated.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol
@@ -33,6 +34,7 @@ from django_keyspace.store.scripting.pool import Worker, WorkerEnded, WorkerPool
 from django_keyspace.store.scripting.sources import Source
 from django_keyspace.store.scripting.stash import StashView, stash_of
 from django_keyspace.store.scripting.values import decode, encode
+from django_keyspace.store.scripting.worker import LUA51
 from django_keyspace.store.store import Snapshot, Store
 
 TIME_MS_DEFAULT: Final = 2000
@@ -42,6 +44,10 @@ FREE_ATTEMPTS: Final = 4
 HELD_ATTEMPTS: Final = 4
 """Further attempts that block them. Expiry and eviction can still cause conflicts."""
 _LOST_SNAPSHOTS_MAX: Final = 20
+_LUA54_NAMES: Final = re.compile(
+    r"\b(math\.(tointeger|type|ult|m(ax|in)integer)|string\.(un)?pack|table\.(move|pack)|utf8\.(char|code|len|offset)|rawlen\()"
+)
+"""A Redis client's script that uses one of these was written for Lua 5.4."""
 
 WriteMany = Callable[[Sequence[Call]], list[Any]]
 
@@ -152,7 +158,7 @@ class ScriptRunner:
     def _read_and_run(self, script: _Script) -> tuple[bytes, list[Any], OriginalsDatabase]:
         """Run the script on a snapshot. Returns its result, the commit conditions, and the database with its writes."""
         for _ in range(_LOST_SNAPSHOTS_MAX):
-            worker = None if script.is_builtin else self._workers.take(script.wait_until_s())
+            worker = self._workers.take(script.wait_until_s()) if script.needs_worker else None
             is_idle = False
             try:
                 with self._store.snapshot() as snapshot:
@@ -205,7 +211,10 @@ class _Script:
         all_sources = [*sources, *(tuple(source) for source in own_sources)]
         self._host = hosts.get(library, OriginalsDatabase)
         self.is_builtin = self.function in self._host.builtins
+        self.needs_worker = not self.is_builtin or self.function in self._host.lua_builtins
         self.order = b"" if self.is_builtin else encode([all_sources, library, self.function]) + self.arguments
+        if (library, self.function) == ("redis", "_redis_eval") and own_sources:
+            self.order = self.order if _LUA54_NAMES.search(own_sources[-1][1]) else LUA51 + self.order
 
     def wait_until_s(self) -> float:
         """Return how long to wait for a worker. The script's own time begins when it has one."""
@@ -245,18 +254,21 @@ def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsData
         if monotonic() > ends_s:
             raise ScriptTimeout
 
+    def run(part: _Script) -> bytes:
+        if worker is None or part.is_builtin:
+            return encode(database.methods[part.function](database, *decode(part.arguments)))
+        worker.order(part.order, script.time_ms // 1000 + 1, ends_s)
+        while (frame := worker.receive(ends_s, check_interrupt))[:1] == b"C":
+            check_interrupt()
+            worker.send(database.answer(frame[1:]), ends_s)
+        if frame[:1] != b"R":
+            raise _failure(part, frame[1:])
+        return frame[1:]
+
     database.check_interrupt = check_interrupt
+    database.run_script = lambda call: run(_Script(call, (), {}))
     try:
-        if worker is None:
-            result = encode(database.methods[script.function](database, *decode(script.arguments)))
-        else:
-            worker.order(script.order, script.time_ms // 1000 + 1, ends_s)
-            while (frame := worker.receive(ends_s, check_interrupt))[:1] == b"C":
-                check_interrupt()
-                worker.send(database.answer(frame[1:]), ends_s)
-            if frame[:1] != b"R":
-                raise _failure(script, frame[1:])
-            result = frame[1:]
+        result = run(script)
     except ScriptTimeout:
         raise ScriptTimeout(
             f"Function {script.function} timed out after {script.time_ms:,} ms. Nothing was changed. Raise the "
@@ -267,6 +279,8 @@ def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsData
             f"The Lua worker exited: function {script.function} exceeded the memory or processor limit. Nothing "
             "was changed."
         ) from error
+    finally:
+        database.run_script = None  # no reference cycle may keep the script's writes
     if len(result) > RESULT_BYTES_MAX:
         raise ScriptLimit(
             f"The result of function {script.function} takes {len(result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}. "

@@ -150,9 +150,14 @@ class ViewTransaction:
         return record
 
     def clear(self, db: Any) -> None:
-        """Hide all records of a database from later reads, without visiting them. This cannot be undone."""
+        """Hide all records of a database from later reads, without visiting them."""
+        if self._undo is not None:
+            self._undo.append(partial(self._restore, set(self._cleared), dict(self._changes)))
         self._cleared.add(id(db))
         self._changes.pop(id(db), None)
+
+    def _restore(self, cleared: set[int], changes: dict[int, _Changes]) -> None:
+        self._cleared, self._changes = cleared, changes
 
     def begin_savepoint(self) -> None:
         """Start recording how to undo writes."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import struct
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NoReturn
 
 _LENGTH: Final = struct.Struct("<I")
@@ -24,6 +24,8 @@ _ORDER: Final = struct.Struct("<II")
 _MIB: Final = 2**20
 _PRELUDE: Final = ("values.lua", "database.lua", "sandbox.lua")
 """Parts of one chunk, in this order."""
+LUA51: Final = b"5"
+"""Begins the request of a Redis client's script that should run in Lua 5.1."""
 
 
 _NOBODY: Final = 65534
@@ -104,24 +106,27 @@ def refuse_attribute(owner: Any, name: Any, is_setting: bool) -> NoReturn:
     raise AttributeError("scripts have no Python")
 
 
-class Libraries:
-    """The shipped Lua files, read before the process gives up opening files.
+class Interpreter:
+    """One version of Lua with the shipped files, which are read before the process gives up opening files.
 
     Arguments:
-        folder: has a subfolder of ``.lua`` files for each library. Each file returns a table of functions.
-        runtime_class: lupa's runtime class.
+        lua: lupa's module for the version.
+        prelude: the files in ``lua/`` that begin and end each script.
+        libraries: the folders in ``library/``, or None for all. Each of their files returns a table of functions.
 
     Attributes:
         index: a line ``library.function file`` for each function.
     """
 
-    def __init__(self, folder: str, runtime_class: Any) -> None:
+    def __init__(self, lua: Any, prelude: Sequence[str] = _PRELUDE, libraries: Sequence[str] | None = None) -> None:
+        here, runtime_class = os.path.dirname(os.path.abspath(__file__)), lua.LuaRuntime
+        self._lua = lua
+        self._prelude = compiled(b"".join(_source(here, "lua", name) for name in prelude), runtime_class)
         self._sources: dict[bytes, bytes] = {}
-        lines = []
-        for library in sorted(os.listdir(folder)):
+        folder, lines = os.path.join(here, "library"), []
+        for library in libraries or sorted(os.listdir(folder)):
             for name in sorted(os.listdir(os.path.join(folder, library))):
-                with open(os.path.join(folder, library, name), "rb") as file:
-                    source = file.read()
+                source = _source(folder, library, name)
                 path = f"{library}/{name}".encode()
                 self._sources[path] = compiled(source, runtime_class, path)
                 functions = runtime_class(encoding=None).execute(source)
@@ -132,36 +137,34 @@ class Libraries:
         """Return a file's bytecode, or empty bytes. Lua calls this, so it must not raise."""
         return self._sources.get(path, b"") if isinstance(path, bytes) else b""
 
+    def run(self, request: bytes, memory_bytes: int) -> bytes:
+        """Run one script in a Lua state of its own. Returns its final frame."""
+        lua, seed = self._lua, int.from_bytes(os.urandom(6), "little")
+        try:
+            runtime = lua.LuaRuntime(
+                encoding=None,
+                register_eval=False,
+                register_builtins=False,
+                unpack_returned_tuples=False,
+                attribute_filter=refuse_attribute,
+                max_memory=memory_bytes,
+            )
+            answer: bytes = runtime.execute(self._prelude, ask, self.fetch, self.index, request, seed)
+        except (lua.LuaMemoryError, MemoryError):
+            return b"Xlimit\0not enough memory"
+        except lua.LuaError as error:
+            return b"Xfailed\0" + str(error).encode(errors="replace")[:1000]
+        return answer
 
-def run(order: bytes, prelude: bytes, libraries: Libraries, lua: Any) -> tuple[bytes, bytes]:
-    """Run one script in a Lua state of its own.
 
-    Arguments:
-        order: limits and request, as ``pool.py`` makes them.
-        prelude: the files in ``lua/``, which begin and end each script.
-        libraries: the shipped Lua.
-        lua: the module ``lupa.lua54``.
-    Returns:
-        The letter and the content of the script's final frame.
-    """
+def run(order: bytes, lua54: Interpreter, lua51: Interpreter) -> tuple[bytes, bytes]:
+    """Run an order, as ``pool.py`` makes it. Returns the letter and the content of the script's final frame."""
     memory_bytes, cpu_s = _ORDER.unpack_from(order)
     _limit_cpu(cpu_s)
-    try:
-        runtime = lua.LuaRuntime(
-            encoding=None,
-            register_eval=False,
-            register_builtins=False,
-            unpack_returned_tuples=False,
-            attribute_filter=refuse_attribute,
-            max_memory=memory_bytes,
-        )
-        answer = runtime.execute(prelude, ask, libraries.fetch, libraries.index, order[_ORDER.size :])
-    except lua.LuaMemoryError:
-        return b"X", b"limit\0not enough memory"
-    except MemoryError:
-        return b"X", b"limit\0not enough memory"
-    except lua.LuaError as error:
-        return b"X", b"failed\0" + str(error).encode(errors="replace")[:1000]
+    request = order[_ORDER.size :].removeprefix(LUA51)
+    answer = lua51.run(request, memory_bytes) if order.startswith(LUA51, _ORDER.size) else None
+    if answer is None or answer.startswith(b"Xsyntax"):  # the script may use the syntax of Lua 5.4
+        answer = lua54.run(request, memory_bytes)
     return answer[:1], answer[1:]
 
 
@@ -309,13 +312,13 @@ def serve(read: Callable[[], bytes], handle: Callable[[bytes], tuple[bytes, byte
 def compiled(source: bytes, runtime_class: Any, name: bytes = b"(django-keyspace)") -> bytes:
     """Compile the package's own Lua. Users' scripts are always loaded as text, since forged bytecode is unsafe."""
     code: bytes = runtime_class(encoding=None).execute(
-        b"local source, name = ... return string.dump(assert(load(source, '=' .. name, 't')))", source, name
+        b"local source, name = ... return string.dump(assert((loadstring or load)(source, '=' .. name)))", source, name
     )
     return code
 
 
-def _source(folder: str, name: str) -> bytes:
-    with open(os.path.join(folder, "lua", name), "rb") as file:
+def _source(*path: str) -> bytes:
+    with open(os.path.join(*path), "rb") as file:
         return file.read()
 
 
@@ -327,13 +330,12 @@ def main(arguments: list[str]) -> None:
     """
     lupa_folder, memory_bytes_max = arguments
     sys.path.append(lupa_folder)
-    here = os.path.dirname(os.path.abspath(__file__))
     try:
-        from lupa import lua54
+        from lupa import lua51, lua54
 
-        prelude = compiled(b"".join(_source(here, name) for name in _PRELUDE), lua54.LuaRuntime)
-        libraries = Libraries(os.path.join(here, "library"), lua54.LuaRuntime)
-        run(_ORDER.pack(16 * _MIB, 60) + b"N", prelude, libraries, lua54)  # a dry run, which triggers the lazy imports
+        interpreters = Interpreter(lua54), Interpreter(lua51, ["lua51.lua"], ["redis"])
+        for interpreter in interpreters:
+            interpreter.run(b"N", 16 * _MIB)  # a dry run, which triggers the lazy imports
         control = load_prctl()
         enter_sandbox(int(memory_bytes_max))
         is_confined = confine(control)
@@ -341,7 +343,7 @@ def main(arguments: list[str]) -> None:
         write_frame(b"E", repr(error).encode(errors="replace"))
         return
     warning = b"" if is_confined else b"processes"
-    serve(read_frame, lambda order: run(order, prelude, libraries, lua54), warning)
+    serve(read_frame, lambda order: run(order, *interpreters), warning)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import types
-from pathlib import Path
+import zlib
 from typing import Any
 
 import pytest
@@ -14,7 +14,6 @@ from django_keyspace.store.scripting import worker
 from django_keyspace.store.scripting.values import decode, encode
 
 MIB = 2**20
-HERE = Path(worker.__file__).parent
 
 
 @pytest.fixture
@@ -27,13 +26,8 @@ def frames(monkeypatch: pytest.MonkeyPatch) -> list[tuple[bytes, bytes]]:
 
 
 @pytest.fixture(scope="module")
-def prelude() -> bytes:
-    return worker.compiled(b"".join(worker._source(str(HERE), name) for name in worker._PRELUDE), lua54.LuaRuntime)
-
-
-@pytest.fixture(scope="module")
-def libraries() -> worker.Libraries:
-    return worker.Libraries(str(HERE / "library"), lua54.LuaRuntime)
+def lua() -> worker.Interpreter:
+    return worker.Interpreter(lua54)
 
 
 def order(source: str, *arguments: Any, memory_bytes: int = 16 * MIB, function: str = "f") -> bytes:
@@ -42,7 +36,7 @@ def order(source: str, *arguments: Any, memory_bytes: int = 16 * MIB, function: 
 
 
 def test_requests_are_processed_until_the_input_ends(
-    frames: list[Any], prelude: bytes, libraries: worker.Libraries, monkeypatch: pytest.MonkeyPatch
+    frames: list[Any], lua: worker.Interpreter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers = [encode(41), b"Eno"]
     monkeypatch.setattr(worker, "read_frame", lambda: answers.pop(0))
@@ -60,7 +54,7 @@ def test_requests_are_processed_until_the_input_ends(
         return orders.pop(0)
 
     with pytest.raises(EOFError):
-        worker.serve(read, lambda each: worker.run(each, prelude, libraries, lua54))
+        worker.serve(read, lambda each: worker.run(each, lua, lua))
     assert [letter for letter, _ in frames] == [b"K", b"C", b"R", b"C", b"X", b"X", b"X", b"X"]
     assert decode(frames[2][1]) == 42
     assert [content.partition(b"\0")[0] for letter, content in frames if letter == b"X"] == [
@@ -71,17 +65,30 @@ def test_requests_are_processed_until_the_input_ends(
     ]
 
 
-def test_tiny_memory_limit_is_reported_as_a_limit(
-    frames: list[Any], prelude: bytes, libraries: worker.Libraries
-) -> None:
-    assert worker.run(order("function f() end", memory_bytes=1000), prelude, libraries, lua54)[0] == b"X"
+def test_tiny_memory_limit_is_reported_as_a_limit(frames: list[Any], lua: worker.Interpreter) -> None:
+    assert worker.run(order("function f() end", memory_bytes=1000), lua, lua)[0] == b"X"
 
 
-def test_libraries(libraries: worker.Libraries) -> None:
-    assert b"\nkyoto.hset kyoto/hashes.lua\n" in libraries.index
-    assert b"\ntokyo.seize tokyo/records.lua\n" in libraries.index
-    assert libraries.fetch(b"kyoto/hashes.lua").startswith(b"\x1bLua")
-    assert libraries.fetch(b"../values.py") == libraries.fetch(7) == b""
+def test_libraries(lua: worker.Interpreter) -> None:
+    assert b"\nkyoto.hset kyoto/hashes.lua\n" in lua.index
+    assert b"\ntokyo.seize tokyo/records.lua\n" in lua.index
+    assert lua.fetch(b"kyoto/hashes.lua").startswith(b"\x1bLua")
+    assert lua.fetch(b"../values.py") == lua.fetch(7) == b""
+
+
+def test_each_call_draws_other_random_numbers(frames: list[Any], lua: worker.Interpreter) -> None:
+    for source in (
+        "function f() return math.random(0) end",
+        "function f() math.randomseed() return math.random(0) end",
+    ):
+        assert len({worker.run(order(source), lua, lua) for _ in range(30)}) == 30
+
+
+@pytest.mark.parametrize(("machine", "checksum"), [("x86_64", 0xBE988D68), ("aarch64", 0x08E7B0C1)])
+def test_the_numbers_of_refused_system_calls(machine: str, checksum: int) -> None:
+    column, _ = worker._MACHINES[machine]
+    numbers = [row[column] for row in worker._REFUSED_CALLS.values() if row[column] is not None]
+    assert zlib.crc32(repr(numbers).encode()) == checksum
 
 
 def test_lua_cannot_access_python_attributes() -> None:

@@ -26,6 +26,16 @@ environment.string = copy(string)
 environment.string.dump = nil
 environment._G = environment
 
+-- Lua's own seed is the second and an address, which repeat from call to call.
+local randomseed = math.randomseed
+randomseed(seed)
+environment.math.randomseed = function(...)
+  if select("#", ...) == 0 then
+    return randomseed(environment.math.random(0))
+  end
+  return randomseed(...)
+end
+
 -- Finalizers run when a state is closed, behind a script's back and its limits.
 environment.setmetatable = function(value, metatable)
   if type(metatable) == "table" and rawget(metatable, "__gc") ~= nil then

@@ -1,7 +1,7 @@
 -- Begins each script's Lua state: what the rest of it uses is taken here, before any script could have changed it.
 -- The other half of values.py: Lua values to bytes and back.
 
-local ask_host, fetch, index, order = ...
+local ask_host, fetch, index, order, seed = ...
 
 local type, next, select, rawget, rawlen, rawset = type, next, select, rawget, rawlen, rawset
 local error, pcall, xpcall, load, setmetatable, getmetatable = error, pcall, xpcall, load, setmetatable, getmetatable

@@ -1,9 +1,12 @@
 -- The environment of scripts that Redis clients send. The node runs the commands: see store/redis/isolation.py.
+-- Runs in Lua 5.1, and in 5.4 for scripts that use its features.
 
 local server = ...
 local library = {}
 local redis = {LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3}
 library.redis = redis
+
+local number_type, to_integer = math.type or type, math.tointeger or tonumber
 
 function redis.pcall(...)
   local words = {...}
@@ -13,7 +16,7 @@ function redis.pcall(...)
   for position = 1, select("#", ...) do
     local word = words[position]
     if type(word) == "number" then
-      words[position] = string.format(math.type(word) == "integer" and "%d" or "%.17g", word)
+      words[position] = string.format(number_type(word) == "integer" and "%d" or "%.17g", word)
     elseif type(word) ~= "string" then
       return {err = "ERR Lua redis lib command arguments must be strings or integers"}
     end
@@ -49,7 +52,7 @@ local function reply_of(value)
   if value == true then
     return 1
   elseif type(value) == "number" then
-    return math.tointeger(value >= 0 and math.floor(value) or math.ceil(value)) or math.mininteger
+    return to_integer(value >= -2^63 and value < 2^63 and (value >= 0 and math.floor(value) or math.ceil(value)) or -2^63)
   elseif type(value) ~= "table" then
     return type(value) == "string" and value
   elseif type(value.err) == "string" then
@@ -78,11 +81,14 @@ local function script_line()
 end
 
 function library._redis_eval(digest, keys, arguments)
-  -- Redis has Lua 5.1, which writes 10 / 2 as "5".
   local plain_tostring = tostring
-  function tostring(value)
-    return math.type(value) == "float" and string.format("%.14g", value) or plain_tostring(value)
+  if math.type then  -- Lua 5.1 writes 10 / 2 as "5"
+    function tostring(value)
+      return math.type(value) == "float" and string.format("%.14g", value) or plain_tostring(value)
+    end
   end
+  KEYS, ARGV = keys, arguments
+  local is_explained = false  -- Lua skips the handler when it runs out of memory
   local is_done, result = xpcall(function()
     return reply_of((_redis_script(keys, arguments)))
   end, function(problem)
@@ -90,13 +96,14 @@ function library._redis_eval(digest, keys, arguments)
     if type(problem) ~= "table" and not string.find(message, "^%u%u%u+ ") then
       message = "ERR " .. message
     end
+    is_explained = true
     return message .. " script: " .. digest .. ", on @" .. script_line() .. "."
   end)
   if is_done then
     return result
   end
   server.ask("rollback")
-  return {err = result}
+  return {err = is_explained and result or "ERR " .. result}
 end
 
 return library

@@ -1,0 +1,146 @@
+"""Scripts of Redis clients, compared with a real Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from shutil import which
+from socket import create_connection
+
+import pytest
+
+from django_keyspace.testing import running_node
+from tests.node.redis.helpers import address_of
+from tests.node.redis.test_differential import DUMP, Client, outcome, pipelined, real  # noqa: F401
+
+pytestmark = pytest.mark.node
+needs_redis = pytest.mark.skipif(not which("redis-server"), reason="needs redis-server")
+START = [["RESET"], ["FLUSHALL"]]
+
+
+@pytest.fixture(scope="module")
+def ours() -> Iterator[Client]:
+    with running_node(redis="127.0.0.1:0") as node, closing(Client(create_connection(address_of(node)))) as client:
+        yield client
+
+
+@needs_redis
+@pytest.mark.parametrize(
+    "source",
+    [
+        "return redis.call('SET', 'c:' .. 10 / 10, table.concat({4 / 2, 2^10, 1e15, 0.1, '3' + 1, '3.0' * 1}, ' '))",
+        "return {'' .. tonumber('1700000000123456'), tostring(123456789012345678), -0.0 .. '', 7 % -3 .. ''}",
+        "return {'' .. 9223372036854775807 + 1, '' .. 4294967296 * 4294967296, 1 / 0 .. '', 5 % 0 ~= 5 % 0}",
+        "return {string.format('%d %s %5.1f %x', 7.9, 6 / 2, 2, 255.5), ('abc'):sub(1.5, 5 / 2), ('x'):rep(2.5)}",
+        "return {math.min('10', 9), math.max('10', '9'), math.floor(1e15) .. '', math.log(8, 2) .. '', math.pow(2, 3)}",
+        "return {(('abc'):gsub('%w*', '-')), (('a'):gsub('a', 4 / 2)), '\\x41', tonumber('inf') .. '', #{1, nil, 3}}",
+        "local t = {} for k in pairs({pear = 1, fig = 2, plum = 3, lime = 4}) do t[#t + 1] = k end return t",
+        "return {2^53, -2^53, -1, -2^31, 2^32 + 5, 1e30, -1e30, 0 / 0, redis.call('DECRBY', 'b', 2^40), _G.KEYS}",
+        "redis.call('SET', 'b', 1e15) redis.call('RPUSH', 'l', 0.1, 1e100, 1 / 3) return redis.call('LRANGE', 'l', 0, -1)",
+        "math.randomseed(42) return {math.random(1e9), math.random(-5, 5), math.random() .. '', math.random(3.7)}",
+        "math.randomseed('-7.5') return {math.random(1e9), (pcall(math.random, 0))}",
+        "return {(pcall(unpack, {}, 1, 7000)), (pcall(unpack, {}, 1, 9000)), (pcall(unpack, {}, -2^31, 0))}",
+        "return cjson.encode({1, 2.5, 6 / 2, 2^53, 'a/\"\\\\\\n\\0\\127\\200', true, false, cjson.null, {}, {{}}})",
+        "return {cjson.encode({a = 1, b = {c = 2}, [3] = 4, [0.5] = 1}), cjson.encode({[4] = 1}), cjson.encode(nil)}",
+        "local t = {} t[1] = t return {select(2, pcall(cjson.encode, t)), select(2, pcall(cjson.encode, {[11] = 1}))}",
+        "return {select(2, pcall(cjson.encode, 1 / 0)), select(2, pcall(cjson.encode, {[true] = type}))}",
+        "local v = cjson.decode('[null, 1.0]') return {tostring(v[1]), type(v[1]), v[1] == cjson.null, v[2] .. '', v}",
+    ],
+)
+def test_results(real: Client, ours: Client, source: str) -> None:  # noqa: F811
+    program = [*START, ["EVAL", source, "0"], *DUMP]
+    expected = outcome(pipelined, real, program)
+    assert isinstance(expected[2][1], list | bytes) or expected[2][1] == "+OK"
+    assert outcome(pipelined, ours, program) == expected
+
+
+@needs_redis
+def test_json_is_decoded_or_rejected(real: Client, ours: Client) -> None:  # noqa: F811
+    source = "local ok, value = pcall(cjson.decode, ARGV[1]) return ok and cjson.encode(value)"
+    texts = [
+        *[
+            ' { "a" : [ 1 , { } , [ ] ] , "b":null,"a":false} ',
+            '"\\u00e9\\u20ac\\ud83d\\ude00\\u0000\\u07ff\\/\\t"',
+            '"\n"',
+        ],
+        *[
+            "-1.5E+3",
+            "12345678901234567890",
+            "0x10",
+            "+1",
+            "01",
+            "true",
+            "[" * 1000 + "]" * 1000,
+            "[" * 1001 + "]" * 1001,
+        ],
+        *[
+            "",
+            "[1,]",
+            "[,1]",
+            '{"a":1,}',
+            "{a:1}",
+            '{"a" 1}',
+            "[1}",
+            "[1] 2",
+            '"a',
+            '"\\x"',
+            '"\\ud83d"',
+            '"\\u12"',
+            "nul",
+        ],
+        *["True", "-", "1e", "[", '"\0"', '"\\udc00\\udc00"'],
+    ]
+    program = [["EVAL", source, "0", text] for text in texts]
+    assert outcome(pipelined, ours, program) == outcome(pipelined, real, program)
+
+
+def test_each_call_draws_other_random_numbers(ours: Client) -> None:
+    for source in ("return math.random(1e9)", "return math.random(1e9) // 1"):
+        assert len(set(ours.send(*[["EVAL", source, "0"]] * 30))) >= 29
+
+
+@pytest.mark.parametrize(
+    "source",
+    ["return 7 // 2", "return math.tointeger(3.0)", "return table.unpack({3})", "return cjson.decode('3') | 0"],
+)
+def test_scripts_written_for_lua_5_4_still_run(ours: Client, source: str) -> None:
+    assert ours.send(["EVAL", source, "0"]) == [3]
+
+
+def test_blocking_pops_do_not_wait(ours: Client) -> None:
+    source = "return {redis.call('RPUSH', 'l', 'x'), redis.call('BLPOP', 'a', 'l', 0), redis.call('BRPOP', 'l', 0)}"
+    assert ours.send(*START, ["EVAL", source, "0"])[-1] == [1, [b"l", b"x"], "$-1"]
+
+
+def test_lua_5_1_has_no_way_out(ours: Client) -> None:
+    names = "io debug package require module load loadstring loadfile dofile getfenv setfenv newproxy python print"
+    source = f"return {{{' or '.join(names.split())} or string.dump or os.execute or getmetatable(''), _VERSION}}"
+    assert ours.send(["RESET"], ["EVAL", source, "0"])[1] == ["$-1", b"Lua 5.1"]
+    for source in ("local s = 'x' while true do s = s .. s end", "end error({}) function f()", "type = nil return {}"):
+        assert ours.send(["EVAL", source, "0"])[0].startswith("-ERR")
+
+
+@needs_redis
+@pytest.mark.parametrize("version", "23")
+def test_scripts_in_transactions(real: Client, ours: Client, version: str) -> None:  # noqa: F811
+    add = "return {redis.call('INCRBY', KEYS[1], ARGV[1]), false, redis.status_reply('FINE'), {}}"
+    (digest,) = real.send(["SCRIPT", "LOAD", add])
+    commands = [
+        *[["SET", "a", "1"], ["EVAL", add, "1", "a", "2"], ["EVALSHA", digest.decode().upper(), "1", "a", "3"]],
+        *[["EVALSHA", "0" * 40, "0"], ["EVAL", add, "9"], ["EVAL", "error('oops')", "0"], ["CLIENT", "GETNAME"]],
+        *[["EVAL", "redis.call('SELECT', 1) redis.call('SET', 'b', 1)", "0"], ["GET", "b"], ["SELECT", "1"]],
+        *[["EVAL", add, "1", "b", "4"], ["HGETALL", "none"]],
+    ]
+    program = [*START, ["HELLO", version], ["MULTI"], *commands, ["EXEC"]]
+    program += [["WATCH", "b"], ["SET", "b", "0"], ["MULTI"], ["EVAL", add, "1", "b", "1"], ["EXEC"], *DUMP]
+    assert outcome(pipelined, ours, program)[3:] == outcome(pipelined, real, program)[3:]
+
+
+def test_a_failed_script_in_a_transaction_undoes_only_its_own_writes(ours: Client) -> None:
+    fails = "redis.call('RPUSH', 'l', 'y') redis.call('FLUSHDB') redis.call('SET', 'a', 9) error('oops')"
+    commands = [["SET", "a", "1"], ["RPUSH", "l", "x"], ["EVAL", fails, "0"], ["EVAL", "return +", "0"], ["INCR", "a"]]
+    *_, replies, value, items = ours.send(
+        *START, ["MULTI"], *commands, ["LLEN", "l"], ["EXEC"], ["GET", "a"], ["LRANGE", "l", "0", "-1"]
+    )
+    assert "oops" in replies[2] and "user_script:1" in replies[3]
+    assert (replies[4:], value, items) == ([2, 1], b"2", [b"x"])
