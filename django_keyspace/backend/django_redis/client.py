@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
-from django_keyspace.backend.collections.encoding import encode_item
+from django_keyspace.backend.collections.encoding import _MARKER, encode_item
 from django_keyspace.exceptions import NotSupported
 
 if TYPE_CHECKING:
@@ -17,6 +17,10 @@ if TYPE_CHECKING:
 ENCODING_OPTIONS: Final = ("decode_responses", "encoding", "encoding_errors")
 """The entries of ``CONNECTION_POOL_KWARGS`` that apply."""
 _shared: Final[WeakValueDictionary[object, Redis]] = WeakValueDictionary()
+
+
+class EncodedItem(bytes):
+    """A result of :meth:`Client.encode` that the cache can read only inside a collection."""
 
 
 class Client:
@@ -35,7 +39,7 @@ class Client:
         """Return a ``redis.Redis`` that runs its commands on the alias's store. Both arguments are ignored.
 
         Raises:
-            NotSupported: redis-py is not installed.
+            NotSupported: redis-py is not installed, or is older than version 4.
         """
         if self._redis is None:
             # Django creates a cache object for each thread and task. They share one connection pool.
@@ -58,11 +62,18 @@ class Client:
             import redis
         except ImportError:
             raise NotSupported("A Redis client needs redis-py. Run: python -m pip install redis") from None
+        major = int(redis.__version__.partition(".")[0])
+        if major < 4:
+            raise NotSupported(
+                f"A Redis client needs redis-py 4 or later, not {redis.__version__}. Run: python -m pip install -U redis"
+            )
         from django_keyspace.backend.django_redis.connection import InProcessConnection
 
         # Libraries that copy host and port to a connection of their own must not reach some other Redis.
         address = {"host": "django-keyspace.invalid", "port": 0, "db": self._backend._database}
-        options: dict[str, Any] = {"backend": self._backend, "protocol": 2, **address, **self._options}
+        options: dict[str, Any] = {"backend": self._backend, **address, **self._options}
+        if major >= 5:  # earlier versions have only RESP2
+            options["protocol"] = 2
         return redis.Redis(connection_pool=redis.ConnectionPool(InProcessConnection, max_connections=2**31, **options))
 
     def make_key(self, key: object, version: int | str | None = None, prefix: str | None = None) -> str:
@@ -70,8 +81,12 @@ class Client:
         return self._backend._with_prefix(prefix)._key(key, version).decode()
 
     def encode(self, value: object, *, allow_int: bool = True) -> bytes:
-        """Return the bytes that the cache stores for a hash value or a list item. ``allow_int`` has no effect."""
-        return encode_item(self._backend._alias_state.codec, value)
+        """Return the bytes that the cache stores for a hash value or a list item. ``allow_int`` has no effect.
+
+        The Redis client refuses to ``SET`` a cache key to the result, unless ``cache.get`` would read it back.
+        """
+        data = encode_item(self._backend._alias_state.codec, value)
+        return EncodedItem(data) if data.startswith(_MARKER) else data
 
     def decode(self, value: bytes | str | int) -> Any:
         """Return the object for a member or an item that the Redis client has read, or None if it is unreadable.

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import redis
 
+from django_keyspace.backend.django_redis.client import EncodedItem
 from django_keyspace.backend.django_redis.errors import as_redis_error
 from django_keyspace.client import own_writes
 from django_keyspace.client.embedded import EmbeddedEngine
@@ -20,6 +21,7 @@ from django_keyspace.exceptions import (
     KeyspaceError,
     LocalError,
     NoSpace,
+    NotSupported,
     TransportError,
     UnknownOutcome,
     ValueTooLarge,
@@ -29,6 +31,7 @@ from django_keyspace.operations import BLOCKS, RUNS, WRITES, Call, Limits, check
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps, run_steps
 from django_keyspace.store.collections.words import score_text
+from django_keyspace.store.redis.blocking import Waiter
 from django_keyspace.store.redis.errors import error_reply
 from django_keyspace.store.redis.isolation import RedisDatabase
 from django_keyspace.store.redis.protocol import NULL_ARRAY, ErrorReply, MapReply, Request, Status, Verbatim, flattened
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
 
 _LOST: Final = (TransportError, UnknownOutcome, AuthenticationFailed)
 """Errors that redis-py's callers expect from a broken connection, and not as a reply."""
+_STRING_WRITES: Final = frozenset(b"set setex psetex setnx getset mset msetnx".split())
 _GROUP_COMMANDS_MAX: Final = 100
 _GROUP_BYTES_MAX: Final = 64 * 1024
 _listener: Final = Listener(None)
@@ -79,7 +83,8 @@ class InProcessConnection(redis.Connection):
                     raise as_redis_error(error) from error.__cause__
             limits = Limits(databases=databases, value_bytes_max=state.codec.limit_bytes)
             context = Context(self._cache._database, limits, _now_ms, flags=state.codec.flags)
-            self._session = Session(_listener, lambda: "in-process", context)
+            session: Session = Session(_listener, lambda: "in-process", context, lambda: self._session is not session)
+            self._session = session
         return self._session
 
     def disconnect(self, *args: object, **kwargs: object) -> None:
@@ -93,8 +98,25 @@ class InProcessConnection(redis.Connection):
 
     def pack_command(self, *args: Any) -> list[Request]:
         """Return a list of one request."""
+        if EncodedItem in map(type, args):
+            self._check_encoded(args)
         encode = self.encoder.encode
         return [[*bytes(encode(args[0])).split(), *[bytes(encode(word)) for word in args[1:]]]]
+
+    def _check_encoded(self, args: Sequence[Any]) -> None:
+        """Refuse to store an encoded item as a cache key's value, which ``cache.get`` would return as bytes."""
+        name = bytes(self.encoder.encode(args[0]))
+        if name.lower() not in _STRING_WRITES:
+            return
+        one, other = self._cache._key("a", 1), self._cache._key("b", 2)
+        prefix = next(one[:end] for end in range(len(one), -1, -1) if other.startswith(one[:end]))  # of all cache keys
+        keys = args[1::2] if name.lower().startswith(b"mset") else args[1:2]
+        if any(bytes(self.encoder.encode(key)).startswith(prefix) for key in keys):
+            message = (
+                f"cache.get() cannot read what {name.decode()} stores from cache.client.encode(). Nothing was changed. "
+                "Use cache.set(key, value), with timeout=cache.ttl(key) to keep the expiry, or cache.set_many()."
+            )
+            raise as_redis_error(NotSupported(message), "DataError")
 
     def pack_commands(self, commands: Iterable[Sequence[Any]]) -> list[Request]:
         """Return the requests of a pipeline."""
@@ -153,6 +175,11 @@ class InProcessConnection(redis.Connection):
         elif name == "hello" and b"3" in request[1:2]:
             return ErrorReply("NOPROTO this client supports only RESP2")
         reply = self._reply(session, session.execute(request))
+        while isinstance(reply, Waiter):
+            time.sleep(reply.next_pause_s())
+            if session.has_left():
+                raise redis.ConnectionError("The connection was closed during a blocking pop.")
+            reply = self._reply(session, reply.attempt())
         if name in SUBSCRIPTIONS:  # redis-py does not wait for their replies
             raise self._converted(reply, False)
         return reply

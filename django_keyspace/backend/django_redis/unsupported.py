@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 
@@ -18,6 +19,9 @@ class Replaced:
     def __get__(self, instance: object, owner: type) -> Replaced:
         if instance is None:
             return self
+        if sys._getframe(1).f_code.co_name == "get_redis_connection":
+            # django-redis would replace an AttributeError with this error, but without the remedy.
+            raise NotImplementedError(self._remedy)
         raise AttributeError(self._remedy)
 
 

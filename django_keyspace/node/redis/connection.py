@@ -14,7 +14,9 @@ from django_keyspace.node.server.base_connection import HANDSHAKE_TIMEOUT_S, Bas
 from django_keyspace.node.server.foreign_calls import StepRunner
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
+from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import ClientHello
+from django_keyspace.store.redis.blocking import COMMAND_NAMES, Waiter
 from django_keyspace.store.redis.errors import error_reply
 from django_keyspace.store.redis.protocol import ErrorReply, Request, RequestReader, encode, encode_in_parts
 from django_keyspace.store.redis.session import Listener, Session
@@ -22,6 +24,8 @@ from django_keyspace.store.redis.table import Context
 
 _OVERLAPPING: Final = ("read", "write")
 """Kinds of commands that may be in flight together with others of the same kind."""
+BYTES_BEHIND_WAITER_MAX: Final = 1024 * 1024
+"""What a client may send during a blocking pop. Reading goes on meanwhile, since only that shows that a client has left."""
 
 
 class RedisConnection(BaseConnection):
@@ -31,10 +35,13 @@ class RedisConnection(BaseConnection):
         super().__init__(service, loop)
         self._reader = RequestReader(service.hello.frame_bytes_max)
         self._runner = StepRunner(service, self, loop)
-        self._session = Session(listener, self.peer, Context(0, service.limits, service.store.log_time_ms))
+        context = Context(0, service.limits, service.store.log_time_ms)
+        self._session = Session(listener, self.peer, context, lambda: self._input_ended)
         self._backlog: deque[Request] = deque()
         self._replies: deque[list[bytes]] = deque()  # a slot for each request, empty until its reply is ready
         self._kind_in_flight = ""
+        self._is_blocked = False  # from the start of a blocking pop to its reply
+        self._bytes_behind_waiter = 0
 
     def client_hello(self) -> ClientHello:
         """Describe the client by the names that it has set."""
@@ -57,6 +64,8 @@ class RedisConnection(BaseConnection):
     def data_received(self, data: bytes) -> None:
         """Serve the requests that are complete."""
         if not self._input_ended:
+            if self._is_blocked:
+                self._bytes_behind_waiter += len(data)
             self._parse(data)
             self.group_done()
 
@@ -66,14 +75,16 @@ class RedisConnection(BaseConnection):
 
     def _serve_backlog(self) -> None:
         backlog, session = self._backlog, self._session
-        while backlog and self._may_serve():
+        while backlog and not self._is_blocked and self._may_serve():
             kind = session.kind_of(backlog[0])
             if self._in_flight and (kind != self._kind_in_flight or kind not in _OVERLAPPING):
                 return
             if not self._admit_if_authenticated():
                 return
             self._kind_in_flight, began_s = kind, perf_counter()
-            self._start(backlog.popleft())
+            request = backlog.popleft()
+            self._is_blocked = kind == "multistep" and request[0].lower() in COMMAND_NAMES
+            self._start(session.execute(request), sum(map(len, request)))
             if session.is_leaving:
                 self.close()
             elif self._reader.is_restricted and self._admit_if_authenticated():
@@ -86,18 +97,30 @@ class RedisConnection(BaseConnection):
         """Return False if the client was disconnected because the node is full."""
         return self._is_admitted or not self._session.is_authenticated or self._admit()
 
-    def _start(self, request: Request) -> None:
+    def _start(self, steps: Steps[object], size_bytes: int) -> None:
         slot: list[bytes] = []
-        size_bytes = sum(map(len, request))
         self._replies.append(slot)
         self._in_flight += 1
         self._in_flight_bytes += size_bytes
-        self._runner.run(self._session.execute(request), size_bytes, partial(self._reply, slot, size_bytes))
+        self._runner.run(steps, size_bytes, partial(self._reply, slot, size_bytes))
+
+    def _retry(self, waiter: Waiter, size_bytes: int) -> None:
+        self._start(waiter.attempt(), size_bytes)
+        self.group_done()
 
     def _reply(self, slot: list[bytes], size_bytes: int, reply: object) -> None:
         """Queue a reply behind those of earlier requests."""
         self._in_flight -= 1
         self._in_flight_bytes -= size_bytes
+        if isinstance(reply, Waiter):
+            if self._bytes_behind_waiter <= BYTES_BEHIND_WAITER_MAX:
+                # A pause is not in flight, so it does not delay closing.
+                self._replies.pop()
+                if not self._input_ended:
+                    self._set_timer(reply.next_pause_s(), partial(self._retry, reply, size_bytes))
+                return
+            reply = ErrorReply("ERR more than 1 MiB of commands follow this blocking pop. Wait for its reply first.")
+        self._is_blocked, self._bytes_behind_waiter = False, 0
         version = self._session.version
         try:
             parts = encode_in_parts(error_reply(reply) if isinstance(reply, Exception) else reply, version)
@@ -115,6 +138,8 @@ class RedisConnection(BaseConnection):
                 self._put(part)
 
     def _has_backlog(self) -> bool:
+        if self._is_blocked:
+            return self._bytes_behind_waiter > BYTES_BEHIND_WAITER_MAX
         return bool(self._backlog)
 
     def _drop_backlog(self) -> None:

@@ -23,10 +23,11 @@ logger = logging.getLogger("django_keyspace.node")
 QUEUED: Final = Status("QUEUED")
 _HTTP_WORDS: Final = frozenset({"post", "host:"})
 SUBSCRIPTIONS: Final = frozenset({"subscribe", "psubscribe", "ssubscribe", "monitor"})
-_BLOCKING: Final = ("blpop", "brpop", "brpoplpush", "blmove", "blmpop", "bzpopmin", "bzpopmax", "bzmpop")
+_NO_PUBSUB: Final = "pub/sub is not supported. Use Redis or a message broker for this."
 _REFUSALS: Final = {
-    **dict.fromkeys([*SUBSCRIPTIONS - {"monitor"}, "publish", "spublish", "pubsub"], "pub/sub is not supported"),
-    **dict.fromkeys(_BLOCKING, "blocking pops are not supported"),
+    **dict.fromkeys([*SUBSCRIPTIONS - {"monitor"}, "publish", "spublish", "pubsub"], _NO_PUBSUB),
+    "blmpop": "use BLPOP or BRPOP.",
+    "bzmpop": "use BZPOPMIN or BZPOPMAX.",
 }
 
 
@@ -51,6 +52,7 @@ class Session(Context):
     Arguments:
         address: returns the client's address.
         context: the database, limits and flags of a new connection.
+        has_left: returns whether the client has disconnected.
 
     Attributes:
         version: the version of RESP, 2 or 3.
@@ -60,8 +62,10 @@ class Session(Context):
         watched: the conditions of the next transaction, by database and key.
     """
 
-    def __init__(self, listener: Listener, address: Callable[[], str], context: Context) -> None:
-        self.listener, self.service, self.address = listener, listener.service, address
+    def __init__(
+        self, listener: Listener, address: Callable[[], str], context: Context, has_left: Callable[[], bool]
+    ) -> None:
+        self.listener, self.service, self.address, self.has_left = listener, listener.service, address, has_left
         super().__init__(context.database, context.limits, context.now_ms, flags=context.flags)
         self._first_database = context.database
         self.id, self.opened_ms = next(listener.ids), self.now_ms()
@@ -83,7 +87,7 @@ class Session(Context):
         return "session" if command is None or self.transaction is not None else command.kind
 
     def execute(self, request: Request) -> Steps[object]:
-        """Run or queue a request, and return its reply. Raises :class:`ErrorReply`."""
+        """Run or queue a request, and return its reply, or a ``blocking.Waiter``. Raises :class:`ErrorReply`."""
         try:
             command = self._checked(request)
             self.last_command = command.name
@@ -110,7 +114,7 @@ class Session(Context):
                 self.is_leaving = True
                 logger.warning("Disconnected %s, which sent an HTTP request to the Redis port", self.address())
             if reason := _REFUSALS.get(name.lower()):
-                raise ErrorReply(f"ERR unknown command '{name}': {reason}. Use Redis or a message broker for this.")
+                raise ErrorReply(f"ERR unknown command '{name}': {reason}")
             shown = "".join(f"'{argument}' " for argument in arguments)
             raise ErrorReply(f"ERR unknown command '{name}', with args beginning with: {shown}")
         if not command.accepts(request):

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import pickle
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import redis
+from django.core.cache import caches
 from django.test import override_settings
 from django_redis import get_redis_connection
 
 from django_keyspace.backend import DjangoRedisCache
+from django_keyspace.backend.django_redis import connection
 from django_keyspace.exceptions import NotSupported
 
 
@@ -71,14 +75,77 @@ def test_locks_and_scripts(client):
     assert client.register_script("return redis.call('INCRBY', KEYS[1], ARGV[1])")(["n"], [4]) == 4
 
 
-def test_pubsub_and_blocking_pops_are_refused(client):
+def test_pubsub_is_refused(client):
     with pytest.raises(redis.ResponseError, match="pub/sub is not supported"):
         client.pubsub().subscribe("news")
     with pytest.raises(redis.ResponseError, match="pub/sub is not supported"):
         client.publish("news", "x")
-    with pytest.raises(redis.ResponseError, match="'BLPOP': blocking pops"):
-        client.blpop("queue")
     assert client.ping()
+
+
+def test_blocking_pops(client):
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(client.brpop, ["a", "b"])
+        assert client.bzpopmin("z", 0.05) is None and not waiting.done()
+        client.rpush("b", "x", "y")
+        assert waiting.result(60) == (b"b", b"y")
+    assert client.pipeline().blpop("a").blpop("b").execute() == [None, (b"b", b"x")]
+
+
+def test_closing_the_connection_ends_a_blocking_pop(client, monkeypatch):
+    def leave(seconds):
+        client.connection_pool.disconnect()
+        client.rpush("a", "x")
+
+    with monkeypatch.context() as patch, pytest.raises(redis.ConnectionError, match="closed"):
+        patch.setattr(connection, "time", SimpleNamespace(sleep=leave, time_ns=time.time_ns))
+        client.blpop("a")
+    assert client.llen("a") == 1
+
+
+def test_a_script_in_a_pipeline(client):
+    add = client.register_script("return redis.call('INCRBY', KEYS[1], cjson.decode(ARGV[1]).by)")
+    pipeline = client.pipeline().set("n", 1)
+    add(["n"], ['{"by": 2}'], pipeline)
+    assert pipeline.get("n").execute() == [True, 3, b"3"]
+
+
+@pytest.mark.parametrize("value", [{"a": 1}, False, 1.5, "42", b"text", None, 2**70])
+def test_an_encoded_value_that_the_cache_could_not_read_is_refused(cache, client, value):
+    name, data = cache.client.make_key("a", version=3), cache.client.encode(value)
+    for write in (
+        lambda: client.set(name, data, keepttl=True),
+        lambda: client.mset({"b": 1, name: data}),
+        client.pipeline(transaction=False).set("b", 1).psetex(name, 60_000, data).execute,
+    ):
+        with pytest.raises(redis.DataError, match=r"Use cache\.set"):
+            write()
+    assert client.dbsize() == 0
+    client.set("not a cache key", data)
+    assert cache.client.decode(client.get("not a cache key")) == value
+
+
+@pytest.mark.parametrize("value", [42, "042", "1.5", "é", b"\xff"])
+def test_other_encoded_values_read_back(cache, client, value):
+    client.set(cache.client.make_key("a"), cache.client.encode(value))
+    assert cache.get("a") == value
+
+
+def test_old_versions_of_redis_py(store_folder, monkeypatch):
+    cache = DjangoRedisCache(store_folder, {})
+    monkeypatch.setattr(redis, "__version__", "3.5.3")
+    with pytest.raises(NotSupported, match=r"redis-py 4 or later, not 3\.5\.3"):
+        cache.client.get_client()
+    monkeypatch.setattr(redis, "__version__", "4.6.0")
+    assert "protocol" not in cache.client.get_client().connection_pool.connection_kwargs
+
+
+def test_get_redis_connection_names_the_backend_that_has_a_client(store_folder):
+    alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": store_folder}
+    with override_settings(CACHES={"default": alias}):
+        assert not hasattr(caches["default"], "client")
+        with pytest.raises(NotImplementedError, match="DjangoRedisCache"):
+            get_redis_connection()
 
 
 def test_values_cross_between_cache_and_client(cache, client):

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.operations import collections
+from django_keyspace.store.redis import blocking
 from django_keyspace.store.redis.commands import COMMANDS
 from django_keyspace.testing import running_cluster, running_node
 from tests.node.redis.helpers import address_of
@@ -197,6 +198,7 @@ def outcome(run: Callable[[Client, list[Words]], Any], client: Client, program: 
 
 def test_every_command_on_data_is_generated() -> None:
     on_data = {name.upper() for name, row in COMMANDS.items() if row.kind not in ("session", "server", "control")}
+    on_data -= {name.decode().upper() for name in blocking.COMMAND_NAMES}  # see test_blocking.py
     assert on_data - set(FORMS) == {"MEMORY", "TIME", *map(str.upper, collections.COMMANDS)}
 
 
