@@ -57,7 +57,6 @@ class AliasState:
         self.scripts: dict[str, str] = {}
         self.store_id = (config.location, config.database)
         base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)
-        self.invalidations = self.pending if config.on_error == "miss" else None
         if isinstance(base, EmbeddedEngine):
             self.counters, self.codec = base.store.counters, Codec(config, lacks_room=base.store.is_filling)
         else:

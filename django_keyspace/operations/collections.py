@@ -20,20 +20,27 @@ OPERATIONS: Final = frozenset({"collection_read", "collection_write"})
 
 MEMBERS_PER_CALL_MAX: Final = 20_000
 """The most members, fields or keys that one command may name, or draw at random."""
-MEMBERS_VISITED_MAX: Final = 50_000
-"""The most members that one command may remove, look up or store, besides those that it names."""
+MEMBERS_COMBINED_MAX: Final = 2_000_000
+"""The most members that one command may compare or merge."""
+MEMBERS_STORED_MAX: Final = 500_000
+"""The most members in a result that one command computes and stores."""
 MEMBER_BYTES_MAX: Final = 2**16
 """The longest member of a set or sorted set, and the longest field name."""
 REPLY_BYTES_MAX: Final = 32 * 2**20
-"""The most bytes of members that one command may return or combine. A single member may be larger."""
-PAGES_READ_MAX: Final = 50_000
+"""The most bytes of members that one command may return, or store as its result. A single member may be larger."""
 PAGE_BYTES_READ_MAX: Final = 256 * 2**20
 """The limit on collection pages, in bytes, that one command may search or rewrite."""
+
+LIMITS_SINCE: Final = 3
+"""The first entry version with these limits. Older entries keep the two below, and count their sources as a reply."""
+MEMBERS_VISITED_MAX: Final = 50_000
+"""The most members that a command of an older entry may remove, look up or store, besides those that it names."""
+PAGES_READ_MAX: Final = 50_000
 
 Reply = Literal["plain", "ok", "map", "set", "pairs"]
 """How a Redis client receives a result: as it is, as ``OK``, as a map, as a set, or with pairs that RESP2 flattens."""
 Reads = Literal["members", "range"]
-Stores = Literal["nothing", "words", "union", "intersection", "difference"]
+Stores = Literal["nothing", "words", "union", "intersection", "difference", "range"]
 Returns = Literal["summary", "members"]
 Span = Literal["all", "ranks", "values", "count"]
 
@@ -48,9 +55,10 @@ class Command:
         arity: the number of words, including the name. A negative number is a minimum.
         writes: False if it only reads.
         reads: only the ``members`` that it names, or a ``range`` of any size.
-        stores: ``nothing``; its own ``words``; or the ``union``, ``intersection`` or ``difference`` of its other keys.
+        stores: ``nothing``; its own ``words``; or a ``union``, ``intersection``, ``difference`` or ``range`` of its other keys.
         returns: a ``summary`` of small size, or stored ``members``.
         keys: the positions of the first and last key (-1: the last word), and the step between keys.
+        count_at: the index of the word that says how many further keys follow it, if there is one.
         words_per_member: how many words name one member.
         span: what limits its range: two ``ranks``, two ``values`` and perhaps a ``LIMIT``, a ``count``, or nothing.
         since: the first version of log entries that may contain it.
@@ -65,6 +73,7 @@ class Command:
     returns: Returns
     reply: Reply = "plain"
     keys: tuple[int, int, int] = (1, 1, 1)
+    count_at: int | None = None
     words_per_member: int = 1
     span: Span = "all"
     since: int = 2
@@ -76,8 +85,8 @@ class Command:
 
     def keys_of(self, words: Sequence[bytes]) -> list[bytes]:
         """Return the keys among the arguments."""
-        if self.name in _COUNTED_KEYS and words[1].isdigit() and len(words[1]) < 10:
-            return [words[0], *words[2 : 2 + int(words[1])]]
+        if (at := self.count_at) is not None and words[at].isdigit() and len(words[at]) < 10:
+            return [*words[:at], *words[at + 1 : at + 1 + int(words[at])]]
         return list(words if self.keys[1] < 0 else words[: self.keys[1]])
 
 
@@ -96,14 +105,16 @@ _INSERT: Final = (True, "range", "words", "summary")
 _MOVE: Final = (True, "members", "words", "members")
 _REMOVE: Final = (True, "members", "nothing", "summary")
 _REMOVE_RANGE: Final = (True, "range", "nothing", "summary")
+_COUNT: Final = (False, "range", "nothing", "summary")
 _POP: Final = (True, "range", "nothing", "members")
 _UNION: Final = (True, "range", "union", "summary")
 _INTERSECTION: Final = (True, "range", "intersection", "summary")
 _DIFFERENCE: Final = (True, "range", "difference", "summary")
+_RANGE: Final = (True, "range", "range", "summary")
 
 _ALL: Final = (1, -1, 1)
 _TWO: Final = (1, 2, 1)
-_COUNTED_KEYS: Final = ("zunionstore", "zinterstore")
+_COUNTED: Final[dict[str, Any]] = {"keys": (0, 0, 0), "count_at": 0, "since": 3}
 
 COMMANDS: Final[dict[str, Command]] = {
     **_rows("hash", _INSPECT, {"hexists": 3, "hstrlen": 3, "hlen": 2}),
@@ -120,6 +131,7 @@ COMMANDS: Final[dict[str, Command]] = {
     **_rows("set", _LIST, {"sscan": -3}),
     **_rows("set", _LIST, {"smembers": 2}, reply="set"),
     **_rows("set", _LIST, {"sinter": -2, "sunion": -2, "sdiff": -2}, reply="set", keys=_ALL),
+    **_rows("set", _COUNT, {"sintercard": -3}, **_COUNTED),
     **_rows("set", _ADD, {"sadd": -3}),
     **_rows("set", _ADD, {"smove": 4}, keys=_TWO),
     **_rows("set", _UNION, {"sunionstore": -3}, keys=_ALL),
@@ -134,14 +146,19 @@ COMMANDS: Final[dict[str, Command]] = {
     **_rows("zset", _LIST, {"zrange": -4, "zrevrange": -4}, reply="pairs", span="ranks"),
     **_rows("zset", _LIST, {"zrandmember": -2}, reply="pairs", span="count"),
     **_rows("zset", _LIST, {"zrangebyscore": -4, "zrevrangebyscore": -4}, reply="pairs", span="values"),
+    **_rows("zset", _LIST, {"zunion": -3, "zinter": -3, "zdiff": -3}, reply="pairs", **_COUNTED),
+    **_rows("zset", _COUNT, {"zintercard": -3}, **_COUNTED),
     **_rows("zset", _ADD, {"zadd": -4}, words_per_member=2),
     **_rows("zset", _ADD, {"zincrby": 4}),
-    **_rows("zset", _UNION, {"zunionstore": -4}),
-    **_rows("zset", _INTERSECTION, {"zinterstore": -4}),
+    **_rows("zset", _UNION, {"zunionstore": -4}, count_at=1),
+    **_rows("zset", _INTERSECTION, {"zinterstore": -4}, count_at=1),
+    **_rows("zset", _DIFFERENCE, {"zdiffstore": -4}, count_at=1, since=3),
+    **_rows("zset", _RANGE, {"zrangestore": -5}, keys=_TWO, span="ranks", since=3),
     **_rows("zset", _REMOVE, {"zrem": -3}),
     **_rows("zset", _REMOVE_RANGE, {"zremrangebyrank": 4}, span="ranks"),
     **_rows("zset", _REMOVE_RANGE, {"zremrangebyscore": 4, "zremrangebylex": 4}, span="values"),
     **_rows("zset", _POP, {"zpopmin": -2, "zpopmax": -2}, reply="pairs", span="count"),
+    **_rows("zset", _POP, {"zmpop": -4}, span="count", **_COUNTED),
     **_rows("list", _INSPECT, {"llen": 2}),
     **_rows("list", _LOOK_UP, {"lindex": 3}),
     **_rows("list", _LIST, {"lrange": 4}, span="ranks"),
@@ -151,6 +168,7 @@ COMMANDS: Final[dict[str, Command]] = {
     **_rows("list", _INSERT, {"linsert": 5}),
     **_rows("list", _MOVE, {"lmove": 5, "rpoplpush": 3}, keys=_TWO),
     **_rows("list", _POP, {"lpop": -2, "rpop": -2}, span="count"),
+    **_rows("list", _POP, {"lmpop": -4}, span="count", **_COUNTED),
     **_rows("list", _REMOVE_RANGE, {"lrem": 4}),
     **_rows("list", _REMOVE, {"ltrim": 4}, reply="ok"),  # like a delete, it frees pages without decoding them
 }
@@ -205,7 +223,8 @@ def is_brief(call: Sequence[Any]) -> bool:
 def created_keys(call: Sequence[Any]) -> list[bytes]:
     """Return the keys that a ``collection_write`` may create."""
     command, words = command_of(call), call[3]
-    return list(words[1:2] if command.keys == _TWO else words[:1]) if command.grows else []
+    is_move = command.keys == _TWO and command.stores == "words"
+    return list(words[1:2] if is_move else words[:1]) if command.grows else []
 
 
 def check_name(name: str, command: Any, limits: Limits) -> None:

@@ -92,8 +92,9 @@ def apply(context: WriteContext, call: Call) -> Any:
         if context.environment.changes.is_wanted:
             context.environment.changes.note(context.revision, call)
         return write(context, *call[1:])
+    arguments = (*call[1:], True) if context.has_old_limits and call[0] == "collection_read" else call[1:]
     try:
-        return READS[call[0]](context.txn, context.environment, context.log_time_ms, *call[1:])
+        return READS[call[0]](context.txn, context.environment, context.log_time_ms, *arguments)
     except ValueTooLarge:
         return dropped_reply()
 

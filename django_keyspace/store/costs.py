@@ -6,6 +6,7 @@ the bounds that each operation and command declares in ``operations/``, and the 
 Where these cannot tell, a read or a command is *rehearsed*: it runs on the present state, and its changes are discarded. When
 the time for rehearsals is used up, a command counts like the rehearsed ones of its name, within the bounds of its own
 collections. A combination counts at its upper bound then, and also if an earlier write has changed its sources.
+So does any command whose rehearsal would take too long.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from time import thread_time_ns
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -56,6 +58,9 @@ _RESULT_BYTES: Final = 16
 _EXPIRY_BYTES: Final = 1024
 """Counted for the index pages that removing one key's expiry changes."""
 _SCORE_BYTES: Final = 20
+_SMALL_RANGE_MEMBERS: Final = 20_000
+_SMALL_RANGE_BYTES: Final = 16 * 2**20
+"""A command on no more than this stays within the limits of every entry version."""
 
 _Size = tuple[int, int, int]
 """The bytes of a record; and for a collection, the bytes and the number of its members."""
@@ -87,6 +92,7 @@ class Estimate:
         added_bytes: the part of that by which the store grows.
         work_us: the processor time that depends on stored data, not on the size of the request.
         has_decompressed: whether any of these sizes is that of a decompressed value.
+        has_large_range: whether a command may work on so many members that it exceeds the old limits.
         written: the size of each record after the call.
         now_ms: the log time by which keys expire, if it is later than that of the last write. The caller may set it.
     """
@@ -100,7 +106,7 @@ class Estimate:
         rehearsal_us: float = REHEARSAL_US,
     ) -> None:
         self.reply_bytes = self.copied_bytes = self.added_bytes = self.work_us = self.now_ms = 0
-        self.has_decompressed = self._has_deleted_range = False
+        self.has_decompressed = self.has_large_range = self._has_deleted_range = False
         self.written: MutableMapping[Address, _Size] = {}
         self._limit_bytes = limit_bytes
         self._pending = pending or {}
@@ -311,11 +317,17 @@ class Estimate:
     def _add_command(self, call: Call, txn: Any, store: Environment) -> None:
         command, words = commands.command_of(call), call[3]
         addresses = [(call[1], key) for key in command.keys_of(words)]
-        if command.name in commands.COMBINING:
+        if not addresses:
+            return  # the number of keys is invalid, which the command will report
+        is_combining = command.name in commands.COMBINING
+        sizes = [self._size(address, txn, store) for address in addresses[is_combining:]]
+        total, written_bytes = _sum(sizes), 0
+        if command.reads == "range":
+            _, member_bytes, members = _part_read(call, total)
+            self.has_large_range |= members > _SMALL_RANGE_MEMBERS or member_bytes > _SMALL_RANGE_BYTES
+        if is_combining:
             self._add_combination(call, addresses[0], addresses[1:], txn, store)
             return
-        sizes = [self._size(address, txn, store) for address in addresses]
-        total, written_bytes = _sum(sizes), 0
         if command.reads == "range" or command.returns == "members":
             written_bytes = self._add_range(call, addresses, sizes, txn, store)
         else:
@@ -336,7 +348,10 @@ class Estimate:
         part = _part_of(sizes[0], 1) if moves else _part_read(call, total)
         bound_us = 0 if removes else _reading_us(part)
         rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
-        if rehearsal is not None:
+        if rehearsal is collections.TOO_LONG:
+            reply_bytes = min(part[1], commands.REPLY_BYTES_MAX) if command.returns == "members" else 0
+            written_bytes, time_us = total[1] * command.writes, _most_us(part)
+        elif rehearsal is not None:
             reply_bytes, written_bytes, _ = rehearsal
             stored = _sum([self._stored_size(address, txn, store) for address in addresses])
             time_us += max(bound_us - _reading_us(stored), 0)  # for what earlier writes have added
@@ -361,15 +376,19 @@ class Estimate:
     ) -> None:
         command, sizes = commands.command_of(call), [self._size(address, txn, store) for address in sources]
         total = result = _sum(sizes)
-        if sizes and command.stores != "union":
+        if command.stores == "range":
+            total = result = _part_read(call, total)
+        elif sizes and command.stores != "union":
             result = sizes[0] if command.stores == "difference" else min(sizes, key=lambda size: size[1])
-        member_bytes, members = min(result[1], commands.REPLY_BYTES_MAX), min(result[2], commands.MEMBERS_VISITED_MAX)
+        member_bytes, members = min(result[1], commands.REPLY_BYTES_MAX), min(result[2], commands.MEMBERS_STORED_MAX)
         copies = 2 if command.type == "zset" else 1
         written_bytes = copies * (member_bytes + _SCORE_BYTES * members * (copies - 1))
         bound_us = min(total[2], result[2] * len(sizes)) + total[1] // _BYTES_PER_US
         rehearsal, time_us = None, bound_us
         if not self._has_deleted_range and not any(each in self.written or each in self._pending for each in sources):
             rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
+        if rehearsal is collections.TOO_LONG:
+            rehearsal, time_us = None, max(bound_us, _most_us(result))
         self._work(min(time_us, _most_us(total)))
         if rehearsal is not None:
             if rehearsal.length is None:
@@ -387,7 +406,11 @@ class Estimate:
         self, call: Call, bound_us: int, txn: Any, store: Environment
     ) -> tuple[collections.Rehearsal | None, int]:
         rehearsal, time_us = self._rehearse(
-            call[2], bound_us, lambda now_ms: collections.rehearse(txn, store, now_ms, call), txn, store
+            call[2],
+            bound_us,
+            lambda now_ms: collections.rehearse(txn, store, now_ms, call, is_brief=self._rehearsal_us != inf),
+            txn,
+            store,
         )
         if rehearsal is not None:
             totals = self._rehearsed[call[2]]
@@ -438,10 +461,12 @@ def _part_read(call: Call, size: _Size) -> _Size:
         return _part_of(size, len(words) - 1)
     if command.span == "all":
         return size
+    words = words[command.stores == "range" :]
     options = [word.lower() for word in words[3:]]
     with suppress(ValueError, IndexError):  # the command itself will report it
         if command.span == "count":
-            count = int(words[1]) if len(words) > 1 else 1
+            has_count = len(words) > 1 if command.count_at is None else words[-2].lower() == b"count"
+            count = int(words[1 if command.count_at is None else -1]) if has_count else 1
             return _part_of(size, min(-count, commands.MEMBERS_PER_CALL_MAX) if count < 0 else min(count, size[2]))
         if options.count(b"limit") == 1:
             offset, count = (int(options[options.index(b"limit") + at]) for at in (1, 2))

@@ -20,10 +20,12 @@ import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call, expands, is_retry
+from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
 from django_keyspace.store.collections.pages import LostPages
 from django_keyspace.store.concurrency.locking import WriterLock
+from django_keyspace.store.costs import estimate_of
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import DAMAGE, explain
@@ -62,6 +64,10 @@ class LogEntry(Protocol):
     @property
     def calls(self) -> Sequence[Call]:
         """Its operations, already checked."""
+
+    @property
+    def version(self) -> int:
+        """The version of its format, which selects the limits of commands on collections."""
 
 
 def _outcome(context: WriteContext, call: Call) -> Any:
@@ -204,7 +210,7 @@ class ReplicatedStore(Store):
                 f"Entry {entry.index} was to be applied to {self.path}, which has applied {context.revision}. Nothing was "
                 "changed. The node's journal and its store do not fit together: start the node again."
             )
-        context.revision = entry.index
+        context.revision, context.has_old_limits = entry.index, entry.version < LIMITS_SINCE
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)
         context.environment.history.note(context.log_time_ms, entry.index)
         results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)
@@ -277,6 +283,12 @@ class ReplicatedStore(Store):
         """Choose what each ``cull`` deletes before the operations are logged: see ``Admission.settle_culls``."""
         return self.read_transaction(
             "plan", lambda txn, environment: self._admission.settle_culls(self._seen(txn, environment, log_ms), calls)
+        )
+
+    def may_exceed_old_limits(self, calls: Sequence[Call]) -> bool:
+        """Return whether operations work on collections so large that an entry of an older version may refuse them."""
+        return self.read_transaction(
+            "plan", lambda txn, environment: estimate_of(calls, self._seen(txn, environment, 0), 0).has_large_range
         )
 
     def growing(self, calls: Sequence[Call]) -> list[bool]:

@@ -62,6 +62,7 @@ def test_a_command_declares_its_bounds(row: collections.Command) -> None:
     assert row.span == "all" or row.reads == "range"
     assert row.writes or row.stores == "nothing"
     assert (row.name in collections.COMBINING) == row.name.endswith("store")
+    assert (row.keys == (0, 0, 0)) == (row.count_at == 0)
     assert row.reply in ("plain", "ok") or row.returns == "members"
 
 

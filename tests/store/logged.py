@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from django_keyspace.operations import SESSION_ID_BYTES
+from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.store import StoreOptions
 from django_keyspace.store.replicated import ReplicatedStore
 from tests.store.helpers import MIB, val
@@ -22,6 +23,7 @@ class Logged(NamedTuple):
     index: int  # type: ignore[assignment]
     log_ms: int
     calls: Sequence[Any]
+    version: int = LIMITS_SINCE
 
 
 def options(**more: Any) -> StoreOptions:

@@ -393,7 +393,10 @@ class CollectionMethods(KeyMethods, Steppable):
         answers = yield "batch", [self._command(command, key, version, member) for command in (name, "zscore")]
         for word, answer in answers:
             if word != "ok":
-                if isinstance(error := error_from_code(word, answer), OUTAGES) and self._alias_state.invalidations:
+                if (
+                    isinstance(error := error_from_code(word, answer), OUTAGES)
+                    and self._alias_state.config.on_error == "miss"
+                ):
                     return None
                 raise error
         return None if answers[0][1] is None else [answer for _, answer in answers]

@@ -8,10 +8,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotSupported, Overloaded, UnknownOutcome
+from django_keyspace.exceptions import (
+    InvalidArgument,
+    KeyspaceError,
+    NotSupported,
+    Overloaded,
+    StorageError,
+    UnknownOutcome,
+)
 from django_keyspace.node.io.clock import LogClock
 from django_keyspace.node.replication.group_commit import GroupCommitDelay
 from django_keyspace.node.replication.parts import NodeParts
@@ -19,7 +27,8 @@ from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
 from django_keyspace.node.script_barrier import ScriptBarrier
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls, version_needed
 from django_keyspace.node.write_queue import Done, Proposal, bytes_of, calls_of
-from django_keyspace.operations import Call, expands, is_retry
+from django_keyspace.operations import Call, expands, is_retry, may_take_long
+from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.store.retention.capacity import culls
 
@@ -151,12 +160,21 @@ class EntryBuilder:
         """Return the version of the next entry. It rises only when an operation needs it, so a downgrade stays possible."""
         if self._version < readers.version:
             version = max(self._core.logged_version(), max(map(version_needed, calls), default=0))
+            if max(version, self._version) < LIMITS_SINCE <= readers.version and self._needs_new_limits(calls):
+                version = LIMITS_SINCE
             if version > self._version:
                 self._version = version
                 logger.info(
                     "Node %s writes entries of version %d, which all members support.", self._core.name, version
                 )
         return min(self._version, readers.version)
+
+    def _needs_new_limits(self, calls: Sequence[Call]) -> bool:
+        if not any(map(may_take_long, calls)):
+            return False
+        with suppress(StorageError):  # applying the entry will report it
+            return self._machine.store.may_exceed_old_limits([*self._proposals.calls_in_flight(), *calls])
+        return False
 
     def _too_new(
         self, calls: Sequence[Call], readers: Readers, refused: Sequence[KeyspaceError | None]

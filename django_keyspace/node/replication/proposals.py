@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from django_keyspace.exceptions import KeyspaceError, LeadershipLost
 from django_keyspace.node.runtime_settings import RuntimeSettings
-from django_keyspace.node.write_queue import Proposal, WriteQueue, bytes_of
+from django_keyspace.node.write_queue import Proposal, WriteQueue, bytes_of, calls_of
+from django_keyspace.operations import Call
 
 PACKING: Final = 0
 """The placeholder index of an entry that another thread is packing. No real entry has it."""
@@ -66,6 +67,10 @@ class Proposals(WriteQueue):
     def entries(self) -> int:
         """The number of entries in flight."""
         return len(self._in_flight)
+
+    def calls_in_flight(self) -> list[Call]:
+        """Return the operations of the entries in flight."""
+        return [call for _, group in self._in_flight.values() for call in calls_of(group.proposals)]
 
     def add_in_flight(self, index: int, term: int, group: Group) -> None:
         """Record that a group's entry is in the log, with that index and term."""

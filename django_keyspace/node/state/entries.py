@@ -38,11 +38,13 @@ class LoggedCalls(NamedTuple):
         index: its index in the log, which is also the revision of its writes.
         log_ms: the log time of its leader when it was proposed; 0 for an entry without operations.
         calls: the operations, already validated.
+        version: the version of its format.
     """
 
     index: int  # type: ignore[assignment]  # tuple.index is not needed here
     log_ms: int
     calls: Sequence[Call]
+    version: int = ENTRY_VERSION
 
 
 def pack_calls(log_ms: int, calls: Sequence[Call], version: int = ENTRY_VERSION, size_bytes: int = 0) -> bytes:
@@ -79,7 +81,7 @@ def logged_calls(entry: Entry) -> LoggedCalls:
         log_ms, calls = _unpack(data)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise BrokenInvariant(f"Entry {entry.index} cannot be read: {error}.") from error
-    return LoggedCalls(entry.index, log_ms, calls)
+    return LoggedCalls(entry.index, log_ms, calls, data[0])
 
 
 def _require_known(entry: Entry) -> None:

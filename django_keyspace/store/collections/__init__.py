@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.write_transaction import WriteContext
 
-__all__ = ["FUNCTIONS", "Rehearsal", "incoming_bytes", "length_of", "read", "rehearse", "size_of", "write"]
+__all__ = ["FUNCTIONS", "TOO_LONG", "Rehearsal", "incoming_bytes", "length_of", "read", "rehearse", "size_of", "write"]
 
 _BYTES_PER_WORD: Final = 4
 
@@ -35,12 +35,21 @@ FUNCTIONS: Final[dict[str, Callable[[Scope, Sequence[bytes]], Any]]] = {
 }
 
 
-def read(txn: Any, store: Environment, now_ms: int, database: int, name: str, words: Sequence[bytes], seed: int) -> Any:
+def read(
+    txn: Any,
+    store: Environment,
+    now_ms: int,
+    database: int,
+    name: str,
+    words: Sequence[bytes],
+    seed: int,
+    has_old_limits: bool = False,
+) -> Any:
     """Run a command that only reads."""
-    scope = Scope(txn, store, now_ms, database, seed)
+    scope = Scope(txn, store, now_ms, database, seed, has_old_limits)
     try:
         result = _run(scope, name, words)
-        first = scope.opened.get(words[0])
+        first = next(iter(scope.opened.values()), None)
     finally:
         scope.close()
     if first is not None and first.length:
@@ -60,7 +69,7 @@ def write(
         ):
             pages.free(context, database, words[1])
         return int(is_lost)
-    scope = Scope(context.txn, context.environment, context.log_time_ms, database, seed)
+    scope = Scope(context.txn, context.environment, context.log_time_ms, database, seed, context.has_old_limits)
     try:
         result = _run(scope, name, words)
         for collection in scope.opened.values():
@@ -90,16 +99,24 @@ class Rehearsal(NamedTuple):
     length: int | None
 
 
-def rehearse(txn: Any, store: Environment, now_ms: int, call: Call) -> Rehearsal:
-    """Run a collection read or write, and discard its changes."""
+TOO_LONG: Final = Rehearsal(0, 0, None)
+"""The result of a rehearsal that was given up. Compare it by identity."""
+
+
+def rehearse(txn: Any, store: Environment, now_ms: int, call: Call, *, is_brief: bool) -> Rehearsal:
+    """Run a collection read or write, and discard its changes.
+
+    Arguments:
+        is_brief: give up at the old limits, which bound the time, and return :data:`TOO_LONG`.
+    """
     _, database, name, words, seed = call[:5]
-    scope = Scope(txn, store, now_ms, database, seed)
+    scope = Scope(txn, store, now_ms, database, seed, is_brief)
     try:
         reply_bytes, first = replies.size_of(_run(scope, name, words)), scope.opened.get(words[0])
         written_bytes = sum(each.unsaved_bytes for each in scope.opened.values() if each.is_changed)
         return Rehearsal(reply_bytes, written_bytes, 0 if first is None else first.length)
     except LocalError:
-        return Rehearsal(0, 0, None)
+        return TOO_LONG if is_brief and scope.is_over_a_limit else Rehearsal(0, 0, None)
     finally:
         scope.close()
 

@@ -15,6 +15,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.checksum import crc32
@@ -22,7 +23,9 @@ from django_keyspace.exceptions import DamagedStore, InvalidArgument, WrongType
 from django_keyspace.operations import Expire
 from django_keyspace.operations.collections import (
     MEMBER_BYTES_MAX,
+    MEMBERS_COMBINED_MAX,
     MEMBERS_PER_CALL_MAX,
+    MEMBERS_STORED_MAX,
     MEMBERS_VISITED_MAX,
     PAGE_BYTES_READ_MAX,
     PAGES_READ_MAX,
@@ -105,14 +108,25 @@ class Scope:
     Arguments:
         now_ms: the time by which keys expire.
         seed: the seed for the command's random choices.
+        has_old_limits: whether the limits before ``LIMITS_SINCE`` apply. Their messages are stored for retries, so they
+            must not change either.
     """
 
-    _items = _reply_bytes = _pages = _page_bytes = _visited = 0
+    _items = _reply_bytes = _pages = _page_bytes = _visited = _combined = 0
 
-    def __init__(self, txn: Any, store: Environment, now_ms: int, database: int, seed: int) -> None:
+    def __init__(
+        self, txn: Any, store: Environment, now_ms: int, database: int, seed: int, has_old_limits: bool = False
+    ) -> None:
         self.txn, self.store, self.now_ms, self.database = txn, store, now_ms, database
         self.opened: dict[bytes, Collection] = {}
-        self._seed = seed
+        self._seed, self._has_old_limits = seed, has_old_limits
+
+    @property
+    def is_over_a_limit(self) -> bool:
+        """Whether the command has exceeded one of the old limits that the present ones may allow."""
+        return (
+            self._visited > MEMBERS_VISITED_MAX or self._pages > PAGES_READ_MAX or self._reply_bytes > REPLY_BYTES_MAX
+        )
 
     def close(self) -> None:
         """Release the transaction, so that it can be aborted without waiting: see ``apply._abort_child``.
@@ -132,10 +146,15 @@ class Scope:
             collection = self.opened[key] = Collection(self, key, value_type, record)
         return collection
 
-    def overwrite(self, key: bytes, value_type: int) -> Collection:
-        """Return an empty collection that takes the place of whatever the key holds."""
+    def overwrite(self, key: bytes, value_type: int, length: int) -> Collection:
+        """Return a collection that replaces whatever the key holds. The caller fills its trees with ``length`` members."""
+        if length > MEMBERS_STORED_MAX:
+            raise InvalidArgument(
+                f"The result has {length:,} members and the limit is {MEMBERS_STORED_MAX:,}. Nothing was changed. Scan the "
+                "sources, and add their members in parts."
+            )
         collection = self.opened[key] = Collection(self, key, value_type, None)
-        collection.is_changed = True
+        collection.changed(length)
         return collection
 
     def live_record(self, key: bytes) -> bytes | None:
@@ -175,10 +194,36 @@ class Scope:
                 "Read them in parts, with a scan or a range."
             )
 
+    def read_source(self, collection: Collection) -> list[bytes]:
+        """Return all members of a collection that the command combines with others."""
+        chunks = collection.tree.chunks(0, collection.length)
+        return self.collect(chunks)[0] if self._has_old_limits else [key for keys, _ in chunks for key in keys]
+
+    def count_result(self, members: list[bytes]) -> list[bytes]:
+        """Count a combination of what :meth:`read_source` returned towards the reply, and return it."""
+        if not self._has_old_limits:
+            self.count_reply(len(members), sum(map(len, members)))
+        return members
+
+    def count_combined(self, sources: Iterable[Collection], most: int | None = None) -> None:
+        """Count up to ``most`` members of each source. Raises :class:`InvalidArgument` at the limit."""
+        self._combined += sum(source.length if most is None else min(source.length, most) for source in sources)
+        if self._combined > MEMBERS_COMBINED_MAX and not self._has_old_limits:
+            raise InvalidArgument(
+                f"The command would combine more than {MEMBERS_COMBINED_MAX:,} members. Nothing was changed. "
+                "Combine fewer keys at a time, or scan them."
+            )
+
+    def visit_each(self, positions: Iterable[int]) -> list[int]:
+        """Return the positions that a search finds, and :meth:`visit` them."""
+        found = list(islice(positions, MEMBERS_VISITED_MAX + 1 if self._has_old_limits else None))
+        self.visit(len(found))
+        return found
+
     def visit(self, members: int) -> None:
-        """Count members that the command is about to handle one by one. Raises :class:`InvalidArgument` at the limit."""
+        """Count members that the command is about to handle one by one. Only the old limits restrict them."""
         self._visited += members
-        if self._visited > MEMBERS_VISITED_MAX:
+        if self._visited > MEMBERS_VISITED_MAX and self._has_old_limits:
             raise InvalidArgument(
                 f"The command would handle {self._visited:,} members and the limit is {MEMBERS_VISITED_MAX:,}. Nothing was "
                 "changed. Use a smaller count or range, and repeat it."
@@ -199,11 +244,12 @@ class Scope:
             self._pages += 1
             self._page_bytes += len(packed)
         if self._pages > _PAGES_ALWAYS_READ and (
-            self._pages > PAGES_READ_MAX or self._page_bytes > PAGE_BYTES_READ_MAX
+            self._page_bytes > PAGE_BYTES_READ_MAX or (self._has_old_limits and self._pages > PAGES_READ_MAX)
         ):
+            or_pages = f"{PAGES_READ_MAX:,} pages or " if self._has_old_limits else ""
             raise InvalidArgument(
-                f"The command would read more than {PAGES_READ_MAX:,} pages or {PAGE_BYTES_READ_MAX:,} bytes of the "
-                "collection. Nothing was changed. Work on fewer members at a time."
+                f"The command would read more than {or_pages}{PAGE_BYTES_READ_MAX:,} bytes of the collection. Nothing was "
+                "changed. Work on fewer members at a time."
             )
         return packed
 

@@ -8,10 +8,16 @@ from itertools import groupby, islice
 from typing import Any, Final
 
 from django_keyspace.exceptions import CommandError
-from django_keyspace.operations.collections import MEMBERS_VISITED_MAX
 from django_keyspace.store.collections.collection import LIST, Collection, Scope
 from django_keyspace.store.collections.hashes import Words
-from django_keyspace.store.collections.words import arity_error, count_of, integer_of, span_of, syntax_error
+from django_keyspace.store.collections.words import (
+    arity_error,
+    count_of,
+    integer_of,
+    multiple_pop_of,
+    span_of,
+    syntax_error,
+)
 
 _IS_LEFT: Final = {b"left": True, b"right": False}
 
@@ -70,6 +76,14 @@ def pop(is_left: bool, scope: Scope, words: Words) -> list[bytes] | bytes | None
     return taken if len(words) > 1 else taken[0]
 
 
+def lmpop(scope: Scope, words: Words) -> list[Any] | None:
+    keys, is_left, count = multiple_pop_of(words, (b"left", b"right"))
+    for key in keys:
+        if (items := scope.open(key, LIST)).length:
+            return [key, _take(scope, items, count, is_left)]
+    return None
+
+
 def lmove(scope: Scope, words: Words) -> bytes | None:
     from_left, to_left = _IS_LEFT.get(words[2].lower()), _IS_LEFT.get(words[3].lower())
     if from_left is None or to_left is None:
@@ -115,9 +129,8 @@ def ltrim(scope: Scope, words: Words) -> bool:
 
 def lrem(scope: Scope, words: Words) -> int:
     count, items = integer_of(words[1]), scope.open(words[0], LIST)
-    most = MEMBERS_VISITED_MAX + 1
-    positions = sorted(islice(_positions(items, words[2], count < 0), min(abs(count) or most, most)), reverse=True)
-    scope.visit(len(positions))
+    most = min(abs(count), items.length + 1) or None
+    positions = sorted(scope.visit_each(islice(_positions(items, words[2], count < 0), most)), reverse=True)
     for _, group in groupby(enumerate(positions), sum):  # delete adjacent items together
         run = [position for _, position in group]
         _cut(items, run[-1], run[0] + 1)
@@ -147,11 +160,11 @@ def lpos(scope: Scope, words: Words) -> list[int] | int | None:
         elif (number := integer_of(words[at + 1], message := f"{name.decode().upper()} can't be negative")) < 0:
             raise CommandError(message)
         options[name] = number
-    items, rank, most = scope.open(words[0], LIST), options[b"rank"], MEMBERS_VISITED_MAX + 1
-    stop = min(abs(rank) - 1 + (options.get(b"count", 1) or most), most)
-    found = list(islice(_positions(items, words[1], rank < 0, options.get(b"maxlen", 0)), stop))
-    scope.visit(len(found))
+    items, rank, count = scope.open(words[0], LIST), options[b"rank"], options.get(b"count", 1)
+    stop = min(abs(rank) - 1 + count, items.length + 1) if count else None
+    found = scope.visit_each(islice(_positions(items, words[1], rank < 0, options.get(b"maxlen", 0)), stop))
     found = found[abs(rank) - 1 :]
+    scope.count_reply(len(found), 0)
     return found if b"count" in options else next(iter(found), None)
 
 
@@ -162,6 +175,7 @@ FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {
     "rpushx": partial(push, False, False),
     "lpop": partial(pop, True),
     "rpop": partial(pop, False),
+    "lmpop": lmpop,
     "lmove": lmove,
     "rpoplpush": lambda scope, words: lmove(scope, (*words, b"right", b"left")),
     "llen": lambda scope, words: scope.open(words[0], LIST).length,

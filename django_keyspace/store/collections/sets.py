@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from django_keyspace.exceptions import CommandError
 from django_keyspace.store.collections.collection import SET, Collection, Scope, checked_member
 from django_keyspace.store.collections.hashes import Words, random_members, remove_members
 from django_keyspace.store.collections.scans import scan
-from django_keyspace.store.collections.words import count_of, syntax_error
+from django_keyspace.store.collections.words import count_of, key_count_of, limit_of, syntax_error
 
 _LOOKUP_COST: Final = 16
 """Looking up one member takes about as long as reading this many in order."""
@@ -57,38 +58,62 @@ def smove(scope: Scope, words: Words) -> int:
     return 1
 
 
-def _filtered(scope: Scope, members: list[bytes], others: list[Collection], is_wanted: bool) -> list[bytes]:
-    """Return the members that are in all the other sets, or in none."""
-    for other in others:
+def _filtered(scope: Scope, sources: Sequence[Collection], is_wanted: bool) -> list[bytes]:
+    """Return the members of the first source that are in all the others, or in none. They are sorted."""
+    scope.count_combined(sources, sources[0].length)
+    members = dict.fromkeys(scope.read_source(sources[0]))
+    for other in sources[1:]:
         if other.length < _LOOKUP_COST * len(members):
-            present = set(_all(scope, other))
+            common = [member for member in scope.read_source(other) if member in members]
         else:
             scope.visit(len(members))
-            present = set(map(other.tree.get, members))
-        members = [member for member in members if (member in present) == is_wanted]
-    return members
+            common = [member for member in members if other.tree.get(member) is not None]
+        if is_wanted:
+            members = dict.fromkeys(common)
+        else:
+            for member in common:
+                del members[member]
+    return list(members)
+
+
+def intersection(scope: Scope, sources: Sequence[Collection]) -> list[bytes]:
+    """Return the members that are in all of these sets or sorted sets."""
+    return _filtered(scope, sorted(sources, key=lambda source: source.length), True)
+
+
+def difference(scope: Scope, sources: Sequence[Collection]) -> list[bytes]:
+    """Return the members that are only in the first of these sets or sorted sets."""
+    return _filtered(scope, sources, False)
 
 
 def sinter(scope: Scope, words: Words) -> list[bytes]:
-    smallest, *others = sorted((scope.open(key, SET) for key in words), key=lambda members: members.length)
-    return _filtered(scope, _all(scope, smallest), others, True)
+    return scope.count_result(intersection(scope, [scope.open(key, SET) for key in words]))
+
+
+def sintercard(scope: Scope, words: Words) -> int:
+    end = key_count_of(words[0]) + 1
+    if end > len(words):
+        raise CommandError("Number of keys can't be greater than number of args")
+    limit = limit_of(words[end:])
+    return len(intersection(scope, [scope.open(key, SET) for key in words[1:end]])[:limit])
 
 
 def sdiff(scope: Scope, words: Words) -> list[bytes]:
-    first, *others = (scope.open(key, SET) for key in words)
-    return _filtered(scope, _all(scope, first), others, False)
+    return scope.count_result(difference(scope, [scope.open(key, SET) for key in words]))
 
 
 def sunion(scope: Scope, words: Words) -> list[bytes]:
-    return sorted({member for key in words for member in _all(scope, scope.open(key, SET))})
+    members: dict[bytes, None] = {}  # unlike a set, it keeps the sorted runs, which makes sorting quick
+    for key in words:
+        scope.count_combined([source := scope.open(key, SET)])
+        members.update(dict.fromkeys(scope.read_source(source)))
+    return sorted(scope.count_result(list(members)))
 
 
 def _store(combine: Callable[[Scope, Words], list[bytes]], scope: Scope, words: Words) -> int:
     members = combine(scope, words[1:])
     scope.visit(len(members))
-    target = scope.overwrite(words[0], SET)
-    target.tree.insert(0, members)
-    target.changed(len(members))
+    scope.overwrite(words[0], SET, len(members)).tree.insert(0, members)
     return len(members)
 
 
@@ -103,6 +128,7 @@ FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {
     "spop": spop,
     "smove": smove,
     "sinter": sinter,
+    "sintercard": sintercard,
     "sunion": sunion,
     "sdiff": sdiff,
     "sinterstore": partial(_store, sinter),

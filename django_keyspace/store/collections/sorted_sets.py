@@ -6,17 +6,27 @@ A key of the tree ``by_score`` is a score in eight bytes that sort like the numb
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import isnan
-from operator import add
+from operator import add, itemgetter
 from typing import Any, Final
 
 from django_keyspace.exceptions import CommandError
+from django_keyspace.operations.collections import MEMBERS_VISITED_MAX
 from django_keyspace.store.collections.collection import SET, ZSET, Collection, Scope, checked_member
 from django_keyspace.store.collections.hashes import Words, random_members
 from django_keyspace.store.collections.scans import scan
-from django_keyspace.store.collections.words import count_of, integer_of, score_of, span_of, syntax_error
+from django_keyspace.store.collections.sets import difference, intersection
+from django_keyspace.store.collections.words import (
+    count_of,
+    integer_of,
+    limit_of,
+    multiple_pop_of,
+    score_of,
+    span_of,
+    syntax_error,
+)
 from django_keyspace.store.record import TYPE_AT
 
 _DOUBLE: Final = struct.Struct(">d")
@@ -24,7 +34,10 @@ _SCORE_BYTES: Final = _DOUBLE.size
 _SIGN: Final = 1 << 63
 _ALL_BITS: Final = (1 << 64) - 1
 _ADD_OPTIONS: Final = frozenset({b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"})
-_AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {b"sum": add, b"min": min, b"max": max}
+_Aggregate = Callable[[float, float], float]
+_AGGREGATES: Final[dict[bytes, _Aggregate]] = {b"sum": add, b"min": min, b"max": max}
+_REBUILD_RATIO: Final = 2
+"""Removing this many members takes longer than indexing one again."""
 
 Span = tuple[int, int]
 """Ranks, as the bounds of a slice."""
@@ -140,12 +153,14 @@ def _read(scope: Scope, members: Collection, span: Span, backward: bool, with_sc
     return [key[_SCORE_BYTES:] for key in keys]
 
 
-def zrange(find: _Finder | None, backward: bool | None, scope: Scope, words: Words) -> list[Any]:
+def zrange(
+    find: _Finder | None, backward: bool | None, scope: Scope, words: Words, *, stores: bool = False
+) -> list[Any]:
     """Run any command that reads a range. ``find`` and ``backward`` are None if the command's options decide them."""
-    with_scores, offset, count, at = False, 0, -1, 3
+    with_scores, offset, count, at = stores, 0, -1, 3
     while at < len(words):
         option, at = words[at].lower(), at + 1
-        if option == b"withscores":
+        if option == b"withscores" and not stores:
             with_scores = True
         elif option == b"limit" and at + 2 <= len(words):
             offset, count, at = integer_of(words[at]), integer_of(words[at + 1]), at + 2
@@ -162,12 +177,18 @@ def zrange(find: _Finder | None, backward: bool | None, scope: Scope, words: Wor
         members = scope.open(words[0], ZSET)
         span = (members.length - stop, members.length - start) if backward else (start, stop)
         return _read(scope, members, span, bool(backward), with_scores)
-    if with_scores and find is _by_lex:
+    if with_scores and not stores and find is _by_lex:
         raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
     start, stop = find(scope, words[0], words[2], words[1]) if backward else find(scope, *words[:3])
     size = 0 if offset < 0 else stop - start - offset if count < 0 else min(stop - start - offset, count)
     start = stop - offset - size if backward else start + offset
     return _read(scope, scope.open(words[0], ZSET), (start, start + size), bool(backward), with_scores)
+
+
+def zrangestore(scope: Scope, words: Words) -> int:
+    scores = dict(zrange(None, None, scope, words[1:], stores=True))
+    scope.visit(len(scores))
+    return _store(scope, words[0], scores)
 
 
 def zcount(find: _Finder, scope: Scope, words: Words) -> int:
@@ -180,10 +201,17 @@ def _remove(scope: Scope, members: Collection, start: int, stop: int) -> int:
         return 0
     if stop - start < members.length:
         scope.visit(stop - start)
-        for keys, _ in members.by_score.chunks(start, stop):
-            for key in keys:
-                members.tree.remove(key[_SCORE_BYTES:])
-        members.by_score.cut(start, stop)
+        if stop - start > max(_REBUILD_RATIO * (members.length - stop + start), MEMBERS_VISITED_MAX):
+            # Fast path: frees the pages without decoding them. Older entries never get here, so their pages stay equal.
+            members.by_score.cut(start, stop)
+            members.tree.cut(0, members.length)
+            rest = [key for keys, _ in members.by_score.chunks(0, members.length - stop + start) for key in keys]
+            _fill(members, {key[_SCORE_BYTES:]: _score_in(key) for key in rest})
+        else:
+            for keys, _ in members.by_score.chunks(start, stop):
+                for key in keys:
+                    members.tree.remove(key[_SCORE_BYTES:])
+            members.by_score.cut(start, stop)
     members.changed(start - stop)
     return stop - start
 
@@ -197,66 +225,119 @@ def zpop(backward: bool, scope: Scope, words: Words) -> list[Any]:
     if len(words) > 2:
         raise syntax_error()
     count = count_of(words[1]) if len(words) > 1 else 1
-    members = scope.open(words[0], ZSET)
+    pairs = _pop(scope, scope.open(words[0], ZSET), count, backward)
+    return pairs if len(words) > 1 or not pairs else list(pairs[0])
+
+
+def zmpop(scope: Scope, words: Words) -> list[Any] | None:
+    keys, backward, count = multiple_pop_of(words, (b"max", b"min"))
+    for key in keys:
+        if (members := scope.open(key, ZSET)).length:
+            return [key, _pop(scope, members, count, backward)]
+    return None
+
+
+def _pop(scope: Scope, members: Collection, count: int, backward: bool) -> list[Any]:
     span = (max(members.length - count, 0), members.length) if backward else (0, min(count, members.length))
     pairs = _read(scope, members, span, backward, True)
     _remove(scope, members, *span)
-    return pairs if len(words) > 1 or not pairs else list(pairs[0])
+    return pairs
 
 
 # ----------------------------------------------------------------------------------------------------- several keys
 
 
-def _combine(name: str, scope: Scope, words: Words) -> int:
-    """Run ``ZUNIONSTORE`` or ``ZINTERSTORE``. A plain set counts as one whose scores are 1."""
-    number = integer_of(words[1])
+def _sources(name: str, scope: Scope, words: Words) -> list[Collection]:
+    """Open the keys that follow their number. A plain set counts as a sorted set whose scores are 1."""
+    number = integer_of(words[0])
     if number < 1:
         raise CommandError(f"at least 1 input key is needed for '{name}' command")
-    if number > len(words) - 2:
+    if number >= len(words):
         raise syntax_error()
-    records = [(key, scope.live_record(key)) for key in words[2 : 2 + number]]
-    sources = [scope.open(key, SET if record and record[TYPE_AT] == SET else ZSET) for key, record in records]
-    weights, aggregate = _combining_options(words[2 + number :], number)
+    records = [(key, scope.live_record(key)) for key in words[1 : 1 + number]]
+    return [scope.open(key, SET if record and record[TYPE_AT] == SET else ZSET) for key, record in records]
+
+
+def zintercard(scope: Scope, words: Words) -> int:
+    sources = _sources("zintercard", scope, words)
+    limit = limit_of(words[1 + len(sources) :])
+    return len(intersection(scope, sources)[:limit])
+
+
+def _combine(name: str, scope: Scope, words: Words) -> int | list[Any]:
+    """Run ``ZUNION``, ``ZINTER``, ``ZDIFF`` or one of their forms that store the result."""
+    stores = name.endswith("store")
+    sources = _sources(name, scope, words[stores:])
+    weights, aggregate, with_scores = _combining_options(name, words[stores + 1 + len(sources) :], len(sources))
+    if name.startswith("zdiff"):
+        first = sources[0]
+        members = difference(scope, sources)
+        scope.visit(len(members))
+        scores = {member: 1.0 if first.value_type == SET else first.tree.get(member) for member in members}
+    else:
+        # Smallest first, as in Redis: the order of additions can change a sum.
+        weighted = sorted(zip(sources, weights, strict=True), key=lambda pair: pair[0].length)
+        scores = _aggregated(scope, weighted, aggregate, name.startswith("zunion"))
+    scope.count_reply(len(scores), sum(map(len, scores)))
+    if stores:
+        return _store(scope, words[0], scores)
+    pairs = sorted(sorted(scores.items()), key=itemgetter(1))
+    return pairs if with_scores else [member for member, _ in pairs]
+
+
+def _aggregated(
+    scope: Scope, weighted: list[tuple[Collection, float]], aggregate: _Aggregate, is_union: bool
+) -> dict[bytes, float]:
+    scope.count_combined((source for source, _ in weighted), None if is_union else weighted[0][0].length)
     scores: dict[bytes, float] = {}
-    # Smallest first, as in Redis: the order of additions can change a sum.
-    for turn, (source, weight) in enumerate(
-        sorted(zip(sources, weights, strict=True), key=lambda pair: pair[0].length)
-    ):
-        if name == "zinterstore" and turn:
+    for turn, (source, weight) in enumerate(weighted):
+        rows: Iterable[tuple[bytes, Any]]
+        if turn and not is_union:
             scope.visit(len(scores))
             rows = [(member, value) for member in scores if (value := source.tree.get(member)) is not None]
             scores = {member: scores[member] for member, _ in rows}
         else:
             scope.visit(source.length)
             chunks = source.tree.chunks(0, source.length)
-            rows = [row for keys, values in chunks for row in zip(keys, values or keys, strict=True)]
+            rows = (row for keys, values in chunks for row in zip(keys, values or keys, strict=True))
         for member, value in rows:
             score = weight if source.value_type == SET else weight * value
-            if name == "zunionstore" and isnan(score):
+            if is_union and isnan(score):
                 score = 0.0
             score = aggregate(scores[member], score) if member in scores else score
             scores[member] = 0.0 if isnan(score) else score + 0.0
-    scope.count_reply(len(scores), sum(map(len, scores)))
-    target = scope.overwrite(words[0], ZSET)
-    for member in sorted(scores):
-        target.tree.put(member, scores[member])
-    target.by_score.insert(0, sorted(sort_key(score) + member for member, score in scores.items()))
-    target.changed(len(scores))
-    return len(scores)
+    return scores
 
 
-def _combining_options(words: Words, number: int) -> tuple[list[float], Callable[[float, float], float]]:
-    weights, aggregate, at = [1.0] * number, _AGGREGATES[b"sum"], 0
+def _combining_options(name: str, words: Words, number: int) -> tuple[list[float], _Aggregate, bool]:
+    weights, aggregate, with_scores, at = [1.0] * number, _AGGREGATES[b"sum"], False, 0
     while at < len(words):
         option, at = words[at].lower(), at + 1
-        if option == b"weights" and at + number <= len(words):
+        if option == b"withscores" and not name.endswith("store"):
+            with_scores = True
+        elif name.startswith("zdiff"):
+            raise syntax_error()
+        elif option == b"weights" and at + number <= len(words):
             weights = [score_of(word, "weight value is not a float") for word in words[at : at + number]]
             at += number
         elif option == b"aggregate" and at < len(words) and words[at].lower() in _AGGREGATES:
             aggregate, at = _AGGREGATES[words[at].lower()], at + 1
         else:
             raise syntax_error()
-    return weights, aggregate
+    return weights, aggregate, with_scores
+
+
+def _store(scope: Scope, key: bytes, scores: dict[bytes, float]) -> int:
+    target = scope.overwrite(key, ZSET, len(scores))
+    _fill(target, scores)
+    target.by_score.insert(0, sorted(sort_key(score) + member for member, score in scores.items()))
+    return len(scores)
+
+
+def _fill(members: Collection, scores: dict[bytes, float]) -> None:
+    """Fill the empty tree of scores by member."""
+    for member in sorted(scores):
+        members.tree.put(member, scores[member])
 
 
 FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {
@@ -283,6 +364,9 @@ FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {
     "zpopmax": partial(zpop, True),
     "zrandmember": partial(random_members, ZSET, b"withscores"),
     "zscan": partial(scan, ZSET),
-    "zunionstore": partial(_combine, "zunionstore"),
-    "zinterstore": partial(_combine, "zinterstore"),
+    "zmpop": zmpop,
+    "zrangestore": zrangestore,
+    "zintercard": zintercard,
+    **{name: partial(_combine, name) for name in ("zunion", "zinter", "zdiff")},
+    **{name: partial(_combine, name) for name in ("zunionstore", "zinterstore", "zdiffstore")},
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from decimal import Decimal
 from fractions import Fraction
 from math import isfinite, isinf
@@ -35,12 +36,39 @@ def integer_of(word: bytes, message: str = "value is not an integer or out of ra
     return int(word)
 
 
-def count_of(word: bytes) -> int:
-    """Parse an integer that must not be negative."""
-    message = "value is out of range, must be positive"
-    if (count := integer_of(word, message)) < 0:
+def count_of(word: bytes, message: str = "value is out of range, must be positive", least: int = 0) -> int:
+    """Parse an integer that must not be below ``least``."""
+    if (count := integer_of(word, message)) < least:
         raise CommandError(message)
     return count
+
+
+def key_count_of(word: bytes) -> int:
+    """Parse the number of keys that follow."""
+    return count_of(word, "numkeys should be greater than 0", 1)
+
+
+def limit_of(options: Sequence[bytes]) -> int | None:
+    """Parse the options of ``SINTERCARD`` and ``ZINTERCARD``. Returns None for no limit."""
+    limit = 0
+    for at in range(0, len(options), 2):
+        if options[at].lower() != b"limit" or at + 1 == len(options):
+            raise syntax_error()
+        limit = count_of(options[at + 1], "LIMIT can't be negative")
+    return limit or None
+
+
+def multiple_pop_of(words: Sequence[bytes], ends: tuple[bytes, bytes]) -> tuple[Sequence[bytes], bool, int]:
+    """Parse ``LMPOP`` or ``ZMPOP``. Returns the keys, whether the first of ``ends`` was chosen, and the count."""
+    at = key_count_of(words[0]) + 1
+    if at >= len(words) or words[at].lower() not in ends:
+        raise syntax_error()
+    options, count = words[at + 1 :], 1
+    if len(options) > 1 and options[0].lower() == b"count":
+        options, count = options[2:], count_of(options[1], "count should be greater than 0", 1)
+    if options:
+        raise syntax_error()
+    return words[1:at], words[at].lower() == ends[0], count
 
 
 def span_of(first: int, last: int, length: int) -> tuple[int, int]:

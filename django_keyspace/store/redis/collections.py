@@ -16,7 +16,7 @@ def _run(row: collections.Command, context: Context, arguments: Sequence[bytes])
     if row.reply == "ok":
         return OK
     if result is None:
-        return NULL_ARRAY if row.name in ("lpop", "rpop") and len(arguments) > 1 else None
+        return NULL_ARRAY if row.span == "count" and len(arguments) > 1 else None
     if not isinstance(result, list | tuple):
         return result
     if row.reply == "map":

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
-from django_keyspace.store.redis import collections, information, keys, scripts, strings, transactions
+from django_keyspace.store.redis import collections, information, keys, scripts, sorting, strings, transactions
 from django_keyspace.store.redis.table import COMMANDS, Command
 
-__all__ = ["COMMANDS", "collections", "find_command", "information", "keys", "scripts", "strings", "transactions"]
+__all__ = [
+    "COMMANDS",
+    "collections",
+    "find_command",
+    "information",
+    "keys",
+    "scripts",
+    "sorting",
+    "strings",
+    "transactions",
+]
 
 
 def find_command(name: bytes) -> Command | None:

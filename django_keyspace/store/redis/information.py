@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import platform
+import sys
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from hmac import compare_digest
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
 
 from django_keyspace import __version__
 from django_keyspace.exceptions import AuthenticationFailed
 from django_keyspace.operations import ops
+from django_keyspace.operations.results import StoreStatus
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.shared_secret import secrets_of
 from django_keyspace.store.redis.protocol import OK, ErrorReply, Status, Verbatim
@@ -25,11 +30,15 @@ from django_keyspace.store.redis.table import (
 from django_keyspace.store.redis.values import integer_of
 
 if TYPE_CHECKING:
-    from django_keyspace.store.redis.session import Session
+    from django_keyspace.store.redis.session import Listener, Session
 
 REDIS_VERSION: Final = "7.0.0"
 """The version of Redis that the node imitates. Clients choose features by it."""
 SLOW_CALLS_DEFAULT: Final = 10
+_CLIENT_ZEROS: Final = ("idle", "sub", "psub", "ssub", "qbuf", "qbuf-free", "argv-mem", "obl", "oll", "omem", "tot-mem")
+"""Figures that are not tracked. redis-py and monitoring tools fail without them."""
+_last_counts: Final[WeakKeyDictionary[Listener, tuple[float, int]]] = WeakKeyDictionary()
+"""The time of each listener's last ``INFO``, and the number of commands until then."""
 
 
 @command("ping", -1, "constant")
@@ -172,8 +181,11 @@ def _describe(session: Session, now_ms: int) -> str:
         "addr": session.address(),
         "name": session.name,
         "age": (now_ms - session.opened_ms) // 1000,
+        "flags": "N" if session.transaction is None else "x",
         "db": session.database,
         "multi": -1 if session.transaction is None else len(session.transaction.queue),
+        **dict.fromkeys(_CLIENT_ZEROS, 0),
+        "fd": -1,
         "cmd": session.last_command or "NULL",
         "user": "default",
         "resp": session.version,
@@ -218,37 +230,42 @@ def _row(row: Command) -> list[Any]:
 @command("info", -1, "server")
 def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     figures = yield from ops.status()
-    node, sessions, is_master = session.service, list(session.listener.sessions), _role(session) == "master"
+    node, is_master, times = session.service, _role(session) == "master", os.times()
     uptime_s = int(monotonic() - session.listener.started_s)
     sections: dict[str, dict[str, Any]] = {
         "Server": {
             "redis_version": REDIS_VERSION,
             "redis_mode": "standalone",
             "keyspace_version": __version__,
+            "os": platform.system(),
+            "arch_bits": sys.maxsize.bit_length() + 1,
+            "process_id": os.getpid(),
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86_400,
         },
-        "Clients": {"connected_clients": len(sessions)},
-        "Memory": {
-            "used_memory": figures["used_bytes"],
-            "used_memory_human": _human(figures["used_bytes"]),
-            "maxmemory": figures["max_bytes"],
-            "maxmemory_human": _human(figures["max_bytes"]),
-            "maxmemory_policy": "allkeys-lfu",
+        "Clients": {
+            "connected_clients": len(session.listener.sessions),
+            "maxclients": node.connections_max if node else 0,
+            "blocked_clients": 0,
         },
-        "Persistence": {"loading": 0},
-        "Stats": {
-            "total_connections_received": node.metrics.connections if node else len(sessions),
-            "total_commands_processed": sum(node.metrics.requests.values()) if node else 0,
-            "keyspace_hits": figures.get("hits", 0),
-            "keyspace_misses": figures.get("misses", 0),
+        "Memory": _memory(figures),
+        "Persistence": {
+            "loading": 0,
+            "rdb_changes_since_last_save": 0,
+            "rdb_bgsave_in_progress": 0,
+            "aof_enabled": 1,
+            "aof_rewrite_in_progress": 0,
         },
+        "Stats": _stats(session, figures),
         "Replication": {
             "role": "master" if is_master else "slave",
             "connected_slaves": len(node.members()["nodes"]) - 1 if node and is_master else 0,
+            **({} if is_master else {"master_link_status": "up"}),
         },
+        "CPU": {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"},
+        "Cluster": {"cluster_enabled": 0},
         "Keyspace": {
-            f"db{number}": f"keys={records},kept={kept}"
+            f"db{number}": f"keys={records},expires=0,avg_ttl=0,kept={kept}"
             for number, (records, kept) in enumerate(
                 zip(figures["records_by_database"], figures["kept_records_by_database"], strict=True)
             )
@@ -264,8 +281,35 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     return Verbatim("\r\n".join(parts))
 
 
-def _human(size_bytes: int) -> str:
-    return f"{size_bytes / 1024 / 1024:.2f}M"
+def _memory(figures: StoreStatus) -> dict[str, Any]:
+    sizes = {
+        "used_memory": figures["used_bytes"],
+        "used_memory_rss": figures["used_bytes"],
+        "used_memory_peak": max(figures["used_bytes"], figures["file_bytes"]),
+        "maxmemory": figures["max_bytes"],
+    }
+    human = {f"{name}_human": f"{size_bytes / 2**20:.2f}M" for name, size_bytes in sizes.items()}
+    return {**sizes, **human, "maxmemory_policy": "allkeys-lfu", "mem_fragmentation_ratio": "1.00"}
+
+
+def _stats(session: Session, figures: StoreStatus) -> dict[str, Any]:
+    node, listener, now_s = session.service, session.listener, monotonic()
+    commands = sum(node.metrics.requests.values()) if node else 0
+    earlier_s, earlier = _last_counts.get(listener, (listener.started_s, 0))
+    if now_s - earlier_s >= 1:
+        _last_counts[listener] = now_s, commands
+    return {
+        "total_connections_received": node.metrics.connections if node else len(listener.sessions),
+        "total_commands_processed": commands,
+        "instantaneous_ops_per_sec": round((commands - earlier) / max(now_s - earlier_s, 1)),
+        "rejected_connections": sum(node.metrics.refused.values()) if node else 0,
+        "expired_keys": 0,
+        "evicted_keys": figures.get("evicted", 0),
+        "keyspace_hits": figures.get("hits", 0),
+        "keyspace_misses": figures.get("misses", 0),
+        "pubsub_channels": 0,
+        "pubsub_patterns": 0,
+    }
 
 
 @command("config", -2, "server")

@@ -11,12 +11,13 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
+from django_keyspace.operations.collections import ADD_COMMANDS, MEMBERS_PER_CALL_MAX, collection_call
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import Pattern
 from django_keyspace.store.collections import size_of
-from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, deadline_of
+from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of, payload_of
 from django_keyspace.store.redis.protocol import OK, ErrorReply, Status
 from django_keyspace.store.redis.table import (
     ALL_KEYS,
@@ -72,6 +73,51 @@ def rename(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     if not (yield from ops.rename(context.database, *arguments)):
         raise ErrorReply("ERR no such key")
     return OK
+
+
+@command("renamenx", 3, "change", (1, 2, 1))
+def renamenx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    if (yield from context.read_for_update(arguments[0])) is None:
+        raise ErrorReply("ERR no such key")
+    if (yield from ops.exists(context.database, arguments[1])):
+        return 0
+    return int((yield from ops.rename(context.database, *arguments)))
+
+
+@command("copy", -3, "change", (1, 2, 1))
+def copy(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    key, new_key, *options = arguments
+    database, replaces, words = context.database, False, iter(options)
+    for word in map(bytes.upper, words):
+        if word == b"REPLACE":
+            replaces = True
+        elif word == b"DB" and (number := next(words, None)) is not None:
+            if not 0 <= (database := integer_of(number)) < context.limits.databases:
+                raise ErrorReply("ERR DB index is out of range")
+        else:
+            raise syntax_error()
+    if (context.database, key) == (database, new_key):
+        raise ErrorReply("ERR source and destination objects are the same")
+    record = yield from context.read_for_update(key)
+    if record is None or (not replaces and (yield from ops.exists(database, new_key))):
+        return 0
+    (deadline_ms,), flags = deadline_of(record), record[FLAGS_AT] & ~int(Flag.OVERLAID | Flag.PAGED)
+    expire = ("at", deadline_ms) if deadline_ms else None
+    if record[TYPE_AT] not in COLLECTION_TYPES:
+        yield from ops.set(database, new_key, (record[TYPE_AT], flags, payload_of(record)), expire, "always")
+        return 1
+    yield from ops.delete(database, new_key)
+    cursor, pending = b"0", list[bytes]()
+    while portion := (yield collection_call(context.database, "portion", [key, cursor])):
+        type_name, _, cursor, found = portion
+        pending += found
+        # Few large writes rewrite fewer pages. An even size keeps each pair together.
+        while len(pending) >= MEMBERS_PER_CALL_MAX or (pending and cursor == b"0"):
+            part, pending = pending[:MEMBERS_PER_CALL_MAX], pending[MEMBERS_PER_CALL_MAX:]
+            yield collection_call(database, ADD_COMMANDS[type_name], [new_key, *part], flags, expire)
+        if cursor == b"0":
+            return 1
+    return 0
 
 
 # --- Deadlines

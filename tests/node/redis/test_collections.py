@@ -40,6 +40,14 @@ ON_KEYS = [
         "SSCAN {} 0 COUNT 1000 MATCH m1*",
         "ZSCAN {} 0 COUNT 1000",
     ),
+    *("RENAMENX {} {}", "COPY {} {}", "COPY {} {} REPLACE"),
+    *(
+        "SORT {}",
+        "SORT {} ALPHA DESC LIMIT 1 3",
+        "SORT l1 DESC STORE {}",
+        "SORT {} ALPHA STORE {}",
+        "SORT_RO l2 BY x DESC",
+    ),
     *("SPOP {} 1000", "SPOP none", "SRANDMEMBER {} 1000", "HRANDFIELD {} 1000", "ZRANDMEMBER {} 1000"),
 ]
 UNORDERED = {
@@ -106,6 +114,29 @@ def test_redis_port_matches_real_redis(real: Any, ours: Any, run: Any) -> None: 
             client.send(["RESET"], ["FLUSHALL"], ["HELLO", "23"[seed % 2]])
         for program in programs(Random(f"{run.__name__} {seed}")):
             assert outcome(run, ours, program) == outcome(run, real, program), f"seed {seed}"
+
+
+def test_sort_with_patterns(real: Any, ours: Any) -> None:  # noqa: F811
+    program = [["RESET"], ["FLUSHALL"], ["RPUSH", "l", "3", "1", "10", "2", "", "1"], ["SADD", "s", "3", "1", "10"]]
+    program += [["ZADD", "z", "1", "3", "2", "10", "3", "1"], ["MSET", "w1", "9", "w2", "-1.5", "w3", "7", "t3", "x"]]
+    program += [["HSET", f"h{number}", "f", value] for number, value in [(1, "5"), (2, "40"), (3, "6"), (10, "7")]]
+    options = (
+        "BY w*|BY h*->f|BY t*|BY h*|GET #|GET w*|GET h*->f|GET h*->|GET w*->f|GET w|DESC|ASC|LIMIT 1 2|LIMIT -1 -1"
+    )
+    random = Random(1)
+    for _ in range(60):
+        words = " ".join(random.choices([*options.split("|"), "STORE out"], k=random.randint(0, 4))).split()
+        program += [["SORT", random.choice("lsz"), *words], ["LRANGE", "out", "0", "-1"]]
+    program += [["SORT", "l", "BY", "none", "DESC"], ["SORT", "z", "BY", "none"], ["SORT", "z", "BY", "w*", "ALPHA"]]
+    assert outcome(pipelined, ours, program) == outcome(pipelined, real, program)
+
+
+def test_copy_of_a_large_collection_to_another_database(ours: Any) -> None:  # noqa: F811
+    pairs = [word for number in range(11_000) for word in (str(number), f"m{number}")]
+    ours.send(["RESET"], ["FLUSHALL"], ["ZADD", "z", *pairs], ["EXPIRE", "z", "1000"])
+    read = [["ZRANGE", "z", "0", "-1", "WITHSCORES"], ["PEXPIRETIME", "z"]]
+    original = ours.send(*read)
+    assert ours.send(["COPY", "z", "z", "DB", "1"], ["DEL", "z"], ["SELECT", "1"], *read) == [1, 1, "+OK", *original]
 
 
 class RawReplies:

@@ -243,7 +243,11 @@ def test_unknown_commands_and_bad_arguments_are_refused(client: Any) -> None:
 
 def test_introspection_commands(client: Any) -> None:
     client.set("a", 1)
-    assert client.info()["db0"]["keys"] == 1
+    info = client.info()
+    assert list(info["db0"].items())[:3] == [("keys", 1), ("expires", 0), ("avg_ttl", 0)]
+    assert info["process_id"] > 0 and info["used_cpu_user"] > 0 and info["used_memory_peak"] >= info["used_memory"]
+    assert info["cluster_enabled"] == info["evicted_keys"] == info["blocked_clients"] == 0
+    assert {"idle", "flags", "sub", "psub", "qbuf", "qbuf-free", "omem", "tot-mem"} <= client.client_info().keys()
     assert client.client_setname("me") and client.client_getname() in ("me", b"me")
     assert any(one["name"] == "me" for one in client.client_list())
     assert int(client.config_get("maxmemory")["maxmemory"]) > 0

@@ -14,6 +14,8 @@ from django_keyspace.node.state import entries
 from django_keyspace.node.state.entries import ENTRY_VERSION, LoggedCalls, log_time_of, logged_calls, pack_calls
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.protocol.large_frames import LONG_BYTES
+from django_keyspace.store import costs
+from django_keyspace.store.collections import collection
 from tests.node.replicas import Cluster, incr, once, put, session_of
 
 VALUES = st.recursive(
@@ -28,6 +30,7 @@ VALUES = st.recursive(
 )
 
 PUSH = collection_call(0, "rpush", [b"t", b"x"])
+POP = collection_call(0, "lmpop", [b"1", b"t", b"left"])
 
 
 @settings(max_examples=60, deadline=None)
@@ -150,6 +153,43 @@ def test_rule_34_a_new_leader_continues_the_version_of_the_log(cluster: Cluster)
     successor.write(incr())
     index = successor.machine.applied_index
     assert successor.runtime.parts.journal.entries(index, index, 0)[0].data[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("sample", "calls"),
+    [
+        (b"\x02\x92\x05\x91\x97\xb0collection_write\x00\xa5rpush\x92\xc4\x01t\xc4\x01x\x00\x00\xc0", [PUSH]),
+        (b"\x03\x92\x05\x91\x97\xb0collection_write\x00\xa5lmpop\x93\xc4\x011\xc4\x01t\xc4\x04left\x00\x00\xc0", [POP]),
+    ],
+    ids=["0.3.0", "0.4.0"],
+)
+def test_stored_entries_of_each_version(sample: bytes, calls: Any) -> None:
+    logged = logged_calls(Entry(1, 1, COMMANDS, sample))
+    assert logged.version == entries.version_needed(calls[0]) == sample[0]
+    assert pack_calls(5, calls, logged.version) == pack_calls(logged.log_ms, logged.calls, logged.version) == sample
+
+
+def test_rule_34_new_commands_and_limits_wait_for_all_members(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(collection, "MEMBERS_VISITED_MAX", 10)
+    monkeypatch.setattr(costs, "_SMALL_RANGE_MEMBERS", 10)
+    leader = cluster.leader()
+    one, other = (follower.id for follower in cluster.followers())
+    leader.entry_versions |= {one: 3, other: 2}
+    trim = collection_call(0, "lrem", [b"t", b"0", b"x"])
+    count = ("atomic", (), (collection_call(0, "sintercard", [b"1", b"s"]),))
+    results = leader.write(*[PUSH] * 11, trim, POP, count)
+    assert [type(result) for result in results[11:]] == [InvalidArgument, NotSupported, NotSupported]
+
+    leader.entry_versions[other] = 3
+    leader.write(collection_call(0, "lrem", [b"small", b"0", b"x"]))
+    index = leader.machine.applied_index
+    assert leader.runtime.parts.journal.entries(index, index, 0)[0].data[0] == 2, "a downgrade is still possible"
+    assert leader.write(trim) == [11]
+    assert leader.write(PUSH, POP, count) == [1, [b"t", [b"x"]], (True, [0])]
+    cluster.settle()
+    assert len({node.machine.digest() for node in cluster.nodes.values()}) == 1
 
 
 def test_rule_34_an_operation_that_some_member_does_not_know_is_refused_alone(cluster: Cluster) -> None:

@@ -23,6 +23,7 @@ _RARE = {
 }
 _RANGE = "WITHSCORES|LIMIT index count|withscores"
 _COMBINE = "WEIGHTS score score|AGGREGATE MIN|AGGREGATE max|AGGREGATE SUM|BAD"
+_SOURCES = "2 Z Z|2 S Z|2 Z S|3 Z S Z|1 Z|0 Z|3 Z|x Z"
 FORMS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(["hset", "hmset"], ("H member value", "PAIRS|PAIRS|PAIRS|member")),
     **dict.fromkeys(["hget", "hexists", "hstrlen"], ("H member", "")),
@@ -35,6 +36,7 @@ FORMS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(["scard", "smembers"], ("S", "")),
     **dict.fromkeys(["sinter", "sunion", "sdiff"], ("S", "S")),
     **dict.fromkeys(["sinterstore", "sunionstore", "sdiffstore"], ("S S", "S")),
+    "sintercard": ("2 S S|3 S S S|1 S|0 S|3 S|x S", "LIMIT count|LIMIT count|LIMIT"),
     "sismember": ("S member", ""),
     "smove": ("S S member", ""),
     "zadd": ("Z ADD score member", "SCORED|SCORED|member"),
@@ -47,6 +49,12 @@ FORMS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(["zrangebylex", "zrevrangebylex"], ("x1 lex lex", _RANGE)),
     **dict.fromkeys(["zpopmin", "zpopmax"], ("Z", "count")),
     **dict.fromkeys(["zunionstore", "zinterstore"], ("Z 2 Z Z|Z 2 S Z|Z 1 Z|Z 0 Z|Z 3 Z", _COMBINE)),
+    **dict.fromkeys(["zunion", "zinter"], (_SOURCES, f"WITHSCORES|withscores|{_COMBINE}")),
+    "zdiff": (_SOURCES, "WITHSCORES|withscores|AGGREGATE MIN"),
+    "zdiffstore": ("Z 2 Z Z|Z 2 S Z|Z 3 Z S Z|Z 1 Z|Z 0 Z|Z 3 Z", "|||WITHSCORES"),
+    "zintercard": (_SOURCES, "LIMIT count|LIMIT count|LIMIT|WITHSCORES"),
+    "zrangestore": ("Z Z index index|Z Z bound bound BYSCORE|Z x1 lex lex BYLEX", "REV|LIMIT index count||WITHSCORES"),
+    "zmpop": ("2 Z Z MIN|2 none Z max|1 Z MIN|1 none MAX|0 Z MIN|2 Z MIN|1 Z x", "COUNT count|COUNT count|COUNT"),
     "zcard": ("Z", ""),
     "zrange": ("Z index index|Z bound bound BYSCORE|x1 lex lex BYLEX", f"REV|{_RANGE}"),
     "zrevrange": ("Z index index", "WITHSCORES|REV"),
@@ -55,6 +63,10 @@ FORMS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(["lpop", "rpop"], ("L", "count")),
     **dict.fromkeys(["lrange", "ltrim"], ("L index index", "")),
     **dict.fromkeys(["lset", "lrem"], ("L index value", "")),
+    "lmpop": (
+        "2 L L LEFT|2 none L right|1 L LEFT|1 none RIGHT|0 L LEFT|2 L LEFT|1 L x",
+        "COUNT count|COUNT count|COUNT",
+    ),
     "llen": ("L", ""),
     "lindex": ("L index", ""),
     "linsert": ("L BEFORE value value|L after value value|L x value value", ""),

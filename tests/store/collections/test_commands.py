@@ -88,7 +88,7 @@ def test_seeded_draws_are_stable_across_releases(store: Store) -> None:
         ["srandmember", "s", -(2**63)],
         ["sunionstore", "z", "s"],
         ["zunionstore", "s", 1, "z"],
-        ["zremrangebyrank", "z", 0, 100],
+        ["zrangestore", "s", "z", 0, 100],
         ["lrem", "list", 0, "x" * 100],
         ["lpop", "list", 400],
         ["hgetall", "h"],
@@ -103,7 +103,7 @@ def test_a_command_over_a_limit_changes_nothing(
     run(store, "zadd", "z", *PAIRS)
     run(store, "rpush", "list", *["x" * 100] * 500)
     fill(store, "h", 5000)
-    for name, limit in {"MEMBERS_VISITED_MAX": 100, "REPLY_BYTES_MAX": 30_000, "PAGES_READ_MAX": 40}.items():
+    for name, limit in {"MEMBERS_STORED_MAX": 100, "REPLY_BYTES_MAX": 30_000, "PAGE_BYTES_READ_MAX": 40_000}.items():
         monkeypatch.setattr(collection, name, limit)
     before = page_rows(store), store.read("status")["revision"]
     with pytest.raises(InvalidArgument, match="Nothing was changed"):
