@@ -9,6 +9,7 @@ from django import template
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging import computations
+from django_keyspace.backend.tagging.names import template_tags
 
 register = template.Library()
 
@@ -19,7 +20,7 @@ _log = RateLimitedLog(logging.getLogger("django_keyspace.backend"))
 @register.simple_tag(takes_context=True)
 def depends_on(context: template.Context, *tags: Any) -> str:
     """``{% depends_on product "prices" %}`` tags the enclosing cached fragments and page."""
-    computations.depends_on(*tags)
+    computations.depends_on(*template_tags(tags))
     if hasattr(context, "request") and all(each.fragment is not None for each in computations.enclosing()):
         message = "{% depends_on %} cannot tag pages: put 'django_keyspace.tags.TagMiddleware' first in MIDDLEWARE."
         _log.log(logging.WARNING, (), message)

@@ -29,13 +29,13 @@ def names_of(tags: object) -> set[str]:
     Raises:
         InvalidArgument: something is not text, a saved model instance or a model class.
     """
-    return {name for tag in each_tag(tags) for name in _names(tag)}
+    return {name for tag in _each_tag(tags) for name in _names(tag)}
 
 
 def dependency_names(tags: object) -> set[str]:
     """Like :func:`names_of`, for tags that a value depends on. Warns once of each model whose changes invalidate nothing."""
     names: set[str] = set()
-    for tag in each_tag(tags):
+    for tag in _each_tag(tags):
         names.update(_names(tag))
         model = tag if isinstance(tag, type) else tag.__class__
         if not isinstance(tag, str) and _is_model(model):
@@ -43,22 +43,23 @@ def dependency_names(tags: object) -> set[str]:
     return names
 
 
-def each_tag(tags: Any, levels: int = 2) -> Iterator[Any]:
-    """Yield the items of nested iterables, or the argument itself. Items are not checked."""
-    if (
-        levels
-        and isinstance(tags, Iterable)
-        and not (isinstance(tags, str | bytes | Promise) or _is_model(tags.__class__))
-    ):
-        for each in tags:
-            yield from each_tag(each, levels - 1)
-    else:
-        yield tags
+def template_tags(arguments: Iterable[object]) -> Iterator[object]:
+    """Yield the tags that a template means by its arguments.
 
-
-def is_unsaved(tag: Any) -> bool:
-    """Return whether something is a model instance without a primary key."""
-    return not isinstance(tag, type) and _is_model(tag.__class__) and tag.pk is None
+    An empty relation is None or "" there, and no tag. An unsaved object stands for its class, because a template calls a class.
+    """
+    for tag in _each_tag(arguments):
+        if tag is None or (isinstance(tag, str) and not tag):
+            continue
+        if not isinstance(tag, type) and _is_model(tag.__class__):
+            parts = tag.pk if isinstance(tag.pk, tuple) else [tag.pk]
+            has_key = not any(part is None or part == "" for part in parts)
+            field = tag._meta.pk
+            if not has_key or (tag._state.adding and (field.has_default() or field.has_db_default())):
+                yield tag.__class__
+            if not has_key:
+                continue
+        yield tag
 
 
 def lineage(model: Any) -> list[Any]:
@@ -88,6 +89,19 @@ def is_registered(model: Any) -> bool:
 def instance_name(model: Any, pk: object) -> str:
     """Return the name of the tag of a model's object, however its key is spelled."""
     return legible_key(f"{model._meta.label_lower}:", str(loaded_key(model._meta.pk, pk)))
+
+
+def _each_tag(tags: Any, levels: int = 2) -> Iterator[Any]:
+    """Yield the items of nested iterables, or the argument itself. Items are not checked."""
+    if (
+        levels
+        and isinstance(tags, Iterable)
+        and not (isinstance(tags, str | bytes | Promise) or _is_model(tags.__class__))
+    ):
+        for each in tags:
+            yield from _each_tag(each, levels - 1)
+    else:
+        yield tags
 
 
 def _names(tag: Any) -> Iterator[str]:

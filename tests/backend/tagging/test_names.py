@@ -10,10 +10,12 @@ from typing import Any
 
 import pytest
 from django.db import models
+from django.template import Context, Engine
 from django.test.utils import isolate_apps
 from django.utils.functional import SimpleLazyObject
 
-from django_keyspace import tags
+from django_keyspace import kv, tags
+from django_keyspace.backend.tagging.computations import Computation
 from django_keyspace.backend.tagging.names import dependency_names, names_of
 from django_keyspace.backend.tagging.tables import tracked_tags
 
@@ -78,3 +80,26 @@ def test_a_model_that_invalidates_nothing_is_logged_once(caplog: pytest.LogCaptu
         tracked_tags.remove("django_keyspace.followed")
     (message,) = caplog.messages
     assert "django_keyspace.Forgotten" in message and "tags.track()" in message
+
+
+@isolate_apps("django_keyspace")
+def test_a_template_may_depend_on_nothing_an_unsaved_object_or_a_class() -> None:
+    class ShownScore(kv.Model):
+        class Meta:
+            app_label = "django_keyspace"
+
+    brand = model("Brand", key=models.UUIDField(primary_key=True, default=uuid.uuid4))
+    country = model("Country", code=models.CharField(primary_key=True))
+    item = model("Item", brand=models.OneToOneField(brand, models.SET_NULL, null=True))
+    context = {"pear": item(pk=1), "draft": item(), "some": [None, item(pk=2)]}
+    context |= {"Item": item, "Brand": brand, "Country": country, "Score": ShownScore, "score": ShownScore(pk=3)}
+    engine = Engine(libraries={"keyspace": "django_keyspace.templatetags.keyspace"})
+
+    def tags_of(arguments: str) -> set[str]:
+        with Computation() as computation:
+            engine.from_string("{% load keyspace %}{% depends_on " + arguments + " %}").render(Context(context))
+        return {name.removeprefix("django_keyspace.") for name in computation.names}
+
+    assert tags_of("pear pear.brand pear.brand.item None some 'prices'") == {"item:1", "item:2", "prices"}
+    assert tags_of("draft") == tags_of("Item") == {"item"}
+    assert tags_of("Brand Country Score score") >= {"brand", "country", "shownscore", "shownscore:3"}
