@@ -15,7 +15,7 @@ from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations, transactions
 from django_keyspace.backend.tagging.computations import Computation, depends_on
 from django_keyspace.backend.tagging.names import names_of
-from django_keyspace.backend.tagging.registry import Registry, is_key_value_model
+from django_keyspace.backend.tagging.registry import Registry, connect_first, is_key_value_model
 from django_keyspace.backend.tagging.tagger import Tagger, invalidate_in
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.backend.waiting_steps import Waiting
@@ -118,7 +118,7 @@ def track(*models_or_app_labels: object, exclude: object = ()) -> None:
 
 
 def register(model: ModelClass, /, *more: type) -> ModelClass:
-    """Invalidate an object and its class when it is saved or deleted, or its many-to-many relations change.
+    """Invalidate an object and its class when a save, a deletion or a many-to-many relation changes it.
 
     Takes models of the ORM and key-value models, and works as a class decorator. In a transaction, the commit invalidates.
 
@@ -130,8 +130,8 @@ def register(model: ModelClass, /, *more: type) -> ModelClass:
         if is_key_value_model(each):
             from django_keyspace.kv import signals as kv_signals
 
-            kv_signals.post_save.connect(_registry.key_value_object_changed, each)
-            kv_signals.post_delete.connect(_registry.key_value_object_changed, each)
+            connect_first(kv_signals.post_save, _registry.key_value_object_changed, each)
+            connect_first(kv_signals.post_delete, _registry.key_value_object_changed, each)
     return model
 
 

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 from django.db import connections
 from django.db.models import signals
 from django.db.models.fields.related import lazy_related_operation
+from django.dispatch import Signal
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.tagging.names import class_names, instance_name, lineage, names_of, registered_tags
+from django_keyspace.backend.tagging import transactions
+from django_keyspace.backend.tagging.changed_rows import Deletion, Relations, row_names, target_names
+from django_keyspace.backend.tagging.names import class_names, is_registered, names_of, registered_tags
 from django_keyspace.exceptions import InvalidArgument
+
+Changed = Callable[[Collection[str], Any], None]
 
 
 def is_key_value_model(model: type) -> bool:
@@ -19,16 +27,30 @@ def is_key_value_model(model: type) -> bool:
     return any(base.__module__ == "django_keyspace.kv.model" for base in model.__mro__)
 
 
-class Registry:
-    """Watches registered models.
+def connect_first(signal: Signal, receiver: Callable[..., None], sender: type) -> None:
+    """Connect a receiver ahead of the others. One that raises skips the rest, although the change may be committed."""
+    signal.connect(receiver, sender)
+    key = (id(receiver.__self__), id(receiver.__func__)), id(sender)  # type: ignore[attr-defined]
+    with signal.lock:
+        if signal.receivers[-1][0] == key:
+            signal.receivers.insert(0, signal.receivers.pop())
+            signal.sender_receivers_cache.clear()
 
-    Args:
+
+class Registry:
+    """Watches the registered models, and those that can change their objects.
+
+    Arguments:
         changed: gets the names of changed tags, and the database connection that changed them or None.
     """
 
-    def __init__(self, changed: Callable[[Collection[str], Any], None]) -> None:
+    def __init__(self, changed: Changed) -> None:
         self._changed = changed
-        self._registered: set[type] = set()
+        self._relations = Relations()
+        self._classes: defaultdict[str, WeakSet[type]] = defaultdict(WeakSet)  # by the tag of each of their tables
+        # Signals hold receivers weakly, so those of a migration's many short-lived classes go with their classes.
+        self._receivers: WeakKeyDictionary[type, _Receivers] = WeakKeyDictionary()
+        self._deletions: WeakKeyDictionary[object, Deletion] = WeakKeyDictionary()
 
     def add(self, model: Any) -> None:
         """Register a model. The caller connects the signals of a key-value model.
@@ -39,63 +61,123 @@ class Registry:
         meta = getattr(model, "_meta", None)
         if not isinstance(model, type) or meta is None or getattr(meta, "abstract", False):
             raise InvalidArgument(f"tags.register() takes concrete model classes, not {shown(model, 80)}.")
-        self._registered.update(lineage(model))
         registered_tags.update(class_names(model))
         if not is_key_value_model(model):
-            signals.class_prepared.connect(self._watch)
-            for models in list(meta.apps.all_models.values()):
-                for other in list(models.values()):
-                    self._watch(other)
+            signals.class_prepared.connect(self._class_prepared)
+            for app in list(meta.apps.all_models.values()):
+                for other in list(app.values()):
+                    self._class_prepared(other)
+            self._connect_all([*class_names(model), *self._relations.follow_all()])
 
     def key_value_object_changed(self, sender: type, instance: object, **details: object) -> None:
         """Receive ``post_save`` and ``post_delete`` of a key-value model."""
         self._changed(names_of([sender, instance]), None)
 
-    def _is_registered(self, model: type) -> bool:
-        return not self._registered.isdisjoint(lineage(model))
-
-    def _watch(self, sender: Any, **details: object) -> None:
-        """Connect the signals of a model that shares rows or a relation with a registered one.
-
-        Receivers without a sender would cost all other models their fast deletes.
-        """
-        if is_key_value_model(sender):
+    def _class_prepared(self, sender: Any, **details: object) -> None:
+        if sender in self._classes.get(sender._meta.label_lower, ()) or is_key_value_model(sender):
             return
-        if self._is_registered(sender):
-            signals.post_save.connect(self._object_changed, sender)
-            signals.post_delete.connect(self._object_changed, sender)
+        for tag in (sender._meta.label_lower, *class_names(sender)):
+            self._classes[tag].add(sender)
+        self._connect(sender)
         for field in sender._meta.local_many_to_many:
-            if field.remote_field.through is not None:
-                lazy_related_operation(
-                    self._watch_relation, sender, field.remote_field.model, field.remote_field.through
-                )
+            if (remote := field.remote_field).through is not None:
+                named = getattr(remote, "through_fields", None) or ()
+                note = partial(self._relations.add_many_to_many, through_fields=named)
+                lazy_related_operation(self._resolved, sender, remote.model, remote.through, note=note)
+        for field in sender._meta.local_fields:
+            if field.many_to_one or field.one_to_one:
+                note = partial(self._relations.add_foreign_key, field=field)
+                lazy_related_operation(self._resolved, sender, field.remote_field.model, note=note)
 
-    def _watch_relation(self, model: type, related: type, through: type) -> None:
-        if self._is_registered(model) or self._is_registered(related):
-            signals.m2m_changed.connect(self._relation_changed, through)
+    def _resolved(self, *models: Any, note: Callable[..., Iterable[str]]) -> None:
+        self._connect_all(note(*models))
 
-    def _object_changed(self, sender: type, instance: object, using: str, **details: object) -> None:
-        self._changed(names_of([sender, instance]), connections[using])
+    def _connect_all(self, tags: Iterable[str]) -> None:
+        for tag in tags:
+            for model in list(self._classes[tag]):
+                self._connect(model)
 
-    def _relation_changed(
-        self,
-        sender: Any,
-        instance: Any,
-        action: str,
-        model: Any,
-        pk_set: Collection[object] | None,
-        using: str,
-        **details: Any,
-    ) -> None:
-        if action == "pre_clear":  # afterwards, the related objects can no longer be found
-            is_reverse = details["reverse"]
-            fields = (model if is_reverse else type(instance))._meta.many_to_many
-            field = next(field for field in fields if field.remote_field.through is sender)
-            ends = [field.m2m_field_name(), field.m2m_reverse_field_name()]
-            own, other = ends[::-1] if is_reverse else ends
-            pk_set = list(sender._base_manager.using(using).filter(**{own: instance}).values_list(other, flat=True))
-        elif action not in ("post_add", "post_remove"):
+    def _connect(self, model: Any) -> None:
+        """Receivers without a sender would cost all other models their fast deletes."""
+        is_through = self._relations.is_through(model)
+        is_watched = not self._relations.watched.isdisjoint(class_names(model))
+        is_moving = not self._relations.moving.isdisjoint(class_names(model))
+        roles = is_through, is_registered(model), is_watched, is_moving
+        if not any(roles):
             return
-        if pk_set:
-            related = {instance_name(table, pk) for table in lineage(model) for pk in pk_set}
-            self._changed(names_of([instance, type(instance), model]) | related, connections[using])
+        receivers = self._receivers.setdefault(model, _Receivers(self._changed, self._relations, self._deletions))
+        if receivers.roles == roles:
+            return
+        receivers.roles = roles
+        if is_through:
+            connect_first(signals.m2m_changed, receivers.relation_changed, model)
+        if model._meta.auto_created:  # it sends no other signals
+            return
+        if is_through:
+            signals.pre_save.connect(receivers.before_save, model)
+        if self._relations.has_tags(model):
+            connect_first(signals.post_save, receivers.after_save, model)
+        if is_watched:
+            signals.pre_delete.connect(receivers.before_delete, model)
+        if is_moving or is_registered(model):
+            signals.post_delete.connect(receivers.after_delete, model)
+
+
+class _Receivers:
+    """The signal receivers of one model class. They must not refer to it."""
+
+    def __init__(self, changed: Changed, relations: Relations, deletions: WeakKeyDictionary[object, Deletion]) -> None:
+        self.roles: tuple[bool, ...] = ()
+        self._changed = changed
+        self._relations = relations
+        self._deletions = deletions
+
+    def before_save(self, sender: Any, instance: Any, using: str, **details: object) -> None:
+        if instance.pk is not None:  # the save may move the row away from an object
+            instance._state.keyspace_ends = self._relations.stored_end_names(sender, "pk", [instance.pk], using)
+
+    def after_save(self, sender: Any, instance: Any, using: str, **details: object) -> None:
+        names = names_of([sender, instance]) if is_registered(sender) else set()
+        if self._relations.is_through(sender):
+            names.update(vars(instance._state).pop("keyspace_ends", ()), self._relations.end_names(instance, using))
+        self._report(names, using)
+
+    def before_delete(self, instance: Any, using: str, origin: object = None, **details: object) -> None:
+        self._report(self._deletion(origin, using).before(instance), using)
+
+    def after_delete(self, sender: Any, instance: Any, using: str, origin: object = None, **details: object) -> None:
+        names = names_of([sender, instance]) if is_registered(sender) else set()
+        self._report(names | self._deletion(origin, using).after(sender), using)
+
+    def relation_changed(
+        self, sender: Any, instance: Any, action: str, model: Any, pk_set: Any, using: str, **details: Any
+    ) -> None:
+        if not any(map(is_registered, (sender, instance.__class__, model))):
+            return
+        ends = self._relations.end_fields(sender)
+        if action == "pre_clear" and sender._meta.auto_created:  # the rows of other through models send signals
+            own = ends[bool(details.get("reverse"))]
+            names = self._relations.stored_end_names(sender, f"{own.name}__pk", [instance.pk], using)
+        elif action in ("post_add", "post_remove") and pk_set:
+            names = names_of([instance, instance.__class__])
+            others = [end for end in ends if end.related_model._meta.label_lower == model._meta.label_lower]
+            names.update(*[target_names(end, pk_set, using) for end in others] or [row_names(model, pk_set)])
+        else:
+            return
+        if names and is_registered(sender):
+            names.update(class_names(sender))
+        self._report(names, using)
+
+    def _deletion(self, origin: object, using: str) -> Deletion:
+        """Each ``delete()`` opens an atomic block of its own. Packages that imitate its signals may not."""
+        block = transactions.innermost_block(connections[using])
+        deletion = self._deletions.get(block) if block is not None else None
+        if deletion is None or deletion.origin is not origin:
+            deletion = Deletion(self._relations, origin, using)
+            if block is not None and origin is not None:
+                self._deletions[block] = deletion
+        return deletion
+
+    def _report(self, names: Collection[str], using: str) -> None:
+        if names:
+            self._changed(names, connections[using])

@@ -13,10 +13,7 @@ from tests.postgresql import running_postgresql
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize(
-        "way",
-        ["track", pytest.param("register", marks=pytest.mark.xfail(reason="signals miss some writes", strict=False))],
-    ),
+    pytest.mark.parametrize("way", ["track", "register"]),
 ]
 
 
