@@ -1,4 +1,4 @@
-"""Checks that a site which uses tags has their middleware, in the right place."""
+"""Checks that a site which uses tags has their middleware in the right place, and caches its pages where tags work."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from django.core.checks import CheckMessage, Tags, Warning, register
 from django.utils.module_loading import import_string
 
 _TAG_MIDDLEWARE: Final = "django_keyspace.tags.TagMiddleware"
+_DUMMY_BACKEND: Final = "django.core.cache.backends.dummy.DummyCache"
 _CACHE_MIDDLEWARE: Final = (
     "django.middleware.cache.UpdateCacheMiddleware",
     "django.middleware.cache.FetchFromCacheMiddleware",
@@ -31,6 +32,29 @@ def check_tag_middleware(app_configs: Any = None, **kwargs: Any) -> list[CheckMe
         Warning(f"TagMiddleware comes after {path}, so cached pages miss their tags.", hint=hint, id="keyspace.W013")
         for path, names in zip(settings.MIDDLEWARE[:position], bases, strict=False)
         if not names.isdisjoint(_CACHE_MIDDLEWARE)
+    ]
+
+
+@register(Tags.caches)
+def check_tracked_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Tracking does not reach pages and fragments in another backend, or in an alias that is not evictable."""
+    tables = sys.modules.get("django_keyspace.backend.tagging.tables")
+    if tables is None or not tables.tracked_tags:
+        return []
+    from django_keyspace.aliases import keyspace_aliases, valid_configs
+
+    foreign = {alias for alias, entry in settings.CACHES.items() if entry.get("BACKEND") != _DUMMY_BACKEND}
+    foreign.difference_update(keyspace_aliases())
+    lasting = {alias for alias, config in valid_configs().items() if not config.evictable}
+    fragments = "template_fragments" if "template_fragments" in settings.CACHES else "default"
+    return [
+        Warning(
+            f"tags.track() cannot invalidate the pages or fragments in CACHES[{alias!r}].",
+            hint="Cache them in an evictable alias of django-keyspace.",
+            id="keyspace.W015",
+        )
+        for alias in dict.fromkeys([settings.CACHE_MIDDLEWARE_ALIAS, fragments])
+        if alias in foreign | lasting
     ]
 
 

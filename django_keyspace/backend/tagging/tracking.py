@@ -23,7 +23,7 @@ from django_keyspace.backend.tagging.registry import is_key_value_model
 from django_keyspace.backend.tagging.tables import Access, Scanner, Table, plain_name, tracked_tags
 from django_keyspace.exceptions import InvalidArgument
 
-logger = logging.getLogger("django_keyspace.backend")
+logger = logging.getLogger("django_keyspace.tags")
 
 _BUSY_MODELS: Final = frozenset(
     {"django.contrib.sessions.base_session.AbstractBaseSession", "django.contrib.admin.models.LogEntry"}

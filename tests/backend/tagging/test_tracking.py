@@ -26,6 +26,7 @@ from django.test.utils import isolate_apps
 from django_keyspace import kv, tags
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.backend.tagging.tracking import Tracker
+from django_keyspace.checks.tags import check_tag_middleware, check_tracked_aliases
 from django_keyspace.exceptions import InvalidArgument, NotSupported
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -240,9 +241,25 @@ def test_with_autocommit_off_a_tracked_write_is_refused_before_it_runs(shop: Any
 
 def test_the_log_names_the_table_and_the_statement_but_no_values(shop: Any, caplog: pytest.LogCaptureFixture) -> None:
     tags.track(shop.Ware)
-    with caplog.at_level(logging.DEBUG, "django_keyspace.backend"):
+    with caplog.at_level(logging.DEBUG, "django_keyspace.tags"):
         shop.Ware.objects.count()
         shop.Ware.objects.update(price=1234)
     assert caplog.messages == [
         'A write invalidates django_keyspace.ware: UPDATE "django_keyspace_ware" SET "price" = %s'
     ]
+
+
+def test_checks_find_what_would_leave_pages_stale(settings: Any, tmp_path: Path) -> None:
+    settings.ROOT_URLCONF, settings.MIDDLEWARE = "tests.backend.tagging.test_site", []
+    settings.CACHES = {
+        "default": settings.CACHES["default"],
+        "lasting": {"BACKEND": OURS, "LOCATION": tmp_path / "lasting", "OPTIONS": {"evictable": False}},
+        "template_fragments": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+    }
+    assert check_tag_middleware() == check_tracked_aliases() == []
+    tags.track()
+    assert [message.id for message in check_tag_middleware()] == ["keyspace.W012"]
+    (fragments,) = check_tracked_aliases()
+    settings.CACHE_MIDDLEWARE_ALIAS = "lasting"
+    pages, _ = check_tracked_aliases()
+    assert "'template_fragments'" in fragments.msg and "'lasting'" in pages.msg
