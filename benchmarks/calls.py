@@ -7,6 +7,7 @@ the table has the medians in microseconds. Linux only.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import os
 import statistics
@@ -30,7 +31,7 @@ HOT = 10
 COLD = 1_000
 """Pages that are read in a cycle: almost four times what the read cache holds by default."""
 HOUR_S = 3_600
-Calls = dict[str, tuple[Callable[[Any, int], object], int]]
+Calls = dict[str, tuple[Callable[[Any, int], Any], int]]
 """By title: a function of the cache and a serial number, and its repetitions in a turn."""
 Figures = dict[str, dict[str, float]]
 
@@ -49,23 +50,57 @@ def hot_calls(page: HttpResponse) -> Calls:
     }
 
 
-def time_calls(calls: Calls, running: dict[str, peers.Peer], rounds: int, share: float) -> Figures:
-    """Return the median microseconds of each call by backend. ``share`` scales the repetitions."""
+def async_calls(page: HttpResponse) -> Calls:
+    """Return the async forms of the calls."""
+    rows = list(data.ROWS)
+
+    async def get(cache: Any, key: str) -> None:
+        if await cache.aget(key) is None:
+            raise KeyError(key)
+
+    async def get_many(cache: Any, number: int) -> object:
+        return (await cache.aget_many(rows))[rows[-1]]
+
+    return {
+        "aget a page of 60 kB": (lambda cache, n: get(cache, f"page{n % HOT}"), 100),
+        "aget a session": (lambda cache, n: get(cache, f"session{n % HOT}"), 300),
+        "aget_many of 20 dicts": (get_many, 100),
+        "aincr": (lambda cache, n: cache.aincr(f"count{n % HOT}"), 200),
+        "aset a new page": (lambda cache, n: cache.aset(f"new{n}", page), 40),
+        "aset a new session": (lambda cache, n: cache.aset(os.urandom(16).hex(), data.SESSION), 200),
+    }
+
+
+async def _await_each(call: Callable[[Any, int], Any], cache: Any, numbers: range) -> None:
+    for number in numbers:
+        await call(cache, number)
+
+
+def time_calls(
+    calls: Calls, running: dict[str, peers.Peer], rounds: int, share: float, runner: asyncio.Runner | None = None
+) -> Figures:
+    """Return the median microseconds of each call by backend.
+
+    ``share`` scales the repetitions. With a ``runner``, one task awaits the calls one after another.
+    """
     times: dict[str, dict[str, list[float]]] = {title: {name: [] for name in running} for title in calls}
     for turn in range(rounds + 1):  # the first one warms up
         for title, (call, repetitions) in calls.items():
             count = max(int(repetitions * share), 1)
             for name, peer in running.items():
                 cache, pids = caches[name], (os.getpid(), *peer.pids)
-                began_ns = sum(map(used_ns, pids))
-                for number in range(turn * count, (turn + 1) * count):
-                    call(cache, number)
+                numbers, began_ns = range(turn * count, (turn + 1) * count), sum(map(used_ns, pids))
+                if runner:
+                    runner.run(_await_each(call, cache, numbers))
+                else:
+                    for number in numbers:
+                        call(cache, number)
                 times[title][name].append((sum(map(used_ns, pids)) - began_ns) / count / 1000)
     return {title: {name: statistics.median(each[1:]) for name, each in row.items()} for title, row in times.items()}
 
 
-def measure(running: dict[str, peers.Peer], rounds: int, share: float) -> Figures:
-    """Fill the caches and time all calls."""
+def measure(running: dict[str, peers.Peer], rounds: int, share: float, is_async: bool) -> Figures:
+    """Fill the caches and time all calls, or their async forms."""
     page, cold = HttpResponse(data.html(60_000)), max(int(COLD * share), 1)
     kinds = {"page": page, "fragment": data.html(4_000), "session": data.SESSION, "count": 0}
     if "full" in running:
@@ -73,6 +108,9 @@ def measure(running: dict[str, peers.Peer], rounds: int, share: float) -> Figure
             caches["full"].set(f"old{number}", os.urandom(10_000), HOUR_S)
     for name in running:
         caches[name].set_many(data.ROWS | {f"{k}{n}": value for k, value in kinds.items() for n in range(HOT)}, HOUR_S)
+    if is_async:
+        with asyncio.Runner() as runner:
+            return time_calls(async_calls(page), running, rounds, share, runner)
     found = time_calls(hot_calls(page), running, rounds, share)
     # Last, because these pages fill the read cache that all aliases share.
     for name in running:
@@ -83,16 +121,14 @@ def measure(running: dict[str, peers.Peer], rounds: int, share: float) -> Figure
         for number in range(cold):
             caches[name].get(f"cold{number}")
     calls = {"get a page beyond the read cache": (lambda cache, n: cache.get(f"cold{n % cold}").content, 100)}
-    found |= time_calls(calls, running, rounds, share)
-    for name in {"folder", "full"} & set(running):
-        caches[name].shutdown()
-    return found
+    return found | time_calls(calls, running, rounds, share)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default=BACKENDS, help="these backends (%(default)s)")
     parser.add_argument("--rounds", type=int, default=9, help="turns of each backend (%(default)s)")
+    parser.add_argument("--async", action="store_true", dest="is_async", help="the async calls, such as aget")
     parser.add_argument("--quick", action="store_true", help="a hundredth of the work, to see that it runs")
     parser.add_argument("--json", type=Path, help="write the figures to this file, too")
     options = parser.parse_args()
@@ -100,7 +136,9 @@ def main() -> None:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     with Workspace() as workspace, peers.running(names, workspace) as running:
         configure({name: peer.settings for name, peer in running.items()}, workspace.path / "unused.sqlite3")
-        found = measure(running, options.rounds, 0.01 if options.quick else 1)
+        found = measure(running, options.rounds, 0.01 if options.quick else 1, options.is_async)
+        for name in {"folder", "full"} & set(running):
+            caches[name].shutdown()
     print(f"| µs | {' | '.join(peers.TITLES[name] for name in names)} |\n|---|{'---:|' * len(names)}")
     for title, row in found.items():
         print(f"| {title} | {' | '.join(f'{figure:,.0f}' for figure in row.values())} |")

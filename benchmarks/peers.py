@@ -6,15 +6,18 @@ import argparse
 import importlib.metadata
 import importlib.util
 import os
+import secrets
 import shutil
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
-from benchmarks.servers import Server, Workspace
-from django_keyspace.testing import running_cluster, running_node
+from benchmarks.servers import LOOPBACK, Host, Server, Workspace
+from django_keyspace.node_process import free_ports
+from django_keyspace.testing.cluster import RunningCluster
 
 KEYSPACE = "django_keyspace.backend.KeyspaceCache"
 FULL_BYTES = 32_000_000
@@ -26,6 +29,7 @@ TITLES = {
     "local": "Node, local reads",
     "cluster": "Three nodes",
     "cluster-request": "Three nodes, `request`",
+    "cluster-lease-request": "Three nodes, `request` by lease",
     "cluster-local": "Three nodes, local reads",
     "memcached": "memcached",
     "redis": "django-redis",
@@ -67,36 +71,61 @@ def chosen(parser: argparse.ArgumentParser, only: str) -> list[str]:
     return [name for name in names if not missing(name)]
 
 
+class _Nodes(RunningCluster):
+    """One node on each host. A single node has no peers, and so is no cluster."""
+
+    def __init__(self, folder: Path, hosts: Sequence[Host], flags: list[str]) -> None:
+        self._hosts = hosts
+        super().__init__(folder, len(hosts), None if hosts[0] == LOOPBACK else secrets.token_urlsafe(), flags)
+        for node, host in zip(self.nodes.values(), hosts, strict=True):
+            node.within = host.prefix
+
+    def _find_addresses(self, names: list[str]) -> list[str]:
+        return [f"{host.address}:{port}" for host, port in zip(self._hosts, free_ports(len(names)), strict=True)]
+
+
 @contextmanager
-def running(names: Iterable[str], workspace: Workspace) -> Iterator[dict[str, Peer]]:
-    """Start each backend with servers of its own, for as long as the block runs."""
+def running(
+    names: Iterable[str], workspace: Workspace, hosts: Sequence[Host] = (LOOPBACK,) * 3
+) -> Iterator[dict[str, Peer]]:
+    """Start each backend with servers of its own, for as long as the block runs. A single server takes the first host."""
     with ExitStack() as stack:
-        yield {name: _start(name, workspace, stack) for name in names}
+        yield {name: _start(name, workspace, hosts, stack) for name in names}
 
 
-def _start(name: str, workspace: Workspace, stack: ExitStack) -> Peer:
+def _start_nodes(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitStack) -> Peer:
+    flags = ["--lease-drift-max=0.1"] if "lease" in name else []
+    nodes = _Nodes(workspace.folder(name), hosts if name.startswith("cluster") else hosts[:1], flags)
+    stack.callback(nodes.close)
+    nodes.start()
+    location, options = nodes.location, dict(nodes.options)
+    if name.startswith("cluster"):
+        nodes.leader()
+    if name.endswith("request"):
+        options |= {"consistency": "request"} | ({"request_check": "lease"} if "lease" in name else {})
+    elif name == "local":
+        location = f"keyspace+unix://{nodes.nodes['n1'].data}/node.sock"
+    elif name == "cluster-local":
+        options |= {"consistency": "session", "replica": str(nodes.followers()[0].data)}
+    pids = tuple(node.pid for node in nodes.nodes.values())
+    return Peer({"BACKEND": KEYSPACE, "LOCATION": location, "OPTIONS": options}, pids)
+
+
+def _start(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitStack) -> Peer:
     if name in ("folder", "full"):
         options = {"max_bytes": FULL_BYTES} if name == "full" else {}
         return Peer({"BACKEND": KEYSPACE, "LOCATION": str(workspace.folder(name)), "OPTIONS": options})
-    if name.endswith("request"):
-        peer = _start(name.removesuffix("request").rstrip("-") or "node", workspace, stack)
-        return Peer(peer.settings | {"OPTIONS": peer.settings["OPTIONS"] | {"consistency": "request"}}, peer.pids)
-    if name in ("node", "local"):
-        node = stack.enter_context(running_node())
-        location = node.location if name == "node" else f"keyspace+unix://{node.data}/node.sock"
-        return Peer({"BACKEND": KEYSPACE, "LOCATION": location, "OPTIONS": node.options}, (node.pid,))
-    if name in ("cluster", "cluster-local"):
-        cluster = stack.enter_context(running_cluster())
-        local = {"consistency": "session", "replica": str(cluster.followers()[0].data)}
-        settings = {"BACKEND": KEYSPACE, "LOCATION": cluster.location, "OPTIONS": {} if name == "cluster" else local}
-        return Peer(settings, tuple(node.pid for node in cluster.nodes.values()))
+    if name in ("node", "request", "local") or name.startswith("cluster"):
+        return _start_nodes(name, workspace, hosts, stack)
+    host = hosts[0]
     if name == "memcached":
-        server = memcached_server(workspace, name, 256)
+        server = memcached_server(workspace, name, 256, host)
         backend = "django.core.cache.backends.memcached.PyLibMCCache"
-        return Peer({"BACKEND": backend, "LOCATION": f"127.0.0.1:{server.port}"}, (server.process.pid,))
+        return Peer({"BACKEND": backend, "LOCATION": f"{host.address}:{server.port}"}, (server.process.pid,))
     if name in ("redis", "vcache"):
-        server = redis_server(workspace, name)
-        settings = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"redis://127.0.0.1:{server.port}"}
+        server = redis_server(workspace, name, host=host)
+        location = f"redis://{host.address}:{server.port}"
+        settings: dict[str, Any] = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": location}
         if name == "vcache":
             settings |= {"BACKEND": "django_vcache.backend.ValkeyCache", "OPTIONS": {"SERIALIZER": "pickle"}}
         return Peer(settings, (server.process.pid,))
@@ -105,16 +134,18 @@ def _start(name: str, workspace: Workspace, stack: ExitStack) -> Peer:
     return Peer({"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 10**6}})
 
 
-def redis_server(workspace: Workspace, name: str, *flags: str) -> Server:
+def redis_server(workspace: Workspace, name: str, *flags: str, host: Host = LOOPBACK) -> Server:
     """Start a Redis that keeps nothing on disk."""
-    command = ["redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", str(workspace.folder(name)), *flags]
-    return workspace.start_server(name, lambda port: [*command, "--port", str(port)])
+    command = ["redis-server", "--bind", host.address, "--save", "", "--dir", str(workspace.folder(name)), *flags]
+    if host.namespace:
+        command += ["--protected-mode", "no"]  # only the benchmark's own hosts can reach it
+    return workspace.start_server(name, lambda port: [*command, "--port", str(port)], host)
 
 
-def memcached_server(workspace: Workspace, name: str, megabytes: int) -> Server:
+def memcached_server(workspace: Workspace, name: str, megabytes: int, host: Host = LOOPBACK) -> Server:
     """Start a memcached."""
-    command = ["memcached", "-l", "127.0.0.1", "-m", str(megabytes), *(["-u", "nobody"] if os.geteuid() == 0 else [])]
-    return workspace.start_server(name, lambda port: [*command, "-p", str(port)])
+    command = ["memcached", "-l", host.address, "-m", str(megabytes), *(["-u", "nobody"] if os.geteuid() == 0 else [])]
+    return workspace.start_server(name, lambda port: [*command, "-p", str(port)], host)
 
 
 def distribution_version(distribution: str) -> str:

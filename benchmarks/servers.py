@@ -1,7 +1,7 @@
 """A folder for one run of the benchmarks, and the server processes that it starts, waits for and ends.
 
-Every server listens on a free loopback port. What was started here is ended here, by its process object and so by its
-id; nothing else is touched.
+Every server listens on a free port, on loopback or on a host of ``hosts.py``. What was started here is ended here, by its
+process object and so by its id; nothing else is touched.
 """
 
 from __future__ import annotations
@@ -26,6 +26,22 @@ LOG_TAIL_CHARACTERS = 600
 
 class ServerFailed(Exception):
     """A server did not come up; the message has the end of its output."""
+
+
+@dataclass(frozen=True)
+class Host:
+    """Where a server runs: an address, and the path of its network namespace if that is not this process's."""
+
+    address: str
+    namespace: str = ""
+
+    @property
+    def prefix(self) -> list[str]:
+        """The words before a command that runs on this host."""
+        return ["nsenter", f"--net={self.namespace}"] if self.namespace else []
+
+
+LOOPBACK = Host("127.0.0.1")
 
 
 @dataclass(frozen=True)
@@ -68,10 +84,10 @@ class Workspace:
         folder.mkdir(parents=True)
         return folder
 
-    def start_server(self, name: str, command: Callable[[int], Sequence[str]]) -> Server:
+    def start_server(self, name: str, command: Callable[[int], Sequence[str]], host: Host = LOOPBACK) -> Server:
         """Start a server and wait until it accepts connections.
 
-        Arguments: its name, for the log file; a function that makes its command line from a port.
+        Arguments: its name, for the log file; a function that makes its command line from a port; where it runs.
         Returns: the running server.
         Errors: ServerFailed when it ends early or accepts nothing in time.
         """
@@ -82,7 +98,7 @@ class Workspace:
             log = self.path / f"{name}-{attempt}.log"
             with log.open("wb") as output:
                 process = subprocess.Popen(
-                    list(command(port)),
+                    [*host.prefix, *command(port)],
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=subprocess.STDOUT,
@@ -91,7 +107,7 @@ class Workspace:
                 )
             server = Server(name, port, process)
             try:
-                _wait_until_listening(server, log)
+                _wait_until_listening(server, host, log)
             except ServerFailed as error:
                 server.stop()
                 failure = error
@@ -130,11 +146,11 @@ def child_environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(path for path in paths if path)}
 
 
-def _wait_until_listening(server: Server, log: Path) -> None:
+def _wait_until_listening(server: Server, host: Host, log: Path) -> None:
     give_up_at = time.monotonic() + START_TIMEOUT_SECONDS
     while time.monotonic() < give_up_at:
         try:
-            socket.create_connection(("127.0.0.1", server.port), timeout=1).close()
+            socket.create_connection((host.address, server.port), timeout=1).close()
             return
         except OSError:
             pass

@@ -21,7 +21,9 @@ from benchmarks.servers import Workspace
 
 TAGS = [f"shop.product:{number}" for number in range(50)]
 FRAGMENT = data.html(4_000)
-
+INVALIDATIONS = 100
+"""In a turn, each of another tag. The first one after other work takes about three times as long as the rest."""
+TAGS_PER_VALUE = 10
 
 CALLS: Calls = {
     "get": (lambda cache, n: cache.get("plain")[0], 300),
@@ -29,19 +31,22 @@ CALLS: Calls = {
     "get, 50 tags": (lambda cache, n: cache.get("50")[0], 300),
     "set": (lambda cache, n: cache.set("written", FRAGMENT), 100),
     "set, 5 tags": (lambda cache, n: cache.set("written", FRAGMENT, tags=TAGS[:5]), 100),
-    "invalidate a tag of one value": (lambda cache, n: cache.invalidate_tags(f"one{n}"), 1),
-    "invalidate a tag of many values": (lambda cache, n: cache.invalidate_tags(f"many{n}"), 1),
+    "set, a new tag": (lambda cache, n: cache.set("written", FRAGMENT, tags=[f"new{n}"]), 100),
+    "invalidate a tag of one value": (lambda cache, n: cache.invalidate_tags(f"one{n}"), INVALIDATIONS),
+    "invalidate a tag of 1,000 values": (lambda cache, n: cache.invalidate_tags(f"many{n}"), INVALIDATIONS),
 }
 
 
-def fill(cache: Any, rounds: int, many: int) -> None:
+def fill(cache: Any, invalidations: int) -> None:
+    """Store the values that are read, and two tags for each invalidation: one of one value, and one of 1,000."""
     cache.set("plain", FRAGMENT, None)
     for count in (5, 50):
         cache.set(str(count), FRAGMENT, None, tags=TAGS[:count])
-    cache.set("one", 1, None, tags=[f"one{turn}" for turn in range(rounds + 1)])
-    for first in range(0, many, 1_000):
-        values = {f"many{number}": 1 for number in range(first, first + 1_000)}
-        cache.set_many(values, None, tags=[f"many{turn}" for turn in range(rounds + 1)])
+    for first in range(0, invalidations, TAGS_PER_VALUE):
+        numbers = range(first, first + TAGS_PER_VALUE)
+        cache.set(f"one{first}", 1, None, tags=[f"one{number}" for number in numbers])
+        values = {f"many{first}:{place}": 1 for place in range(1_000)}
+        cache.set_many(values, None, tags=[f"many{number}" for number in numbers])
 
 
 def full_hit_ratio(cache: Any, requests: int, tags: int) -> float:
@@ -68,7 +73,7 @@ def main() -> None:
     with Workspace() as workspace, peers.running(names, workspace) as running:
         configure({name: peer.settings for name, peer in running.items()}, workspace.path / "unused.sqlite3")
         for name in names:
-            fill(caches[name], options.rounds, int(100_000 * share))
+            fill(caches[name], (options.rounds + 1) * int(INVALIDATIONS * share))
         found = time_calls(CALLS, running, options.rounds, share)
         ratios = {}
         for count in (0, 5):

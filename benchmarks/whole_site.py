@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import selectors
 import socket
 import statistics
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,9 +29,33 @@ from benchmarks.django_setup import configure
 from benchmarks.figures import percentile
 from benchmarks.servers import Server, ServerFailed, Workspace, used_ns
 
-BACKENDS = "folder,local,request,node,cluster-local,cluster-request,cluster,memcached,vcache,redis"
+BACKENDS = (
+    "folder,local,request,node,cluster-local,cluster-lease-request,cluster-request,cluster,memcached,vcache,redis"
+)
+COLUMNS = ("requests_per_s", "p99_ms", "worker_mb", "processor_us", "server_us")
 CONCURRENCY = 16
 TIMEOUT_S = 60
+
+
+@dataclass(frozen=True)
+class Plan:
+    """How a site is served and loaded.
+
+    Attributes:
+        threads: of each gunicorn worker.
+        concurrency: requests in flight.
+        warm: requests per worker before the first turn. With ``request`` consistency, a worker needs about 800 to fetch the
+            popular keys. Other backends gain little, so they stop after the time of two turns.
+        seconds: the length of a turn.
+    """
+
+    page: str
+    workers: int
+    threads: int
+    concurrency: int
+    warm: int
+    rounds: int
+    seconds: float
 
 
 @dataclass
@@ -36,6 +63,7 @@ class Site:
     """A running web server, and what was measured of it."""
 
     server: Server
+    path: str
     workers: set[int] = field(default_factory=set)
     rates: list[float] = field(default_factory=list)
     latencies_ms: list[float] = field(default_factory=list)
@@ -43,8 +71,8 @@ class Site:
     server_us: list[float] = field(default_factory=list)
 
 
-def serve(kind: str, name: str, peer: peers.Peer, workers: int, workspace: Workspace) -> Site:
-    """Start gunicorn with sync workers, or uvicorn."""
+def serve(kind: str, name: str, peer: peers.Peer, plan: Plan, workspace: Workspace) -> Site:
+    """Start gunicorn or uvicorn."""
 
     def command(port: int) -> list[str]:
         start = [
@@ -53,18 +81,19 @@ def serve(kind: str, name: str, peer: peers.Peer, workers: int, workspace: Works
             sys.executable,
             "-m",
             kind,
-            f"--workers={workers}",
+            f"--workers={plan.workers}",
         ]
         if kind == "gunicorn":
-            return [*start, f"--bind=127.0.0.1:{port}", "--no-control-socket", "benchmarks.site_app:wsgi"]
+            flags = [f"--bind=127.0.0.1:{port}", f"--threads={plan.threads}", "--no-control-socket"]
+            return [*start, *flags, "benchmarks.site_app:wsgi"]
         return [*start, "--host=127.0.0.1", f"--port={port}", "--no-access-log", "benchmarks.site_app:asgi"]
 
-    return Site(workspace.start_server(f"{kind}-{name}", command))
+    return Site(workspace.start_server(f"{kind}-{name}", command), f"/{kind}/{plan.page}")
 
 
-def load(page: str, site: Site, seconds: float) -> list[float]:
-    """Keep :data:`CONCURRENCY` requests in flight for a while. Returns their latencies in milliseconds."""
-    request = f"GET /{page} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode()
+def load(site: Site, concurrency: int, seconds: float, requests: float = math.inf) -> list[float]:
+    """Keep requests in flight until the time is up or enough were answered. Returns their latencies in milliseconds."""
+    request = f"GET {site.path} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n".encode()
     latencies_ms, ends_s = [], time.monotonic() + seconds
     with selectors.DefaultSelector() as selector:
 
@@ -74,7 +103,7 @@ def load(page: str, site: Site, seconds: float) -> list[float]:
             connection.sendall(request)
             selector.register(connection, selectors.EVENT_READ, (connection, began_s, bytearray()))
 
-        for _ in range(CONCURRENCY):
+        for _ in range(concurrency):
             send()
         while selector.get_map():
             ready = selector.select(TIMEOUT_S)
@@ -91,7 +120,7 @@ def load(page: str, site: Site, seconds: float) -> list[float]:
                     raise ServerFailed(f"{site.server.name} answered {bytes(response[:100])!r}")
                 site.workers.add(int(response.rpartition(b"pid=")[2].partition(b";")[0]))
                 latencies_ms.append((time.monotonic() - began_s) * 1000)
-                if time.monotonic() < ends_s:
+                if time.monotonic() < ends_s and len(latencies_ms) < requests:
                     send()
     return latencies_ms
 
@@ -102,33 +131,50 @@ def worker_megabytes(pid: int) -> float:
     return next(int(line.split()[1]) / 1000 for line in lines if line.startswith("Pss:"))
 
 
-def measure(
-    kind: str, running: dict[str, peers.Peer], options: argparse.Namespace, workspace: Workspace
-) -> dict[str, dict[str, float]]:
-    """Return the figures of each backend under one web server."""
-    sites = {name: serve(kind, name, peer, options.workers, workspace) for name, peer in running.items()}
-    page = f"{kind}/{options.page}"
-    for name, site in sites.items():
-        caches[name].set_many(shop.RECORDS if options.page == "shop" else {}, None)
-        caches[name].set_many({"session": data.SESSION, "fragment": data.html(4_000), "count": 0, **data.ROWS}, None)
-        give_up_s = time.monotonic() + TIMEOUT_S
-        while len(site.workers) < options.workers and time.monotonic() < give_up_s:
-            load(page, site, options.seconds / 4)
-        load(page, site, options.seconds)  # fills the workers' read caches
-    for _ in range(options.rounds):
+@contextmanager
+def warm_sites(
+    kind: str, running: dict[str, peers.Peer], plan: Plan, workspace: Workspace
+) -> Iterator[dict[str, Site]]:
+    """Serve a site on each backend, with a filled cache and warm workers, for as long as the block runs."""
+    sites = {name: serve(kind, name, peer, plan, workspace) for name, peer in running.items()}
+    try:
+        for name, site in sites.items():
+            caches[name].set_many(shop.RECORDS if plan.page == "shop" else {}, None)
+            small = {"session": data.SESSION, "fragment": data.html(4_000), "count": 0, **data.ROWS}
+            caches[name].set_many(small, None)
+            # Enough requests that each worker gets some, however few the plan keeps in flight.
+            concurrency, give_up_s = max(plan.concurrency, CONCURRENCY), time.monotonic() + TIMEOUT_S
+            while len(site.workers) < plan.workers and time.monotonic() < give_up_s:
+                load(site, concurrency, plan.seconds / 4)
+            wanted = plan.workers * plan.warm
+            if running[name].settings.get("OPTIONS", {}).get("consistency") != "request":
+                load(site, concurrency, 2 * plan.seconds, wanted)
+            elif len(load(site, concurrency, 2 * TIMEOUT_S, wanted)) < wanted:
+                raise ServerFailed(f"{site.server.name} was not warm within {2 * TIMEOUT_S} s. Lower --warm.")
+        yield sites
+    finally:
+        for site in sites.values():
+            workspace.stop(site.server)
+
+
+def measure(sites: dict[str, Site], running: dict[str, peers.Peer], plan: Plan) -> dict[str, dict[str, float]]:
+    """Load the sites in turns. Returns the figures of each backend."""
+    for _ in range(plan.rounds):
         for name, site in sites.items():
             servers_ns = {pid: used_ns(pid) for pid in running[name].pids}
             pids = (*site.workers, *running[name].pids)
             began_s, began_ns = time.monotonic(), sum(map(used_ns, pids))
-            latencies_ms = load(page, site, options.seconds)
+            latencies_ms = load(site, plan.concurrency, plan.seconds)
             site.rates.append(len(latencies_ms) / (time.monotonic() - began_s))
             site.processor_us.append((sum(map(used_ns, pids)) - began_ns) / len(latencies_ms) / 1000)
             busiest_ns = max((used_ns(pid) - before for pid, before in servers_ns.items()), default=0)
             site.server_us.append(busiest_ns / len(latencies_ms) / 1000)
             site.latencies_ms += latencies_ms
-    found = {
+    return {
         name: {
+            "requests": len(site.latencies_ms),
             "requests_per_s": statistics.median(site.rates),
+            "median_ms": statistics.median(site.latencies_ms),
             "p99_ms": percentile(site.latencies_ms, 0.99),
             "worker_mb": statistics.mean(map(worker_megabytes, site.workers)),
             "processor_us": statistics.median(site.processor_us),
@@ -136,9 +182,15 @@ def measure(
         }
         for name, site in sites.items()
     }
-    for site in sites.values():
-        workspace.stop(site.server)
-    return found
+
+
+def add_arguments(parser: argparse.ArgumentParser, workers: int) -> None:
+    """Add the options that ``network.py`` shares."""
+    parser.add_argument("--workers", type=int, default=workers, help="processes of each site (%(default)s)")
+    parser.add_argument("--warm", type=int, default=1_000, help="requests that warm each worker (%(default)s)")
+    parser.add_argument("--rounds", type=int, default=5, help="turns of each backend (%(default)s)")
+    parser.add_argument("--seconds", type=float, default=1.5, help="length of a turn (%(default)s)")
+    parser.add_argument("--json", type=Path, help="write the figures to this file, too")
 
 
 def main() -> None:
@@ -146,14 +198,15 @@ def main() -> None:
     parser.add_argument("--only", default=BACKENDS, help="these backends (%(default)s)")
     parser.add_argument("--servers", nargs="+", choices=("gunicorn", "uvicorn"), default=["gunicorn", "uvicorn"])
     parser.add_argument("--page", choices=("shop", "small"), default="shop", help="the view (%(default)s)")
-    parser.add_argument("--workers", type=int, default=4, help="processes of each site (%(default)s)")
-    parser.add_argument("--rounds", type=int, default=5, help="turns of each backend (%(default)s)")
-    parser.add_argument("--seconds", type=float, default=1.5, help="length of a turn (%(default)s)")
-    parser.add_argument("--json", type=Path, help="write the figures to this file, too")
+    add_arguments(parser, workers=4)
     options = parser.parse_args()
+    plan = Plan(options.page, options.workers, 1, CONCURRENCY, options.warm, options.rounds, options.seconds)
+    found = {}
     with Workspace() as workspace, peers.running(peers.chosen(parser, options.only), workspace) as running:
         configure({name: peer.settings for name, peer in running.items()}, workspace.path / "unused.sqlite3")
-        found = {kind: measure(kind, running, options, workspace) for kind in options.servers}
+        for kind in options.servers:
+            with warm_sites(kind, running, plan, workspace) as sites:
+                found[kind] = measure(sites, running, plan)
         for name in {"folder", "full"} & set(running):
             caches[name].shutdown()
     for kind, rows in found.items():
@@ -161,7 +214,7 @@ def main() -> None:
             f"\n| {kind} | Requests/s | p99, ms | MB per worker | All processes, µs | Busiest server, µs |\n|---|{'---:|' * 5}"
         )
         for name, row in rows.items():
-            print(f"| {peers.TITLES[name]} | {' | '.join(f'{figure:,.0f}' for figure in row.values())} |")
+            print(f"| {peers.TITLES[name]} | {' | '.join(f'{row[column]:,.0f}' for column in COLUMNS)} |")
     if options.json:
         options.json.write_text(json.dumps(found, indent=1))
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -11,9 +14,10 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import chart
+from benchmarks import chart, hosts
 
 FOLDER = Path(__file__).resolve().parents[2] / "benchmarks"
+SHORT = ("--workers=1", "--warm=10", "--seconds=0.1")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="they read Linux's process clocks")]
 
 
@@ -32,6 +36,11 @@ def test_calls_and_their_chart(tmp_path: Path) -> None:
     assert f"{found['incr']['node']:,.0f}" in texts
 
 
+def test_async_calls(tmp_path: Path) -> None:
+    found = run("calls.py", tmp_path, "--quick", "--async", "--only=folder")
+    assert found["aincr"]["folder"] > 0
+
+
 def test_checkpoints(tmp_path: Path) -> None:
     found = run("checkpoints.py", tmp_path, "--writes=20")
     assert all(us > 0 for row in found.values() for us, _ in row.values())
@@ -43,5 +52,27 @@ def test_tags(tmp_path: Path) -> None:
 
 
 def test_a_whole_site(tmp_path: Path) -> None:
-    found = run("whole_site.py", tmp_path, "--only=request", "--servers=gunicorn", "--workers=1", "--seconds=0.1")
+    found = run("whole_site.py", tmp_path, "--only=request", "--servers=gunicorn", *SHORT)
     assert min(found["gunicorn"]["request"].values()) > 0
+
+
+@pytest.mark.exhaustive
+def test_a_site_across_a_network(tmp_path: Path) -> None:
+    if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "tc", "nsenter", "unshare", "vde_switch", "wirefilter"))):
+        pytest.skip("needs root, iproute2, vde-switch and vde-wirefilter")
+    if subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
+        pytest.skip("this machine allows no network namespaces")
+    devices, names = socket.if_nameindex(), ("node", "cluster-lease-request")
+    found = run("network.py", tmp_path, f"--only={','.join(names)}", "--clients=4", *SHORT)
+    assert all(min(found[phase][name].values()) > 0 for phase in ("few clients", "many clients") for name in names)
+    # Load can only lengthen it. Without the delay it would be a tenth.
+    assert found["round trip"]["idle"]["median_ms"] > 0.5
+    assert socket.if_nameindex() == devices
+
+
+def test_the_network_names_what_it_lacks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    for user, remedy in ((1000, "with sudo"), (0, "apt-get install iproute2 util-linux")):
+        monkeypatch.setattr(os, "geteuid", lambda user=user: user)
+        with pytest.raises(hosts.NoNetwork, match=remedy), hosts.running(2, tmp_path):
+            pass
