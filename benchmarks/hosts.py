@@ -67,7 +67,7 @@ class Network:
         """Move this thread into a new namespace, which an open descriptor keeps alive."""
         if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
             reason = os.strerror(ctypes.get_errno())
-            raise NoNetwork(f"Cannot create a network namespace: {reason}. Use a virtual machine, not a container.")
+            raise NoNetwork(f"Cannot create a network namespace: {reason}. It takes the capability CAP_SYS_ADMIN.")
         descriptor = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         self._stack.callback(os.close, descriptor)
         host = Host(address, f"/proc/{os.getpid()}/fd/{descriptor}")

@@ -106,13 +106,13 @@ class Workspace:
                     env=child_environment(),
                 )
             server = Server(name, port, process)
+            self._servers.append(server)  # before the wait, which may be interrupted
             try:
                 _wait_until_listening(server, host, log)
             except ServerFailed as error:
-                server.stop()
+                self.stop(server)
                 failure = error
             else:
-                self._servers.append(server)
                 return server
         raise failure
 

@@ -14,7 +14,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import chart, hosts
+from benchmarks import chart, hosts, servers
 
 FOLDER = Path(__file__).resolve().parents[2] / "benchmarks"
 SHORT = ("--workers=1", "--warm=10", "--seconds=0.1")
@@ -68,6 +68,19 @@ def test_a_site_across_a_network(tmp_path: Path) -> None:
     # Load can only lengthen it. Without the delay it would be a tenth.
     assert found["round trip"]["idle"]["median_ms"] > 0.5
     assert socket.if_nameindex() == devices
+
+
+def test_an_interrupted_start_leaves_no_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+
+    def interrupt(server: servers.Server, *_: object) -> None:
+        started.append(server.process)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(servers, "_wait_until_listening", interrupt)
+    with pytest.raises(KeyboardInterrupt), servers.Workspace() as workspace:
+        workspace.start_server("sleeper", lambda port: ["sleep", "30"])
+    assert started[0].poll() is not None
 
 
 def test_the_network_names_what_it_lacks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
