@@ -139,7 +139,9 @@ def warm_sites(
     sites = {name: serve(kind, name, peer, plan, workspace) for name, peer in running.items()}
     try:
         for name, site in sites.items():
-            caches[name].set_many(shop.RECORDS if plan.page == "shop" else {}, None)
+            # In portions: across a network, one call with all records can run out of time.
+            for keys in data.chunks(list(shop.RECORDS) if plan.page == "shop" else [], 100):
+                caches[name].set_many({key: shop.RECORDS[key] for key in keys}, None)
             small = {"session": data.SESSION, "fragment": data.html(4_000), "count": 0, **data.ROWS}
             caches[name].set_many(small, None)
             # Enough requests that each worker gets some, however few the plan keeps in flight.
