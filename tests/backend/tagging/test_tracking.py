@@ -176,6 +176,21 @@ def test_a_fragment_depends_on_a_cached_value_that_its_view_has_read(shop: Any) 
     assert render() == str(count + 1)
 
 
+@pytest.mark.parametrize("options", [{}, {"lock": True}, {"stale_timeout": 60}], ids=str)
+def test_a_queryset_that_runs_only_when_it_is_pickled_is_tracked(options: dict[str, Any]) -> None:
+    tags.track(ContentType)
+    memoized = cache.memoize(prefix="labels", **options)(ContentType.objects.all)
+    for name in "ab":
+        ContentType.objects.create(model=name)
+        found = [
+            cache.get_or_set("called", ContentType.objects.all, **options),
+            cache.get_or_set("given", ContentType.objects.all(), **options),
+            memoized(),
+        ]
+        assert list(map(len, found)) == [ContentType.objects.count()] * 3
+    assert cache.tags_of("called") == cache.tags_of("given") == ["contenttypes.contenttype"]
+
+
 def test_async_queries_and_other_threads_are_tracked(shop: Any) -> None:
     def write() -> None:
         with closing(connections["default"]):
