@@ -16,10 +16,10 @@ tracked_tags: Final[set[str]] = set()
 _QUOTED: Final = r'"[^"]*"|`[^`]*`'
 _NAME: Final = rf"(?:{_QUOTED}|[\w$]+)"
 _TARGET: Final = rf"(?:only\s+)?(?:{_NAME}\s*\.\s*)*(?P<table>(?>{_NAME}))"
-_NOT_CODE: Final = re.compile(rf"({_QUOTED})|'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_NOT_CODE: Final = re.compile(rf"({_QUOTED})|(')[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
 _WORD: Final = re.compile(r"(?:order|group)\s+by\b|\w+")  # tables are often named "order" and "group"
 _INSERT: Final = re.compile(rf"insert\s+(?:ignore\s+|or\s+ignore\s+)?into\s*{_TARGET}")
-_UPDATE: Final = re.compile(rf"update\s*{_TARGET}\s*(?:(?:as\s+)?{_NAME}\s+)?set\b")
+_UPDATE: Final = re.compile(rf"update\s*(?!ignore\b|low_priority\b){_TARGET}\s*(?:(?:as\s+)?{_NAME}\s+)?set\b")
 _DELETE: Final = re.compile(rf"delete\s+from\s*{_TARGET}(?!\s*,)")
 _QUERY: Final = re.compile(r"[\s(]*(?:select|with|values|table|explain|declare|show|pragma|set|lock)\b")
 _CHANGE: Final = re.compile(
@@ -75,7 +75,7 @@ class Scanner:
         if not named:
             return Access(frozenset())
         tags = _union(table.tags for table in named)
-        code = _NOT_CODE.sub(lambda found: found[1] or " ", text) if re.search(r"'|--|/\*", text) else text
+        code = _NOT_CODE.sub(r"\1\2 ", text) if re.search(r"'|--|/\*", text) else text
         statements = [part.strip() for part in code.split(";") if part.strip()]
         if all(map(_only_reads, statements)):
             return Access(tags)

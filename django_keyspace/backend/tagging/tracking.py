@@ -61,7 +61,7 @@ class Tracker:
         self._tracks_all |= not wanted
         self._included |= wanted
         self._excluded |= unwanted
-        for registry in {apps, *(each._meta.apps for each in wanted if isinstance(each, type))}:
+        for registry in {apps, *(each._meta.apps for each in wanted if _has_table(each))}:
             self._models.update(model for app in registry.all_models.values() for model in app.values())
         self._update()
         class_prepared.connect(self._add_late_model)
@@ -229,7 +229,7 @@ def _is_busy(model: type) -> bool:
 
 
 def _is_last_login(field: Any) -> bool:
-    return field.name == "last_login" and field.model._meta.label_lower == settings.AUTH_USER_MODEL.lower()
+    return str(field).lower() == f"{settings.AUTH_USER_MODEL.lower()}.last_login"
 
 
 def _is_left_to_database(on_delete: object) -> bool:

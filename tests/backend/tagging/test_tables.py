@@ -52,6 +52,8 @@ def test_statements_that_invalidate_nothing(sql: str, reads: str) -> None:
         ("DELETE FROM `item` WHERE id IN (SELECT id FROM item_topics)", "t", "i"),
         ("DELETE FROM shelf", "", "o"),
         ("UPDATE shelf SET n = 1", "", ""),
+        ("UPDATE IGNORE item SET n = 1", "i", "i"),
+        ("DELETE FROM 'item' WHERE n = 1", "i", "i"),
         ("UPDATE visit, item SET item.n = 1", "i", "i"),
         ("UPDATE visit JOIN item ON true SET item.n = 1", "i", "i"),
         ("DELETE FROM visit, item USING visit JOIN item", "i", "i"),
