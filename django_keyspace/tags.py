@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection
-from typing import Any, Self, TypeVar
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from typing import Any, Final, Self, TypeVar
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponseBase
 
 from django_keyspace.aliases import keyspace_aliases, keyspace_cache
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations, transactions
-from django_keyspace.backend.tagging.computations import Computation, depends_on
+from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, StoreId, Usage, depends_on
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.backend.tagging.registry import Registry, connect_first, is_key_value_model
-from django_keyspace.backend.tagging.tagger import Tagger, invalidate_in
+from django_keyspace.backend.tagging.tagger import Aliases, Tagger
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.backend.waiting_steps import Waiting
+from django_keyspace.conf import REQUEST
+from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store.tag_records import TAGS_MAX
 
 __all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register", "track"]
 
 logger = logging.getLogger("django_keyspace.backend")
+
+_PATHS_MAX: Final = 10_000
+_ALIAS_ERRORS: Final = (KeyspaceError, ImproperlyConfigured, ImportError)
 
 ModelClass = TypeVar("ModelClass", bound=type)
 
@@ -33,13 +39,12 @@ computations.note_use()
 class computation:
     """Marks where a computation starts, for tasks and commands: ``with tags.computation():``, or ``async with``.
 
-    A tagged value is not stored if one of its tags was invalidated since the start of the outermost computation.
+    A tagged value is not stored if one of its tags was invalidated since the start of the outermost computation. In a task
+    that has outlived its request, this block starts anew.
     """
 
     def __enter__(self) -> Self:
-        computations.note_use()
-        self._computation = Computation()
-        for cache in _caches():
+        for cache in self._begin():
             Waiting(cache)._run(Tagger(cache).read_start(self._computation))
         self._computation.__enter__()
         return self
@@ -48,15 +53,50 @@ class computation:
         self._computation.__exit__()
 
     async def __aenter__(self) -> Self:
-        computations.note_use()
-        self._computation = Computation()
-        for cache in _caches():
+        for cache in self._begin():
             await Waiting(cache)._arun(Tagger(cache).read_start(self._computation))
         self._computation.__enter__()
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         self.__exit__()
+
+    def _begin(self, usage: Usage | None = None) -> Iterator[KeyspaceCache]:
+        """Create the computation, and yield a cache for each store whose start is to be read."""
+        computations.note_use()
+        self._computation = Computation(marks_start=True, usage=usage)
+        stores: dict[StoreId, KeyspaceCache] = {}
+        for cache in _caches()[0]:  # an alias with invalid settings raises where it is used
+            stores.setdefault(cache._alias_state.store_id, cache)
+        # A later start would make an alias of the level "request" ask its node again.
+        yield from sorted(stores.values(), key=lambda cache: cache._alias_state.config.consistency == REQUEST)
+
+
+class _Request(computation):
+    """A request's computation. It asks no node if it is unlikely to store a tagged value, and then stores none there.
+
+    Arguments:
+        usage: the record of the request's path.
+        failing: the stores whose latest start could not be read.
+    """
+
+    def __init__(self, usage: Usage, failing: set[StoreId]) -> None:
+        self._usage, self._failing = usage, failing
+
+    def __exit__(self, *exception: object) -> None:
+        self._usage.has_finished = True
+        super().__exit__()
+
+    def _begin(self, usage: Usage | None = None) -> Iterator[KeyspaceCache]:
+        usage = self._usage
+        for cache in super()._begin(usage):
+            store, starts = cache._alias_state.store_id, self._computation.starts
+            is_needless = not usage.has_tagged_values and (usage.has_finished or store in self._failing)
+            if is_needless and cache._alias_state.config.is_remote:
+                starts[store] = UNKNOWN_START
+            else:
+                yield cache
+                (self._failing.add if starts.get(store) == UNKNOWN_START else self._failing.discard)(store)
 
 
 class TagMiddleware:
@@ -67,6 +107,8 @@ class TagMiddleware:
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self.get_response = get_response
+        self._paths: dict[int, Usage] = {}
+        self._failing: set[StoreId] = set()
         self._is_async = iscoroutinefunction(get_response)
         if self._is_async:
             markcoroutinefunction(self)
@@ -74,25 +116,32 @@ class TagMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         if self._is_async:
             return self._acall(request)
-        with computation():
+        with self._computation_of(request):
             response: HttpResponseBase = self.get_response(request)
         return response
 
     async def _acall(self, request: HttpRequest) -> HttpResponseBase:
-        async with computation():
+        async with self._computation_of(request):
             response: HttpResponseBase = await self.get_response(request)
         return response
+
+    def _computation_of(self, request: HttpRequest) -> computation:
+        if len(self._paths) >= _PATHS_MAX:
+            self._paths.clear()
+        return _Request(self._paths.setdefault(hash((request.method, request.path)), Usage()), self._failing)
 
 
 def invalidate(*tags: object) -> bool:
     """Invalidate tags in every evictable alias. See ``KeyspaceCache.invalidate_tags``.
 
     Raises:
-        KeyspaceError: a store is unreachable. The other aliases were invalidated, and this process keeps retrying.
+        KeyspaceError: an alias has failed. The others were invalidated, and after an outage this process keeps retrying.
+        NotSupported: a transaction with autocommit off is open.
     """
+    connections = transactions.open_transactions()  # first, because a queryset among the tags may begin one
     names = names_of(tags)
-    computations.defer_until_commit(names, transactions.open_transactions(), _invalidate_or_log)
-    return invalidate_in(_caches(), names)
+    computations.defer_until_commit(names, connections, _invalidate_or_log)
+    return _invalidate(names)
 
 
 async def ainvalidate(*tags: object) -> bool:
@@ -136,6 +185,8 @@ def register(model: ModelClass, /, *more: type) -> ModelClass:
 
 
 def _changed(names: Collection[str], connection: Any) -> None:
+    if connection is not None:
+        transactions.require_autocommit(connection)
     is_deferred = connection is not None and transactions.in_transaction(connection)
     if is_deferred:
         computations.defer_until_commit(names, [connection], _invalidate_or_log)
@@ -144,15 +195,33 @@ def _changed(names: Collection[str], connection: Any) -> None:
 
 
 def _invalidate_or_log(names: Collection[str]) -> None:
-    """The change is committed, so an outage of the cache must not fail it."""
+    """The change is committed, so a failure of the cache must not fail it."""
     try:
-        invalidate_in(_caches(), names)
+        _invalidate(names)
     except OUTAGES as error:
         logger.error("Tags could not be invalidated. This process keeps retrying: %s", error)
+    except _ALIAS_ERRORS as error:
+        logger.error("Tags could not be invalidated in an alias: %s", error)
 
 
-def _caches() -> list[KeyspaceCache]:
-    return [cache for cache in map(keyspace_cache, keyspace_aliases()) if cache._alias_state.config.evictable]
+def _invalidate(names: Collection[str]) -> bool:
+    caches, errors = _caches()
+    is_done = Aliases(caches)(names)
+    for error in errors:
+        raise error
+    return is_done
+
+
+def _caches() -> tuple[list[KeyspaceCache], list[Exception]]:
+    """Return the evictable aliases, and the errors of those with invalid settings."""
+    caches, errors = list[KeyspaceCache](), list[Exception]()
+    for alias in keyspace_aliases():
+        try:
+            if (cache := keyspace_cache(alias))._alias_state.config.evictable:
+                caches.append(cache)
+        except _ALIAS_ERRORS as error:
+            errors.append(error)
+    return caches, errors
 
 
 _registry = Registry(_changed)

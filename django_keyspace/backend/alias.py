@@ -157,6 +157,13 @@ def alias_state_for(config: Config) -> AliasState:
     return _runtimes.get(config) or _runtimes.setdefault(config, AliasState(config))
 
 
+def states_at_level_request() -> list[AliasState]:
+    """Return the states of the aliases that may answer a request's reads from memory."""
+    return [
+        state for state in list(_runtimes.values()) if state.config.is_remote and state.config.consistency == REQUEST
+    ]
+
+
 def forget_alias_states() -> None:
     """Forget every alias, so that the next backend object creates new state. For tests and for changed settings."""
     _by_identity.clear()

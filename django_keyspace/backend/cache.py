@@ -249,7 +249,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
                     return value
         self._counters.misses += 1
         if type(key) is str and key.startswith(FRAGMENT_PREFIX):
-            computations.open_fragment(key)
+            Tagger(self).open_fragment(key)
         return default
 
     def _remote_record(self, key: Any, full: bytes) -> bytes | None:
@@ -343,7 +343,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             timeout: seconds, a timedelta, or None for no expiry.
             nx: store only if the key is missing.
             xx: store only if the key exists.
-            tags: what the value depends on: see :meth:`invalidate_tags`.
+            tags: what the value depends on, besides what the running computation has read: see :meth:`invalidate_tags`.
         Returns:
             True if it was stored. For a ``TemplateResponse``, None unless ``nx`` or ``xx`` is given.
         """
@@ -755,6 +755,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             tags: text, saved model instances, model classes, or iterables of these.
         Returns:
             True; False if ``on_error="miss"`` has postponed it.
+        Raises:
+            NotSupported: the alias is not evictable, or a transaction with autocommit off is open.
         """
         return (yield from Tagger(self).invalidate(tags))
 

@@ -45,6 +45,9 @@ class CacheCore(Protocol):
     def _asend_operation(self) -> Callable[..., Awaitable[Any]]:
         """Async version of :attr:`_send_operation`."""
 
+    def _send_step(self, call: Call) -> Any:
+        """Like :attr:`_send_operation`, for a call as one tuple."""
+
     def _key(self, key: Any, version: Any) -> bytes:
         """Return the stored key."""
 

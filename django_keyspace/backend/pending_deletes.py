@@ -11,7 +11,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from time import monotonic, sleep
@@ -48,6 +49,8 @@ logger = logging.getLogger("django_keyspace.backend")
 
 DELETES_MAX: Final = 100_000
 """How many keys, prefixes and patterns a process remembers for each alias."""
+EVERY_TAG: Final = ""
+"""No tag has this name. It replaces the names beyond that limit."""
 RETRY_S: Final = 0.5
 _PATIENCE_S: Final = 0.25
 """Calls that use affected keys wait until the deletes have run this long. Then the store counts as unreachable."""
@@ -62,6 +65,8 @@ _READS: Final = DATA_READS & BY_KEY
 _WITHOUT_RECORDS: Final = frozenset(
     name for name, row in OPERATIONS.items() if row.kind == "read" and not row.parameters
 )
+
+_Invalidate = Callable[[Collection[str]], object]
 
 
 @dataclass(eq=False)
@@ -172,6 +177,7 @@ class InvalidatingEngine(EffectRunner):
         self._keys: dict[bytes, _Failure] = {}
         self._ranges: dict[Call, _Failure] = {}
         self._releases: dict[Call, int] = {}
+        self._repeats: dict[tuple[_Invalidate, str], None] = {}
         self._clear: Call = ("clear", config.database, False)
         self._claims: dict[int, ref[_Claim]] = {}
         self._is_backlog_long = False
@@ -231,6 +237,13 @@ class InvalidatingEngine(EffectRunner):
             self._releases[release] = _RELEASE_ATTEMPTS
         self._start_thread()
 
+    def repeat_later(self, invalidate: _Invalidate, names: Collection[str]) -> None:
+        """Schedule an invalidation of tags in several aliases, for the time when this one is back."""
+        self._check_fork()
+        for name in names:
+            self._repeats[invalidate, name if len(self._repeats) < DELETES_MAX else EVERY_TAG] = None
+        self._start_thread()
+
     def _failure(self, error: KeyspaceError | None) -> _Failure:
         now_ms = boot_ms()
         failure = _Failure(min(now_ms, getattr(error, "_began_ms", now_ms) + _IN_TRANSIT_MS))
@@ -248,7 +261,7 @@ class InvalidatingEngine(EffectRunner):
         self._log.log(logging.ERROR, (), message)
 
     def _has_work(self) -> bool:
-        return bool(self._keys or self._ranges or self._tags or self._releases)
+        return bool(self._keys or self._ranges or self._tags or self._releases or self._repeats)
 
     def _start_thread(self) -> None:
         if self._has_work() and (self._retrying is None or not self._retrying.is_alive()):
@@ -259,7 +272,7 @@ class InvalidatingEngine(EffectRunner):
     def _check_fork(self) -> None:
         if self._pid != process_id():  # the parent sends its own deletes
             self._pid, self._keys, self._ranges, self._tags, self._releases = process_id(), {}, {}, {}, {}
-            self._is_backlog_long = False
+            self._repeats, self._is_backlog_long = {}, False
 
     # ------------------------------------------------------------------------------------------- sending
 
@@ -368,6 +381,16 @@ class InvalidatingEngine(EffectRunner):
             else:
                 self._releases[release] = attempts - 1
 
+    def _repeat_invalidations(self) -> None:
+        """An invalidation that meets an outage schedules itself again."""
+        names = defaultdict[_Invalidate, list[str]](list)
+        for invalidate, name in list(self._repeats):
+            self._repeats.pop((invalidate, name), None)
+            names[invalidate].append(name)
+        for invalidate in names:
+            with contextlib.suppress(KeyspaceError):
+                invalidate(names[invalidate])
+
 
 def _retry(reference: ref[InvalidatingEngine]) -> None:
     """Retry the pending deletes of an engine until none is left, or until the engine is no longer used."""
@@ -380,6 +403,7 @@ def _retry(reference: ref[InvalidatingEngine]) -> None:
             engine._remote.allow_probe()
         with contextlib.suppress(KeyspaceError):
             engine._run(engine._flush(_PATIENCE_S))
+            engine._repeat_invalidations()
             engine._run(engine._release_leases())
         del engine
 

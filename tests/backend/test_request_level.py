@@ -336,6 +336,19 @@ def test_a_page_does_not_keep_a_fragment_that_was_invalidated_during_its_request
     assert "old" not in cache.get_many(["page", "fragment"]).values()
 
 
+@pytest.mark.parametrize("level", ["safe", "request"])
+def test_another_alias_does_not_keep_a_fragment_that_this_request_holds(address: str, level: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    pages = KeyspaceCache(address, {"OPTIONS": {"consistency": level}})
+    computations.note_use()
+    other.get_or_set("fragment", "old", tags="t")
+    begin_request()
+    assert cache.get("fragment") == "old"
+    other.invalidate_tags("t")
+    pages.get_or_set("page", lambda: cache.get("fragment"))
+    assert other.get("page") != "old"
+
+
 def test_locks_and_conditional_writes_stay_safe(address: str) -> None:
     (cache, _), other = connect(address), OtherProcess(address)
     assert cache.get_many(["k", "lock:job"]) == {}

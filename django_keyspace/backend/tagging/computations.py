@@ -1,26 +1,36 @@
 """Collects the tags of whatever is being computed: a request, a ``get_or_set``, a template fragment.
 
 Computations nest, and follow the context into threads and tasks. A tag that is added to one belongs to all that enclose
-it.
+it. A computation stays in force for the threads and tasks that outlive its block, since they may hold data that it has read.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from time import monotonic
 from typing import Any, Final, Self
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging.names import dependency_names
 from django_keyspace.backend.tagging.tables import tracked_tags
-from django_keyspace.backend.tagging.transactions import DeferredInvalidation, Invalidate, defer, open_invalidations
+from django_keyspace.backend.tagging.transactions import (
+    DeferredInvalidation,
+    Invalidate,
+    defer,
+    has_manual_transaction,
+    open_invalidations,
+)
 from django_keyspace.store.tag_records import TAGS_MAX, tag_names
 
 PAGE_PREFIX: Final = "views.decorators.cache.cache_page."
 FRAGMENT_PREFIX: Final = "template.cache."
 UNKNOWN_START: Final = b""
 _DEPTH_MAX: Final = 100
+_OUTLIVED_WARNING_S: Final = 60
 
 StoreId = tuple[str, int]
 """A location and a database."""
@@ -28,6 +38,7 @@ StoreId = tuple[str, int]
 _current: Final[ContextVar[Computation | None]] = ContextVar("django_keyspace_computation", default=None)
 current: Final = _current.get
 _is_in_use = False
+_log: Final = RateLimitedLog(logging.getLogger("django_keyspace.backend"))
 
 
 @dataclass(frozen=True)
@@ -45,28 +56,55 @@ class Dependencies:
     start: bytes | None
 
 
+@dataclass
+class Usage:
+    """What the requests for one path have done so far."""
+
+    has_finished: bool = False
+    has_tagged_values: bool = False
+
+
 class Computation:
     """A block in which tags are collected.
 
     Arguments:
         required: the tags that the caller has declared for the result.
         fragment: the key of the template fragment that is being rendered.
+        marks_start: the block reads all its data itself, so it needs no start from a computation that has ended.
+        usage: for a request, the record of its path.
 
     Attributes:
-        names: the tags so far.
+        names: the tags of what was read so far.
+        written: the tags that were given to ``set`` and its kin. The result gets them, but the next tagged ``set`` does not.
         starts: each store's invalidation log, as it was before the computation read any data.
         is_storing: the next writes store the computation's result.
         invalidations: the pending invalidations of transactions whose uncommitted data the computation may have read.
     """
 
-    __slots__ = ("_is_over", "_parent", "_required", "fragment", "invalidations", "is_storing", "names", "starts")
+    __slots__ = (
+        "_ended_s", "_is_first", "_parent", "_required", "_usage", "fragment", "invalidations", "is_storing", "names", "starts",
+        "written",
+    )  # fmt: skip
 
-    def __init__(self, required: Collection[str] = (), fragment: str | None = None) -> None:
-        self._parent = current()
+    def __init__(
+        self,
+        required: Collection[str] = (),
+        fragment: str | None = None,
+        *,
+        marks_start: bool = False,
+        usage: Usage | None = None,
+    ) -> None:
+        outer = _innermost_block() if marks_start else None
+        self._is_first = outer is not None and outer._ended_s is not None
+        # A server may leak a request's context into the next request of the connection.
+        self._parent: Computation | None = None if usage and self._is_first else current()
+        self._usage: Usage | None = usage or (self._parent._usage if self._parent else None)
         self._required = required
-        self._is_over = self.is_storing = False
+        self._ended_s: float | None = None
+        self.is_storing = False
         self.fragment = fragment
         self.names: set[str] = set()
+        self.written: set[str] = set()
         self.starts: dict[StoreId, bytes] = {}
         self.invalidations: set[DeferredInvalidation] = set(open_invalidations())
 
@@ -75,8 +113,21 @@ class Computation:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._is_over = True  # for tasks that outlive the block
+        self._ended_s = monotonic()
         _current.set(self._parent)
+
+    def start_in(self, store: StoreId) -> bytes | None:
+        """Return the earliest start that applies to this computation in a store, or None."""
+        starts = [each.starts[store] for each in self._since_start() if store in each.starts]
+        return starts[-1] if starts else None
+
+    def _since_start(self) -> Iterator[Computation]:
+        """Yield this computation, and the enclosing ones whose data it may use. Other fragments may have failed long ago."""
+        computation: Computation | None = self
+        while computation is not None:
+            if computation is self or computation.fragment is None:
+                yield computation
+            computation = None if computation._is_first else computation._parent
 
     def has_required_tags(self) -> bool:
         """Return whether the value that was just read has the declared tags. An earlier release of the site stored none."""
@@ -84,7 +135,7 @@ class Computation:
 
     def begin(self) -> None:
         """Forget the tags of an old value, and start with the declared ones."""
-        self.names = set()
+        self.names, self.written = set(), set()
         add(self._required)
 
     @contextmanager
@@ -99,12 +150,15 @@ class Computation:
 
 
 def enclosing() -> Iterator[Computation]:
-    """Yield the running computations, from the innermost outwards."""
+    """Yield the computations of this context, from the innermost outwards."""
     computation = current()
     while computation is not None:
-        if not computation._is_over:
-            yield computation
+        yield computation
         computation = computation._parent
+
+
+def _innermost_block() -> Computation | None:
+    return next((each for each in enclosing() if each.fragment is None), None)
 
 
 def note_use() -> None:
@@ -146,8 +200,10 @@ def accept_hit(record: bytes) -> bool:
     Returns False if this thread's open transaction has outdated it.
     """
     note_use()
-    pending = open_invalidations()
-    if pending or current() is not None:
+    pending, computation = open_invalidations(), current()
+    if computation is not None and computation._usage is not None:
+        computation._usage.has_tagged_values = True
+    if pending or computation is not None:
         names = tag_names(record)
         if any(not invalidation.names.isdisjoint(names) for invalidation in pending):
             return False
@@ -160,17 +216,22 @@ def defer_until_commit(names: Collection[str], connections: Iterable[Any], inval
     for connection in connections:
         invalidation = defer(connection, names, invalidate)
         for computation in enclosing():
+            if (
+                computation._ended_s is not None and invalidation not in computation.invalidations
+            ):  # a task may run for days
+                computation.invalidations -= {each for each in list(computation.invalidations) if each.is_committed()}
             computation.invalidations.add(invalidation)
 
 
-def open_fragment(key: str) -> None:
+def open_fragment(key: str) -> Computation:
     """Collect tags for ``{% cache %}``, which renders its fragment between a miss and a ``set``."""
     fragment = Computation(fragment=key)
     # A view loads rows and a fragment renders them, so the fragment depends on the tables that were read so far.
     fragment.names.update(*(outer.names & tracked_tags for outer in enclosing()))
     if sum(1 for _ in enclosing()) >= _DEPTH_MAX:  # fragments whose rendering failed were never closed
-        fragment._parent = next((outer for outer in enclosing() if outer.fragment is None), None)
+        fragment._parent = _innermost_block()
     _current.set(fragment)
+    return fragment
 
 
 def inherits_tags(key: object) -> bool:
@@ -181,26 +242,51 @@ def inherits_tags(key: object) -> bool:
     return type(key) is str and key.startswith((PAGE_PREFIX, FRAGMENT_PREFIX))
 
 
-def start_of(store: StoreId) -> bytes | None:
-    """Return the start of the outermost computation that has one for a store."""
-    starts = [computation.starts[store] for computation in enclosing() if store in computation.starts]
-    return starts[-1] if starts else None
-
-
-def dependencies(key: object, tags: Collection[str], key_prefix: str, store: StoreId) -> Dependencies | None:
+def dependencies(key: object, tags: Collection[str] | None, key_prefix: str, store: StoreId) -> Dependencies | None:
     """Return what a value that is stored now depends on, or None if it has no tags. Closes the key's fragment."""
-    running, names = list(enclosing()), set(tags)
-    add(tags)
-    fragment = next((each for each in running if each.fragment is not None and each.fragment == key), None)
-    while running and running[-1].fragment is not None and running[-1] is not fragment:
-        running.pop()  # it may have failed to render long ago
+    running, names = list(enclosing()), set(tags or ())
+    for computation in running:
+        if len(computation.written) <= TAGS_MAX:
+            computation.written |= names
+    blocks = [each for each in running if each.fragment is None]  # other fragments may have failed to render long ago
+    owner = fragment = next((each for each in running if each.fragment is not None and each.fragment == key), None)
     if fragment is not None:
         _current.set(fragment._parent)
-        names |= fragment.names
-    elif running and inherits_tags(key):
-        names |= running[0 if running[0].is_storing else -1].names
+    elif blocks and inherits_tags(key):
+        owner = running[0] if running[0].is_storing else blocks[-1]
+    if owner is not None:
+        names |= owner.names | owner.written
+        add(names)
+    elif blocks and tags is not None:
+        names |= blocks[0].names
     if not names:
         return None
-    seen = [invalidation for computation in running for invalidation in computation.invalidations]
-    is_committed = not open_invalidations() and all(invalidation.is_committed() for invalidation in seen)
-    return Dependencies(names, key_prefix, start_of(store) if is_committed else UNKNOWN_START)
+    innermost = fragment or next(iter(blocks), None)
+    if innermost is not None and innermost._usage is not None:
+        innermost._usage.has_tagged_values = True
+    if not _is_committed(innermost):
+        return Dependencies(names, key_prefix, UNKNOWN_START)
+    return Dependencies(names, key_prefix, None if innermost is None else _start_of(innermost, store))
+
+
+def _is_committed(innermost: Computation | None) -> bool:
+    """Return whether a value that is stored now cannot hold uncommitted changes."""
+    if has_manual_transaction():
+        message = "Tagged values are not cached in a transaction with autocommit off. Use transaction.atomic() instead."
+        _log.log(logging.WARNING, ("manual",), message)
+        return False
+    computations = innermost._since_start() if innermost else ()
+    return not open_invalidations() and all(
+        invalidation.is_committed() for each in computations for invalidation in list(each.invalidations)
+    )
+
+
+def _start_of(innermost: Computation, store: StoreId) -> bytes | None:
+    *_, first = innermost._since_start()
+    if first._ended_s is not None and monotonic() - first._ended_s > _OUTLIVED_WARNING_S:
+        message = (
+            "A task or thread has long outlived the request or computation that started it. Its values are not cached if "
+            "their tags were invalidated since then. Run each of its jobs in tags.computation()."
+        )
+        _log.log(logging.WARNING, ("outlived",), message)
+    return innermost.start_in(store)

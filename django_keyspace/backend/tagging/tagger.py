@@ -6,19 +6,22 @@ import contextlib
 import logging
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from types import MethodType
 from typing import TYPE_CHECKING
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace.backend import running_requests
+from django_keyspace.backend.alias import states_at_level_request
 from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.pending_deletes import EVERY_TAG
 from django_keyspace.backend.tagging import computations, tag_store, transactions
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, Dependencies
 from django_keyspace.backend.tagging.names import dependency_names, names_of
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotSupported
 from django_keyspace.operations import Call
-from django_keyspace.operations.steps import Steps
-from django_keyspace.store.tag_records import TAGS_MAX, tag_key
+from django_keyspace.operations.range_scans import delete_range
+from django_keyspace.operations.steps import Steps, run_steps
+from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGS_MAX, tag_key
 
 if TYPE_CHECKING:
     from django_keyspace.backend.interface import CacheCore
@@ -50,16 +53,26 @@ class Tagger:
         """Note the store's invalidation log, unless an enclosing computation has done so. Run it with ``Waiting``."""
         state = self.cache._alias_state
         store, config = state.store_id, state.config
-        if store not in computation.starts and computations.start_of(store) is None:
-            computation.starts[store] = UNKNOWN_START
-            if computations.is_in_use() and config.evictable:
-                with contextlib.suppress(*OUTAGES):  # then no tagged value is stored
-                    computation.starts[store] = yield from tag_store.read_start(config.database, config.consistency)
+        if computation.start_in(store) is not None:
+            return
+        computation.starts[store] = UNKNOWN_START
+        if computations.is_in_use() and config.evictable:
+            with contextlib.suppress(KeyspaceError):  # then no tagged value is stored
+                computation.starts[store] = yield from tag_store.read_start(config.database, config.consistency)
+            # Records that another alias holds for this request may be older than this start.
+            if running_requests.current() and any(other is not state for other in states_at_level_request()):
+                running_requests.require_fresh_reads()
+
+    def open_fragment(self, key: str) -> None:
+        """Begin the computation of a template fragment that was not found."""
+        run_steps(self.read_start(computations.open_fragment(key)), self.cache._send_step)
 
     def dependencies(self, key: object, tags: object = None) -> Dependencies | None:
         """Return the declared and the inherited tags of a value that is stored now, or None."""
         state, key_prefix = self.cache._alias_state, self.cache.key_prefix
-        found = computations.dependencies(key, self.declared(tags), key_prefix, state.store_id)
+        names = self.declared(tags)
+        is_tagged = tags is not None and state.config.evictable
+        found = computations.dependencies(key, names if is_tagged else None, key_prefix, state.store_id)
         if found is None or (state.config.evictable and len(found.names) <= TAGS_MAX):
             return found
         reason = _TOO_MANY
@@ -72,10 +85,10 @@ class Tagger:
 
     def invalidate(self, tags: object) -> Steps[bool]:
         """Invalidate tags now, and again when this thread's transactions commit."""
+        connections = transactions.open_transactions()  # first, because a queryset among the tags may begin one
         names = names_of(tags)
         self._require_evictable()
-        # Unlike a partial, a method equals the next one of this cache, so a transaction gets a single callback.
-        computations.defer_until_commit(names, transactions.open_transactions(), MethodType(_invalidate, self.cache))
+        computations.defer_until_commit(names, connections, Aliases([self.cache]))
         return bool(not names or (yield self.invalidation(names)))
 
     def invalidation(self, names: Collection[str]) -> Call:
@@ -95,27 +108,48 @@ def with_dependencies(cache: CacheCore, call: Call, key: object, tags: object) -
     return call if dependencies is None else (*call, dependencies)
 
 
-def invalidate_in(caches: Iterable[CacheCore], names: Collection[str]) -> bool:
-    """Invalidate tags in several aliases, whose values may be computed from each other's.
+class Aliases:
+    """Invalidates tags in aliases whose values may be computed from each other's. Equal for the same aliases."""
 
-    Returns:
-        False if ``on_error="miss"`` has postponed it in an alias.
-    Raises:
-        KeyspaceError: a store is unreachable. The other aliases were invalidated.
-    """
-    distinct = list({(cache._alias_state.store_id, cache.key_prefix): cache for cache in caches}.values())
-    is_done, errors = True, dict[object, KeyspaceError]()
-    # Until the last alias is done, a page in an earlier one can pick up its old fragments. A second round removes those.
-    for cache in distinct + distinct[:-1]:
-        try:
-            if cache not in errors:
-                is_done &= _invalidate(cache, names)
-        except OUTAGES as error:
-            errors[cache] = error
-    for failure in errors.values():
-        raise failure
-    return is_done
+    def __init__(self, caches: Iterable[CacheCore]) -> None:
+        self._caches = {(cache._alias_state.store_id, cache.key_prefix): cache for cache in caches}
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Aliases) and self._caches.keys() == other._caches.keys()
+
+    def __hash__(self) -> int:
+        return hash(frozenset(self._caches))
+
+    def __call__(self, names: Collection[str]) -> bool:
+        """Invalidate tags. ``EVERY_TAG`` among them stands for all.
+
+        Returns:
+            False if ``on_error="miss"`` has postponed it in an alias.
+        Raises:
+            KeyspaceError: an alias has failed. The others were invalidated.
+        """
+        caches = list(self._caches.values()) if names else []
+        postponed: list[CacheCore] = []
+        errors: dict[CacheCore, KeyspaceError] = {}
+        # Until the last alias is done, a page in an earlier one can pick up its old fragments. A second round removes those.
+        for cache in caches + caches[:-1]:
+            try:
+                if cache not in postponed and cache not in errors and not _invalidate(cache, names):
+                    postponed.append(cache)
+            except KeyspaceError as error:
+                errors[cache] = error
+                if isinstance(error, OUTAGES):
+                    postponed.append(cache)
+        if len(caches) > 1:  # the same can happen between an alias's return and its retry
+            for cache in postponed:
+                cache._alias_state.pending.repeat_later(self, names)
+        for failure in errors.values():
+            raise failure
+        return not postponed
 
 
 def _invalidate(cache: CacheCore, names: Collection[str]) -> bool:
-    return not names or bool(cache._execute(Tagger(cache).invalidation(names)))
+    if EVERY_TAG in names:
+        run_steps(delete_range(cache._database, RESERVED_PREFIX, None, None), cache._send_step)
+        return True
+    return bool(cache._execute(Tagger(cache).invalidation(names)))

@@ -100,12 +100,36 @@ def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: froze
 
 
 def open_transactions() -> list[Any]:
-    """Return this thread's database connections that are in a transaction."""
+    """Return this thread's database connections that are in a transaction. Raises NotSupported for a manual one."""
+    connections = _connections()
+    for connection in filter(_in_manual_transaction, connections):
+        require_autocommit(connection)
+    return list(filter(in_transaction, connections))
+
+
+def has_manual_transaction() -> bool:
+    """Return whether this thread has begun a transaction with autocommit off."""
+    return any(map(_in_manual_transaction, _connections()))
+
+
+def _in_manual_transaction(connection: Any) -> bool:
+    """Ask the driver, since Django does not know. A driver that cannot tell counts as idle."""
+    if not _is_manual(connection):
+        return False
+    driver = connection.connection
+    return bool(
+        getattr(driver, "in_transaction", False)  # SQLite, MySQL Connector
+        or getattr(getattr(driver, "info", None), "transaction_status", False)  # psycopg
+        or getattr(driver, "transaction_in_progress", False)  # Oracle
+    )
+
+
+def _connections() -> Sequence[Any]:
     if "django.db" not in sys.modules or not settings.configured:
-        return []
+        return ()
     from django.db import connections
 
-    return list(filter(in_transaction, connections.all(initialized_only=True)))
+    return connections.all(initialized_only=True)
 
 
 def open_invalidations() -> Sequence[DeferredInvalidation]:

@@ -1,0 +1,304 @@
+"""A value whose tags or start are not known is not stored, and the others are."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.cache import cache, caches
+from django.core.cache.utils import make_template_fragment_key
+from django.db import connection, transaction
+from django.http import HttpResponse
+from django.template import Context, Template
+from django.test import RequestFactory
+from django.views.decorators.cache import cache_page
+
+from django_keyspace import tags
+from django_keyspace.backend import pending_deletes
+from django_keyspace.backend.tagging import computations
+from django_keyspace.exceptions import ConfigurationError, NoConnection, NotSupported
+from tests.waiting import await_condition
+
+OURS = "django_keyspace.backend.KeyspaceCache"
+FRAGMENT = make_template_fragment_key("price")
+
+
+@pytest.fixture(autouse=True)
+def _site(settings: Any, store_folder: Path) -> None:
+    computations.note_use()
+    settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": str(store_folder)}}
+    settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
+
+
+def render(price: object) -> str:
+    text = "{% load cache keyspace %}{% cache 600 price %}{% depends_on 'price' %}{{ price }}{% endcache %}"
+    return Template(text).render(Context({"price": price}))
+
+
+def left_by_a_request() -> contextvars.Context:
+    """Return the context of a task that a finished request has started."""
+    return tags.TagMiddleware(lambda request: contextvars.copy_context())(RequestFactory().get("/"))
+
+
+# ------------------------------------------------------------------------------------------------- after the request
+
+STORES = {
+    "set": lambda: cache.set("k", 3, tags="price"),
+    "set_many": lambda: cache.set_many({"k": 3}, tags="price"),
+    "get_or_set": lambda: cache.get_or_set("k", lambda: 3, tags="price"),
+    "single flight": lambda: cache.get_or_set("k", lambda: 3, lock=True, tags="price"),
+    "fragment": lambda: render(3),
+}
+
+
+@pytest.mark.parametrize("store", STORES.values(), ids=STORES)
+def test_a_task_keeps_the_start_of_its_request_until_it_marks_a_new_one(store: Callable[[], object]) -> None:
+    def job() -> None:
+        with tags.computation():
+            store()
+
+    task = left_by_a_request()
+    task.run(store)
+    assert cache.get_many(["k", FRAGMENT])
+    tags.invalidate("price")
+    task.run(store)
+    assert not cache.get_many(["k", FRAGMENT])
+    task.run(job)
+    assert cache.get_many(["k", FRAGMENT])
+
+
+def test_a_task_that_stays_for_long_is_told_to_mark_its_jobs(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
+    monkeypatch.setattr(computations, "_OUTLIVED_WARNING_S", -1)
+    computations._log.forget()
+    left_by_a_request().run(STORES["set"])
+    assert "tags.computation()" in caplog.text
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+def test_the_page_of_a_cancelled_request_has_its_tags_and_its_start(is_outdated: bool) -> None:
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    @cache_page(600)
+    def view(request: Any) -> HttpResponse:
+        tags.depends_on("before")
+        has_begun.set()
+        may_end.wait(20)
+        with tags.computation():
+            tags.depends_on("after")
+        return HttpResponse()
+
+    async def respond(request: Any) -> HttpResponse:
+        return await asyncio.to_thread(view, request)
+
+    async def leave() -> None:
+        visit = asyncio.create_task(tags.TagMiddleware(respond)(RequestFactory().get("/")))
+        await asyncio.to_thread(has_begun.wait, 20)
+        visit.cancel()
+        await asyncio.wait([visit])
+        tags.invalidate("before" if is_outdated else "unrelated")
+        may_end.set()
+
+    asyncio.run(leave())
+    pages = cache.get_many(cache.keys(computations.PAGE_PREFIX + "*"))
+    assert list(map(cache.tags_of, pages)) == ([] if is_outdated else [["after", "before"]])
+
+
+def test_a_request_takes_nothing_from_a_context_that_the_server_has_leaked() -> None:
+    leaked = left_by_a_request()
+    leaked.run(tags.depends_on, "earlier")
+    tags.invalidate("price")
+    leaked.run(tags.TagMiddleware(cache_page(600)(lambda request: HttpResponse(render(3)))), RequestFactory().get("/"))
+    assert list(map(cache.tags_of, cache.keys(computations.PAGE_PREFIX + "*"))) == [["price"]]
+
+
+def test_a_fragment_outside_a_request_has_a_start_of_its_own() -> None:
+    def stream() -> list[str]:
+        with pytest.raises(ZeroDivisionError):
+            render(lambda: 1 / 0)
+        return [render(lambda: tags.invalidate("price") and 3), render(4), render(5)]
+
+    assert contextvars.Context().run(stream) == ["3", "4", "4"]
+
+
+def test_a_pool_thread_adds_its_tags_in_a_copy_of_the_context() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        cache.get_or_set("k", lambda: pool.submit(contextvars.copy_context().run, render, 3).result())
+    assert cache.tags_of("k") == ["price"]
+
+
+# ------------------------------------------------------------------------------------------------- a tagged set
+
+
+def set_in_a_batch(own: list[str]) -> None:
+    with cache.batch() as batch:
+        batch.set("k", 1, tags=own)
+
+
+@pytest.mark.parametrize("own", [[], ["own"]], ids=str)
+def test_a_tagged_write_inherits_what_its_computation_has_read(own: list[str]) -> None:
+    cache.set("cached", 1, tags="cached")
+    for write in (
+        lambda: cache.set("k", 1, tags=own),
+        lambda: cache.add("k", 1, tags=own),
+        lambda: cache.set_many({"k": 1}, tags=own),
+        lambda: asyncio.run(cache.aset("k", 1, tags=own)),
+        lambda: set_in_a_batch(own),
+    ):
+        cache.delete_many(["k", "fresh"])
+        with tags.computation():
+            tags.depends_on("declared")
+            cache.get("cached")
+            cache.get_or_set("fresh", lambda: cache.set("part", 1, tags="fresh"))
+            write()
+            cache.set("plain", 1)
+        assert (cache.tags_of("k"), cache.tags_of("plain")) == (["cached", "declared", "fresh", *own], [])
+
+
+def test_tagged_writes_inherit_nothing_from_each_other_or_from_outer_computations() -> None:
+    def fill() -> None:
+        for name in "ab":
+            cache.set(name, 1, tags=name)
+        tags.depends_on("outer")
+        with tags.computation():
+            cache.set("c", 1, tags="c")
+
+    cache.get_or_set("all", fill)
+    assert list(map(cache.tags_of, ["a", "b", "c", "all"])) == [["a"], ["b"], ["c"], ["a", "b", "c", "outer"]]
+
+
+# ------------------------------------------------------------------------------------------------- autocommit off
+
+
+@pytest.fixture
+def write_by_hand(transactional_db: None) -> Iterator[Callable[[], object]]:
+    cursor = connection.cursor()
+    cursor.execute("CREATE TABLE by_hand (price integer)")
+    transaction.set_autocommit(False)
+    yield lambda: cursor.execute("INSERT INTO by_hand VALUES (3)")
+    transaction.rollback()
+    transaction.set_autocommit(True)
+    cursor.execute("DROP TABLE by_hand")
+
+
+@pytest.mark.parametrize("block", [contextlib.nullcontext, transaction.atomic])
+def test_a_manual_transaction_neither_stores_nor_invalidates(write_by_hand: Any, block: Any) -> None:
+    write_by_hand()
+    with block():
+        for store in STORES.values():
+            store()
+            assert not cache.get_many(["k", FRAGMENT])
+        for change in (tags.invalidate, cache.invalidate_tags, lambda name: tags._changed([name], connection)):
+            with pytest.raises(NotSupported, match="autocommit"):
+                change("price")
+    transaction.commit()
+    cache.set("k", 3, tags="price")
+    assert (cache.get("k"), tags.invalidate("price"), cache.get("k")) == (3, True, None)
+
+
+# ------------------------------------------------------------------------------------------------- several aliases
+
+
+@pytest.mark.parametrize(("on_error", "names_max"), [("raise", 100), ("miss", 100), ("raise", 1)])
+def test_a_late_invalidation_reaches_the_pages_that_used_the_old_value(
+    settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_error: str, names_max: int
+) -> None:
+    monkeypatch.setattr(pending_deletes, "RETRY_S", 0.01)
+    monkeypatch.setattr(pending_deletes, "DELETES_MAX", names_max)
+    entry = {"BACKEND": OURS, "LOCATION": tmp_path / "parts"}
+    settings.CACHES = {
+        **settings.CACHES,
+        "other worker": {**entry, "OPTIONS": {"timeout_ms": 20_000}},
+        "parts": {**entry, "OPTIONS": {"on_error": on_error}},
+    }
+    caches["other worker"].set("price", 3, tags="price")
+    cache.set("session", 1)
+
+    def fail(*call: object) -> None:
+        raise NoConnection("The node is down.")
+
+    with monkeypatch.context() as outage:
+        state = caches["parts"]._alias_state
+        outage.setattr(state.pending.engine, "execute", fail)
+        outage.setattr(state.pending, "_send_operation", fail)
+        outage.setattr(caches["parts"], "_send_operation", fail)
+        with contextlib.suppress(NoConnection):
+            tags.invalidate("first")
+        with contextlib.suppress(NoConnection):
+            tags.invalidate("price")
+        assert cache.get_or_set("page", lambda: caches["other worker"].get("price")) == 3 == cache.get("page")
+    await_condition(lambda: cache.get_many(["page", "session"]) == {"session": 1})
+    state.pending._retrying.join()
+
+
+@pytest.mark.parametrize("entry", [{"OPTIONS": {"no_such_option": 1}}, {"KEY_FUNCTION": "no.such.function"}], ids=str)
+def test_a_misconfigured_alias_fails_only_its_users(settings: Any, tmp_path: Path, entry: Any, caplog: Any) -> None:
+    settings.CACHES = {"broken": {"BACKEND": OURS, "LOCATION": tmp_path / "broken", **entry}, **settings.CACHES}
+    middleware = tags.TagMiddleware(lambda request: cache.get_or_set("k", 1, tags="t"))
+    assert middleware(RequestFactory().get("/")) == 1 == cache.get("k")
+    with pytest.raises((ConfigurationError, ImportError)):
+        tags.invalidate("t")
+    assert cache.get("k") is None
+    cache.set("k", 1, tags="t")
+    tags._changed(["t"], None)
+    assert cache.get("k") is None and "could not be invalidated" in caplog.text
+
+
+# ------------------------------------------------------------------------------------------------- views without the cache
+
+
+@pytest.fixture
+def trips(settings: Any, lasting_node: Any, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Put the alias on a node, and return a list that gets each round trip."""
+    settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": lasting_node.location}}
+    cache.clear()
+    calls, send = [], cache._send_operation
+    monkeypatch.setattr(caches["default"], "_send_operation", lambda *call: calls.append(call) or send(*call))
+    return calls
+
+
+def visitor() -> Callable[[str], object]:
+    """Return a function that visits a site whose views cache their query string, if they get one."""
+
+    def view(request: Any) -> object:
+        tags.depends_on("price")
+        return request.GET and cache.get_or_set(request.path, request.GET["price"], tags="price")
+
+    middleware = tags.TagMiddleware(view)
+    return lambda url: middleware(RequestFactory().get(url))
+
+
+@pytest.mark.node
+def test_a_path_without_tagged_values_asks_no_node_and_stores_nothing_unchecked(trips: list[object]) -> None:
+    visit = visitor()
+    visit("/health")
+    trips.clear()
+    visit("/health")
+    assert trips == []
+    assert [visit(f"/health?price={price}") for price in "345"] == ["3", "4", "4"]
+    assert [visit(f"/shop?price={price}") for price in "34"] == ["3", "3"]
+
+
+@pytest.mark.node
+def test_after_a_failed_read_only_paths_with_tagged_values_ask_the_node(
+    trips: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hang(*call: object) -> None:
+        trips.append(call)
+        raise NoConnection("The node does not answer.")
+
+    visit = visitor()
+    visit("/shop?price=3")
+    trips.clear()
+    with monkeypatch.context() as outage:
+        outage.setattr(caches["default"], "_send_operation", hang)
+        for url in ("/a", "/b", "/c"):
+            visit(url)
+        assert len(trips) == 1
+    assert [visit("/shop?price=4"), visit("/new?price=5"), visit("/new?price=6")] == ["3", "5", "5"]
