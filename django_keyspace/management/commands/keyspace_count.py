@@ -19,7 +19,9 @@ class Command(KeyspaceCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
         add_target_arguments(parser)
-        parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="")
+        parser.add_argument(
+            "prefix", metavar="PREFIX", nargs="?", default="", help="The beginning of the keys (default: all keys)."
+        )
         add_database_argument(parser)
 
     def run(self, options: Options) -> None:

@@ -23,7 +23,7 @@ class Command(KeyspaceCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
         add_target_arguments(parser)
-        parser.add_argument("keys", metavar="KEY", nargs="*")
+        parser.add_argument("keys", metavar="KEY", nargs="*", help="The keys to delete.")
         parser.add_argument("--prefix", metavar="PREFIX", help="Delete all keys with this prefix.")
         add_database_argument(parser)
         add_yes_argument(parser)

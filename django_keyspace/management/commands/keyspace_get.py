@@ -24,7 +24,7 @@ class Command(KeyspaceCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
         add_target_arguments(parser)
-        parser.add_argument("key", metavar="KEY")
+        parser.add_argument("key", metavar="KEY", help="The key. With --location, as it is stored, such as :1:news.")
         add_database_argument(parser)
 
     def run(self, options: Options) -> None:

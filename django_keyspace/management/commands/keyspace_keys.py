@@ -30,7 +30,7 @@ class Command(KeyspaceCommand):
         """Add the command's arguments."""
         add_target_arguments(parser)
         flag = parser.add_argument
-        flag("prefix", metavar="PREFIX", nargs="?", default="")
+        flag("prefix", metavar="PREFIX", nargs="?", default="", help="The beginning of the keys (default: all keys).")
         flag(
             "--limit",
             type=int,

@@ -20,7 +20,9 @@ class Command(KeyspaceCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
-        parser.add_argument("what", choices=sorted(FILES))
+        parser.add_argument(
+            "what", choices=sorted(FILES), help="Alert rules for Prometheus, or a dashboard for Grafana."
+        )
 
     def run(self, options: Options) -> None:
         """Print the file unchanged."""

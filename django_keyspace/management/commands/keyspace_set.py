@@ -26,8 +26,8 @@ class Command(KeyspaceCommand):
         """Add the command's arguments."""
         add_target_arguments(parser)
         flag = parser.add_argument
-        flag("key", metavar="KEY")
-        flag("value", metavar="VALUE")
+        flag("key", metavar="KEY", help="The key. With --location, as it is stored, such as :1:news.")
+        flag("value", metavar="VALUE", help="The value, converted as --type says.")
         flag("--type", choices=sorted(TYPES), default="text", help="Type of the value (default: text).")
         flag("--timeout", type=float, metavar="SECONDS", help="Seconds until the key expires (default: never).")
         add_database_argument(parser)

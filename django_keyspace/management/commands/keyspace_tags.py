@@ -29,7 +29,7 @@ class Command(KeyspaceCommand):
         """Add the command's arguments."""
         add_target_arguments(parser)
         flag = parser.add_argument
-        flag("key", metavar="KEY", nargs="?")
+        flag("key", metavar="KEY", nargs="?", help="The key whose tags to list.")
         flag(
             "--invalidate",
             metavar="TAG",

@@ -22,7 +22,7 @@ class Command(KeyspaceCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
         add_target_arguments(parser)
-        parser.add_argument("key", metavar="KEY")
+        parser.add_argument("key", metavar="KEY", help="The key. With --location, as it is stored, such as :1:news.")
         change = parser.add_mutually_exclusive_group()
         change.add_argument("--set", type=float, metavar="SECONDS", help="Expire the key this many seconds from now.")
         change.add_argument("--persist", action="store_true", help="Remove the expiry.")
