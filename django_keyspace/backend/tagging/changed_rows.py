@@ -232,7 +232,9 @@ class Deletion:
             if isinstance(self.origin, models.Model):
                 names |= self._follow(type(self.origin), [self.origin.pk])
             elif isinstance(self.origin, models.QuerySet):
-                names |= self._follow(self.origin.model, self.origin.using(self._using).values_list("pk", flat=True))
+                rows = self.origin.using(self._using).order_by().values_list("pk", flat=True)
+                rows.query.select_for_update = False  # as in delete(): not every query can lock its rows
+                names |= self._follow(self.origin.model, rows)
         return names | self._follow(model, [instance.pk])
 
     def after(self, model: Any) -> set[str]:
