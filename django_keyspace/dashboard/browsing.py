@@ -15,7 +15,6 @@ from django_keyspace.dashboard.masking import visible_part
 from django_keyspace.management.keys import Keys
 from django_keyspace.operations import AFTER
 from django_keyspace.operations.range_scans import RangeScan
-from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 PAGE_KEYS: Final = 50
 _SALT: Final = "django_keyspace.dashboard"
@@ -81,4 +80,4 @@ def _visible_of(name: str) -> bytes:
 def _scan(keys: Keys, prefix: bytes, start: bytes = b"", forward: bool = True) -> Iterator[bytes]:
     scan = RangeScan(keys.database, prefix, start, AFTER if start else False, forward=forward)
     for call in scan:
-        yield from (key for key in scan.take(keys.target.engine.execute(*call)) if not key.startswith(RESERVED_PREFIX))
+        yield from scan.take(keys.target.engine.execute(*call))

@@ -26,7 +26,6 @@ from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import run_steps
 from django_keyspace.store.collections import length_of, size_of
 from django_keyspace.store.tag_records import (
-    RESERVED_PREFIX,
     UNCOUNTED_KEY,
     inner_record,
     is_current,
@@ -186,15 +185,14 @@ class Keys:
         """Keys that begin with a prefix, in order, and their records."""
         now_ms = self.now_ms()
         for key, record in Database(self._do, self.database).rows(self.stored_prefix(prefix)):
-            if not key.startswith(RESERVED_PREFIX):
-                yield Row(self.named(key), self._show_key(key, record, now_ms))
+            yield Row(self.named(key), self._show_key(key, record, now_ms))
 
     def count(self, prefix: str) -> int:
         """Return the number of keys that begin with a prefix."""
-        stored = self.stored_prefix(prefix)
-        return max(self._count(stored) - (0 if stored else self._count(RESERVED_PREFIX)), 0)
+        return self.count_stored(self.stored_prefix(prefix))
 
-    def _count(self, prefix: bytes) -> int:
+    def count_stored(self, prefix: bytes) -> int:
+        """Return the number of keys that begin with a stored prefix."""
         total = RangeCount(self.database, prefix)
         for call in total:
             total.take(self._do(*call))

@@ -84,7 +84,10 @@ def slow_calls(target: Target) -> tuple[list[dict[str, Any]], list[str]]:
         KeyspaceError: no node reports.
     """
     if target.nodes is None:
-        return [{**call, "node": "-"} for call in read_folder(target.name)], []
+        calls = [{**call, "node": "-"} for call in read_folder(target.name)]
+        for call in calls:
+            call["keys"] = [_text(key.encode(errors="surrogateescape")) for key in call["keys"]]
+        return calls, []
     reports, silent = ask_reports(target.nodes, "slow_calls")
     calls = [{**call, "node": node} for node, report in reports.items() for call in report]
     for call in calls:
@@ -154,10 +157,12 @@ def _merge(figures: dict[str, Any], reports: list[list[dict[str, Any]]], window_
             | {"prefix": _text(row["prefix"]), "largest_key": _text(row["largest_key"])}
             | rates(groups[row["database"], row["prefix"]])
             for row in contents
+            if row["prefix"] != RESERVED_PREFIX
         ],
         [
             {"database": database % MODELS_BASE, "key": _text(key)} | rates(counted)
             for (database, key), counted in sorted(keys.items(), key=lambda item: -sum(map(sum, item[1])))
+            if not key.startswith(RESERVED_PREFIX)
         ],
         silent,
     )

@@ -35,6 +35,7 @@ from django_keyspace.store.files.file_ownership import give_to_owner, occupy_sta
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
 from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
+from django_keyspace.store.key_walk import count_reserved
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.recent_changes import RecentChanges
 from django_keyspace.store.record import META_KEY as META_KEY
@@ -551,7 +552,8 @@ class Environment:
         info = self.lmdb.info()
         entries = {number: int(txn.stat(handle)["entries"]) for number, handle in self.databases.items()}
         numbers = range(self.options.databases)
-        records = [entries[number] for number in numbers]
+        raw = txn.raw if isinstance(txn, MaskedTransaction) else txn
+        records = [entries[n] and entries[n] - count_reserved(raw.cursor(db=self.databases[n])) for n in numbers]
         return {
             "path": self.folder.path,
             "durability": self.options.durability,

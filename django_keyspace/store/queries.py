@@ -7,9 +7,9 @@ The functions change nothing. Their results depend on no other input, so folders
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
-from itertools import islice, repeat, takewhile
+from itertools import repeat
 from time import thread_time
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,6 +19,8 @@ from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge, W
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED, Call
 from django_keyspace.operations.results import Changes, Members, StoreStatus
 from django_keyspace.store import collections, search
+from django_keyspace.store.key_walk import count_keys, spans_reserved, walk
+from django_keyspace.store.key_walk import end_of_prefix as end_of_prefix
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
     HEADER_BYTES,
@@ -141,32 +143,6 @@ def ttl(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) ->
     return deadline_ms - now_ms if deadline_ms else -1
 
 
-def end_of_prefix(prefix: bytes) -> bytes | None:
-    """The smallest key above every key with this prefix, or None if there is no such key."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
-
-
-def _walk(cursor: Any, prefix: bytes, start_key: bytes, forward: bool) -> Iterable[tuple[bytes, bytes]]:
-    """Return keys and records from ``start_key`` on, in either direction. They continue past the end of the prefix."""
-    if forward:
-        found = cursor.set_range(max(start_key, prefix)) if start_key or prefix else cursor.first()
-        return cursor.iternext(True, True) if found else ()
-    return cursor.iterprev(True, True) if _seek_backward(cursor, prefix, start_key) else ()
-
-
-def _seek_backward(cursor: Any, prefix: bytes, start_key: bytes) -> bool:
-    """Move the cursor to the largest key with the prefix that is not above ``start_key``."""
-    end = end_of_prefix(prefix)
-    if start_key and (end is None or start_key < end):
-        if cursor.set_range(start_key):
-            return bool(cursor.key() == start_key or cursor.prev())
-        return bool(cursor.last())
-    if end is not None and cursor.set_range(end):
-        return bool(cursor.prev())
-    return bool(cursor.last())
-
-
 def list_page(
     txn: Any,
     store: Environment,
@@ -186,7 +162,7 @@ def list_page(
     """
     page: list[Any] = []
     page_bytes = 0
-    for row in _walk(txn.cursor(db=store.databases[database]), prefix, start_key, forward):
+    for row in walk(txn.cursor(db=store.databases[database]), prefix, start_key, forward):
         key, record = row
         if not key.startswith(prefix):
             break
@@ -221,34 +197,23 @@ def count(
     """
     cursor, end = txn.cursor(db=store.databases[database]), end_of_prefix(prefix)
     # The fast path reads past the end of the range, which would make a script conflict with writes there.
-    if forward and end and isinstance(cursor, lmdb.Cursor) and _all_live(txn, store, now_ms, database):
+    if (
+        forward
+        and end
+        and not spans_reserved(prefix)
+        and isinstance(cursor, lmdb.Cursor)
+        and _all_live(txn, store, now_ms, database)
+    ):
         slice_rows = min(limit or _FAST_COUNT_ROWS, _FAST_COUNT_ROWS)
         found = cursor.set_range(max(start_key, prefix))
         if found and skip and (skip != AFTER or cursor.key() == start_key):
             found = cursor.next()
-        number, last = _count_keys(cursor, end, slice_rows) if found else (0, None)
+        number, last = count_keys(cursor, end, slice_rows) if found else (0, None)
     else:
         slice_rows = min(limit or COUNT_SLICE_ROWS, COUNT_SLICE_ROWS)
         keys, _ = list_page(txn, store, now_ms, database, prefix, start_key, skip, forward, slice_rows, False)
         number, last = len(keys), keys[-1] if keys else None
     return number, last if number == slice_rows != limit else None
-
-
-def _count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
-    """Count the keys from the cursor up to ``end``. Return their number, and the last one if that is ``most``.
-
-    Fast path: no record is read, and C code skips over the keys in growing strides.
-    """
-    number, last, keys = 0, cursor.key(), cursor.iternext(True, False)
-    while number < most:
-        stride = min(16 + 4 * number, 256, most - number)
-        key = next(islice(keys, stride - 1, None), end)
-        if key >= end:
-            cursor.set_range(last)
-            rest = takewhile(end.__gt__, islice(cursor.iternext(True, False), 1 if number else 0, None))
-            return number + len(list(rest)), None
-        number, last = number + stride, key
-    return number, last
 
 
 def _all_live(txn: Any, store: Environment, now_ms: int, database: int) -> bool:

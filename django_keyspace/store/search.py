@@ -14,11 +14,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from itertools import islice
+from itertools import dropwhile, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from django_keyspace.exceptions import InvalidArgument, NotSupported
 from django_keyspace.operations import KEY_BYTES_MAX
+from django_keyspace.store import key_walk
 from django_keyspace.store.record import deadline_of
 
 if TYPE_CHECKING:
@@ -153,12 +154,9 @@ class _Walk:
     def chunks(self) -> Iterator[list[bytes]]:
         """Yield lists of keys. :attr:`last` is valid after the last list."""
         cursor = self.txn.cursor(db=self.handle)
-        start = max(self._start_key, self._range)
-        if not (cursor.set_range(start) if start else cursor.first()):
-            return
-        if cursor.key() == self._start_key and not cursor.next():
-            return
-        keys = cursor.iternext(keys=True, values=False)
+        keys = dropwhile(
+            self._start_key.__eq__, key_walk.walk(cursor, self._range, self._start_key, True, values=False)
+        )
         examined = work = 0
         while chunk := list(islice(keys, self._chunk_rows)):
             at_end = len(chunk) < self._chunk_rows

@@ -164,7 +164,12 @@ def test_tags_are_shown_and_invalidated(place: Place) -> None:
     assert "A tag must have" in client.post(url, {"tag": ""}, follow=True).content.decode()
     assert cache.get("top") == "a list"
     page = client.post(url, {"tag": " prices "}, follow=True).content.decode()
-    assert "The tag prices was invalidated." in page and "(tags)" in page and cache.get("top") is None
+    assert (
+        "The tag prices was invalidated." in page
+        and "tags:" not in page
+        and "(tags)" not in page
+        and cache.get("top") is None
+    )
     assert LogEntry.objects.filter(change_message="Invalidated the tag prices.").count() == 1
     for page in (client.get(key_page("top")).content.decode(), client.get(STORE, {"prefix": ""}).content.decode()):
         assert "(invalidated)" in page and "a list" not in page

@@ -10,6 +10,7 @@ from django_keyspace.management.keys import keys_from
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import add_target_arguments
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 
 class Command(KeyspaceCommand):
@@ -39,7 +40,10 @@ class Command(KeyspaceCommand):
             stay = f" {counted(kept, 'record')} that cannot be evicted will stay." if kept else ""
             what = f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{users}{stay}"
             confirm(what, yes=options["yes"])
-            deleted = do("clear", database, options["everything"])
+            reserved = keys.count_stored(RESERVED_PREFIX)
+            deleted = max(do("clear", database, options["everything"]) - reserved, 0)
+        else:
+            do("prune", database, RESERVED_PREFIX)
         self.stdout.write(
             json.dumps({"deleted": deleted}) if options["json"] else f"{counted(deleted, 'record')} deleted."
         )

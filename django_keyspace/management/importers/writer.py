@@ -181,7 +181,7 @@ class Importer:
             if not row.key.startswith(self._prefix):
                 self.tally.left_out[WITHOUT_PREFIX] += 1
                 continue
-            if row.words or row.key.startswith(RESERVED_PREFIX):  # a node's Redis port lists the latter
+            if row.words or row.key.startswith(RESERVED_PREFIX):  # the Redis port of a node of 0.3 lists the latter
                 continue
             made = self._made(row)
             if made is None:

@@ -13,10 +13,11 @@ from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Da
 from django_keyspace.operations import Call, Expire
 from django_keyspace.operations.collections import ADD_COMMANDS, collection_call
 from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of
+from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 Words = Sequence[bytes]
 _PORTION_WORDS: Final = 2000
-_TEMPORARY_PREFIX: Final = b"\xffpartial:"
+_TEMPORARY_PREFIX: Final = RESERVED_PREFIX + b"partial:"
 _TEMPORARY_MS: Final = 600_000
 """The remains of an interrupted copy expire this long after its last portion."""
 _ATTEMPTS: Final = 3
