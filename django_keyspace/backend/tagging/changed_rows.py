@@ -49,7 +49,7 @@ def _select(
     """Yield the primary keys, or else dicts of the columns, of the matching rows. A manager might hide some."""
     wanted = list(values)
     for at in range(0, len(wanted), _KEYS_PER_QUERY):
-        rows = models.QuerySet(model, using=using).filter(**{f"{lookup}__in": wanted[at : at + _KEYS_PER_QUERY]})
+        rows: Any = models.QuerySet(model, using=using).filter(**{f"{lookup}__in": wanted[at : at + _KEYS_PER_QUERY]})
         yield from rows.order_by().values(*columns) if columns else rows.order_by().values_list("pk", flat=True)
 
 

@@ -67,11 +67,15 @@ def test_the_redis_commands() -> None:
     assert client.dbsize() == 2
 
 
-def test_the_keyspace_and_kyoto_apis(location: str) -> None:
+@pytest.mark.node
+@pytest.mark.parametrize("location", ["node"], indirect=True)
+def test_the_keyspace_api(location: str) -> None:
     client = keyspace.Client([location.removeprefix("keyspace://").removesuffix("/0")])
     assert client.count() == 2
-    client.list_keys(forward=False)
-    assert client.result.keys() == KEYS[::-1]
+    assert list(client.list_keys(forward=False)) == KEYS[::-1]
+
+
+def test_the_kyoto_apis(location: str) -> None:
     tycoon, tyrant = KyotoTycoon(location, serializer=KT_NONE), TokyoTyrant(location, serializer=KT_NONE)
     for each in (tycoon, tyrant):
         assert list(each.keys()) == each.match_regex("") == sorted(each.match_similar("x", 99)) == KEYS
