@@ -120,7 +120,9 @@ class RedisConnection(BaseConnection):
                     self._set_timer(reply.next_pause_s(), partial(self._retry, reply, size_bytes))
                 return
             reply = ErrorReply("ERR more than 1 MiB of commands follow this blocking pop. Wait for its reply first.")
-        self._is_blocked, self._bytes_behind_waiter = False, 0
+        self._is_blocked = False
+        if not self._backlog:  # or each blocking pop of a pipeline would let the backlog grow further
+            self._bytes_behind_waiter = 0
         version = self._session.version
         try:
             parts = encode_in_parts(error_reply(reply) if isinstance(reply, Exception) else reply, version)

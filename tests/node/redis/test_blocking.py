@@ -119,8 +119,10 @@ def test_a_client_that_has_left_takes_no_item(node: RunningNode, client: Any, co
 
 def test_input_during_a_wait_is_bounded(node: RunningNode, client: Any) -> None:
     with closing(Client(start_waiting(node, client, b"BLPOP a 0"))) as waiter:
-        assert "blocking pop" in waiter.send(["SET", "b", "x" * 2**21])[0]
-        assert waiter.read() == "+OK"
+        first, second = waiter.send(["BLPOP", "a", "1"], *[["PING", "x" * 2**16]] * 17)[:2]
+        assert "blocking pop" in first and "blocking pop" in second
+        waiter.read()
+        assert waiter.send(["BLPOP", "a", "0.01"]) == ["*-1"]
 
 
 @pytest.mark.slow
