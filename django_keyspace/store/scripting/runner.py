@@ -45,9 +45,10 @@ HELD_ATTEMPTS: Final = 4
 """Further attempts that block them. Expiry and eviction can still cause conflicts."""
 _LOST_SNAPSHOTS_MAX: Final = 20
 _LUA54_NAMES: Final = re.compile(
-    r"\b(math\.(tointeger|type|ult|m(ax|in)integer)|string\.(un)?pack|table\.(move|pack)|utf8\.(char|code|len|offset)|rawlen\()"
+    r"\b(math\.(?:tointeger|type|ult|maxinteger|mininteger)|string\.(?:un)?pack|table\.(?:move|pack)|utf8\.(?:char|code|len|off)\w*"
+    r"|rawlen)\b(\s*(?:and\b|or\b|then\b|[=~]=\s*nil))?"
 )
-"""A Redis client's script that uses one of these was written for Lua 5.4."""
+"""Finds a name that Lua 5.1 lacks, and a test for whether it exists."""
 
 WriteMany = Callable[[Sequence[Call]], list[Any]]
 
@@ -213,8 +214,12 @@ class _Script:
         self.is_builtin = self.function in self._host.builtins
         self.needs_worker = not self.is_builtin or self.function in self._host.lua_builtins
         self.order = b"" if self.is_builtin else encode([all_sources, library, self.function]) + self.arguments
-        if (library, self.function) == ("redis", "_redis_eval") and own_sources:
-            self.order = self.order if _LUA54_NAMES.search(own_sources[-1][1]) else LUA51 + self.order
+        if (
+            (library, self.function) == ("redis", "_redis_eval")
+            and own_sources
+            and not _needs_lua54(own_sources[-1][1])
+        ):
+            self.order = LUA51 + self.order
 
     def wait_until_s(self) -> float:
         """Return how long to wait for a worker. The script's own time begins when it has one."""
@@ -242,6 +247,12 @@ class _Script:
             self._tag,
             self._flags,
         )
+
+
+def _needs_lua54(source: str) -> bool:
+    """Return whether a Redis client's script relies on a function that Lua 5.1 lacks."""
+    found = _LUA54_NAMES.findall(source)
+    return bool({name for name, _ in found} - {name for name, test in found if test})
 
 
 def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsDatabase, script: _Script) -> bytes:

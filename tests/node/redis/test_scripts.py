@@ -37,6 +37,7 @@ def ours() -> Iterator[Client]:
         "local t = {} for k in pairs({pear = 1, fig = 2, plum = 3, lime = 4}) do t[#t + 1] = k end return t",
         "return {2^53, -2^53, -1, -2^31, 2^32 + 5, 1e30, -1e30, 0 / 0, redis.call('DECRBY', 'b', 2^40), _G.KEYS}",
         "redis.call('SET', 'b', 1e15) redis.call('RPUSH', 'l', 0.1, 1e100, 1 / 3) return redis.call('LRANGE', 'l', 0, -1)",
+        "return {(math.type and math.type(1) or 'no type'), 4 / 2 .. ''}",
         "math.randomseed(42) return {math.random(1e9), math.random(-5, 5), math.random() .. '', math.random(3.7)}",
         "math.randomseed('-7.5') return {math.random(1e9), (pcall(math.random, 0))}",
         "return {(pcall(unpack, {}, 1, 7000)), (pcall(unpack, {}, 1, 9000)), (pcall(unpack, {}, -2^31, 0))}",
