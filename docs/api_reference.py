@@ -129,6 +129,7 @@ def cache_page() -> Iterator[Part]:
     yield entry("backend.batch.Atomic", beyond=batch.value)
     yield from map(entry, ["backend.batch.Reply", "backend.locks.Lock", "backend.memoize.Memoized"])
     yield "## Helpers"
+    yield f"These are in `{PACKAGE}.cache`, `.client.consistency`, `.middleware` and `.prometheus`."
     yield from map(
         entry,
         [
@@ -178,6 +179,7 @@ def testing_page() -> Iterator[Part]:
     yield "## Nodes and temporary stores"
     yield from exports("testing")
     yield "## Django's test runner"
+    yield f"These are in `{PACKAGE}.testing.runner`."
     for name in ("KeyspaceTestRunner", "IsolatedCachesMixin"):
         yield Entry(f"testing.runner.{name}", entry(f"testing.runner.{name}").value)
     yield "## Fixtures of pytest"

@@ -26,7 +26,6 @@ root_doc = "docs/index"
 include_patterns = ["*.md", "docs/**.md", "benchmarks/README.md", "example_project/README.md"]
 source_suffix = {".md": "markdown"}
 myst_heading_anchors = 4
-smartquotes = False  # it would turn the dashes of a flag into one
 add_module_names = False
 toc_object_entries_show_parents = "hide"
 
