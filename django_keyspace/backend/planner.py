@@ -14,13 +14,15 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
+from time import monotonic
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.tagging.checking import checked
 from django_keyspace.backend.tagging.computations import Dependencies
 from django_keyspace.backend.values.codec import Codec, Unreadable
-from django_keyspace.exceptions import NotANumber, WrongType, error_from_code
+from django_keyspace.exceptions import NotANumber, NotSupported, UnknownOperation, WrongType, error_from_code
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, Value, created_keys, ops, presence_of
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
@@ -41,6 +43,9 @@ PLANNED: Final = (
 _CAS_ATTEMPTS_MAX: Final = 100
 _UNUSED_KEY: Final = b"\xff"
 """Not UTF-8, so no cache has this key."""
+_OLD_NODE_RETRY_S: Final = 60
+_refused_at_s: Final[WeakKeyDictionary[Codec, float]] = WeakKeyDictionary()
+"""When the nodes of an alias last refused ``set_tagged``, by the alias's codec."""
 
 _Expansion = tuple[list[Call], Callable[[list[Any]], Any]]
 """The operations for one call of a block, and the function that makes the call's answer from theirs."""
@@ -110,6 +115,15 @@ class Planner:
         return _last_result((yield from ops.batch([cull, call])))
 
     def _tagged_write(self, call: Call) -> Steps[Any]:
+        codec = self._codec
+        is_refused = codec in _refused_at_s and monotonic() < _refused_at_s[codec] + _OLD_NODE_RETRY_S
+        # With MAX_ENTRIES, new tag records must exist before the cull counts.
+        if call[0] == "set" and not (is_refused or self._entry_limit):
+            if operation := tag_store.as_one_operation(call, codec.limit_bytes):
+                try:
+                    return (yield from self.steps(operation))
+                except (UnknownOperation, NotSupported):  # a node or a member of an earlier release
+                    _refused_at_s[codec] = monotonic()
         return (yield from self.steps((yield from self._with_tags(call))))
 
     def _with_tags(self, call: Call) -> Steps[Call]:
@@ -261,8 +275,7 @@ class Planner:
 
 def _depends_on_record(call: Call) -> bool:
     """Return whether a write other than ``cas`` acts differently if its key exists."""
-    name = call[0]
-    return presence_of(call) != "always" if name == "set" else name in _UPDATES or name in ("touch", "rename")
+    return presence_of(call) in ("absent", "present") or call[0] in _UPDATES or call[0] in ("touch", "rename")
 
 
 def _conditions_of(atomic: Call) -> list[Sequence[Any]]:

@@ -55,6 +55,7 @@ LARGE_BYTES_PER_S: Final = 5_000_000
 
 Otherwise it would be sent to one node after another, and keep them all busy.
 """
+_SETS: Final = ("set", "set_tagged")
 _ANYWHERE: Final = frozenset({"session", "dirty"})
 """Levels of reads that any node may answer."""
 _OTHER_WAYS: Final = frozenset({"members", "script"})
@@ -311,7 +312,7 @@ class Route(RetryLimits):
         self._request = request
         self._now_s = begin_s
         self._attempt_s = attempt_s(timeout_ms)
-        if request.name == "set" and type(record := request.arguments[2]) is tuple and type(record[-1]) is bytes:
+        if request.name in _SETS and type(record := request.arguments[2]) is tuple and type(record[-1]) is bytes:
             self._attempt_s = max(self._attempt_s, min(len(record[-1]) / LARGE_BYTES_PER_S, timeout_ms / 2000))
         # A client's position refers to the leader's list of changes.
         self._prefers_leader = prefers_leader or (request.name == "at" and request.arguments[3][0] == "changes")

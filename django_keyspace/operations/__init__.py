@@ -214,7 +214,7 @@ def is_retry(call: Call) -> bool:
 
 def presence_of(call: Call) -> str | None:
     """Return when a ``set`` stores its value: "always", "absent" or "present". Returns None for any other call."""
-    return call[5] if call[0] == "set" else None
+    return call[5] if call[0] in ("set", "set_tagged") else None
 
 
 def compared_key(call: Call) -> bytes:
@@ -224,7 +224,7 @@ def compared_key(call: Call) -> bytes:
 
 
 def payload_bytes_of(call: Call) -> int:
-    """Return the size of the payload in a ``set``, ``append`` or ``cas``. Returns 0 for any other call."""
+    """Return the size of the payload in a write with one value. Returns 0 for any other call."""
     value = call[3] if call[0] in WITH_VALUE else None
     return 0 if value is None else len(value[2])
 
@@ -236,6 +236,7 @@ def _created_by_cas(call: Call) -> list[bytes]:
 
 _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
     "set": lambda call: [] if presence_of(call) == "present" else [call[2]],
+    "set_tagged": lambda call: [] if presence_of(call) == "present" else [call[2]],
     "set_many": lambda call: [key for key, _ in call[2]],
     "incr": lambda call: [] if call[4] is None else [call[2]],
     "incr_float": lambda call: [] if call[4] is None else [call[2]],
@@ -377,6 +378,21 @@ _OPERATIONS: Sequence[Operation] = (
         Bounds("records", "value", "summary"),
         "set",
         "Store a value always, only if the key is absent, or only if it is present. True if it was stored.",
+    ),
+    Operation(
+        "set_tagged",
+        (
+            *(_DATABASE, _KEY, _VALUE, _EXPIRE, ("presence", arguments.check_presence)),
+            ("start", arguments.check_prefix),
+            ("tag_record", arguments.check_prefix),
+        ),
+        writes=True,
+        record_deadline="set",
+        summary="Like set, for a tagged value without its digest. Missing tags get the payload tag_record. The value is stored "
+        "as outdated if a tag was invalidated since start, a position in the invalidation log; empty for now.",
+        bounds=Bounds("records", "value", "summary"),
+        grows=True,
+        since=3,
     ),
     _write(
         "set_many",

@@ -96,6 +96,15 @@ def _is_set(call: Any, limits: Limits) -> bool:
     )
 
 
+def _is_set_tagged(call: Any, limits: Limits) -> bool:
+    start, tag_record = call[6:]
+    return (
+        type(start) is type(tag_record) is bytes
+        and len(start) <= KEY_BYTES_MAX >= len(tag_record)
+        and _is_set(call[:6], limits)
+    )
+
+
 def _is_set_many(call: Any, limits: Limits) -> bool:
     if len(call) != 4 or not (type(call[1]) is int and 0 <= call[1] < limits.databases):
         return False
@@ -186,6 +195,7 @@ _Check = Callable[[Any, Limits], bool]
 
 _ORDINARY_WRITES: Final[dict[str, _Check]] = {
     "set": _is_set,
+    "set_tagged": _is_set_tagged,
     "set_many": _is_set_many,
     "delete": _is_of_key,
     "delete_many": _is_of_keys,

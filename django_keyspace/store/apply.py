@@ -39,9 +39,8 @@ from django_keyspace.operations import (
     created_keys,
     value_too_large,
 )
-from django_keyspace.store import collections, deduplication
+from django_keyspace.store import collections, deduplication, key_limit, tag_records
 from django_keyspace.store.collections import pages
-from django_keyspace.store.key_limit import with_key_limit
 from django_keyspace.store.queries import READS, end_of_prefix, range_digest
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
@@ -111,6 +110,39 @@ def set_value(context: WriteContext, database: int, key: bytes, value: Value, ex
     value_type, flags, payload = value
     context.put(database, key, value_type, flags, payload, deadline_ms, stored)
     return True
+
+
+def set_tagged(
+    context: WriteContext,
+    database: int,
+    key: bytes,
+    value: Value,
+    expire: Expire,
+    presence: str,
+    start: bytes,
+    tag_record: bytes,
+) -> bool:
+    keys, records = tag_records.keys_in(value), []
+    new = tag_records.tag_record_of(tag_record)
+    for tag_key in keys:
+        if (record := _unnoted(context, database, tag_key)) is None:
+            if len(tag_key) <= key_limit.STORED_KEY_BYTES_MAX:
+                apply(context, ("set", database, tag_key, new, None, "always"))  # reported to clients as a change
+            context.touched += 1
+            record = _unnoted(context, database, tag_key)
+        if record is None or len(record) > tag_records.TAG_RECORD_BYTES:
+            break
+        records.append(record)
+    log = context.find(database, tag_records.LOG_KEY)[1] if start else None
+    if keys and len(records) == len(keys) and not tag_records.may_be_invalidated(keys, records, start, log):
+        return set_value(context, database, key, tag_records.with_digest(value, records), expire, presence)
+    return set_value(context, database, key, tag_records.OUTDATED, expire, presence)
+
+
+def _unnoted(context: WriteContext, database: int, key: bytes) -> bytes | None:
+    """Return a live record without counting a read, which would protect a tag from eviction for longer than its value."""
+    record: bytes | None = context.txn.get(key, None, context.databases[database])
+    return None if record is None or 0 < deadline_of(record)[0] <= context.log_time_ms else record
 
 
 def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, Value]], expire: Expire) -> int:
@@ -531,6 +563,7 @@ def _abort_child(context: WriteContext, outer: Any, error: BaseException) -> Non
 
 WRITES: Final[dict[str, Callable[..., Any]]] = {
     "set": set_value,
+    "set_tagged": set_tagged,
     "set_many": set_many,
     "touch": touch,
     "delete": delete,
@@ -556,4 +589,4 @@ WRITES: Final[dict[str, Callable[..., Any]]] = {
     "evict": evict,
 }
 """The function that applies each write operation."""
-WRITES.update(with_key_limit(WRITES))
+WRITES.update(key_limit.with_key_limit(WRITES))

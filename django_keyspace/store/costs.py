@@ -255,7 +255,7 @@ class Estimate:
                 self._work(record_bytes // _RECORD_BYTES_PER_US)
                 self.reply_bytes += _RESULT_BYTES + record_bytes if row.bounds.returns == "records" else 0
         match call:
-            case ("set", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
+            case ("set" | "set_tagged", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
                 old = _MISSING if presence_of(call) == "always" else self._size((database, key), txn, store)
                 self._dirty[database, key] = HEADER_BYTES + len(payload)
                 self.written[database, key] = max(HEADER_BYTES + len(payload), old[0]), old[1], old[2]

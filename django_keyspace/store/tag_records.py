@@ -2,7 +2,8 @@
 
 Each tag in use has a *tag record*: eight random bytes, and four with the size by which eviction weighs it. A *tagged value* wraps
 an ordinary record with the keys of its tag records and a digest of them. It is current only while they are all unchanged,
-so deleting one, for whatever reason, turns its values into misses. ``backend/tagging/`` writes these records.
+so deleting one, for whatever reason, turns its values into misses. ``backend/tagging/`` and the operation
+``set_tagged`` write these records.
 
 A tagged value has the type ``PLACEHOLDER`` without the flag ``LEASE``, which earlier releases read as a miss. Its payload:
 
@@ -19,7 +20,6 @@ record         the ordinary record, without revision and deadline
 
 from __future__ import annotations
 
-import secrets
 import struct
 from collections.abc import Sequence
 from hashlib import blake2b
@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import KEY_BYTES_MAX, Value, key_too_long
-from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType, pack_header
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType, pack_header, revision_of
 
 TAGS_MAX: Final = 10_000
 """The most tags that one value may have."""
@@ -43,6 +43,11 @@ TAGGED: Final = PLACEHOLDER
 """The type of a tagged value. It shares its number with placeholders, which have the flag ``LEASE``."""
 CHECK_TAGS: Final = b"\xff"
 """Precedes the fingerprint in a ``get`` for which ``UNCHANGED`` must also mean current. It never matches on an older node."""
+TAG_RECORD_BYTES: Final = HEADER_BYTES + 12
+ENTRY_BYTES: Final = 8
+"""An entry of the log has four random bytes, and the :func:`logged_hash` of a tag."""
+ENTRIES_FROM: Final = HEADER_BYTES + ENTRY_BYTES
+"""The log's first entry only identifies it."""
 
 _FORMAT: Final = 1
 _HEAD: Final = struct.Struct("<B16sI")
@@ -66,9 +71,9 @@ def tag_key(key_prefix: str, name: str) -> bytes:
     return key
 
 
-def new_tag_record(value_bytes: int) -> Value:
-    """Return a tag record that differs from all earlier ones."""
-    return int(ValueType.BYTES), int(Flag.EVICTABLE), secrets.token_bytes(8) + value_bytes.to_bytes(4, "little")
+def tag_record_of(payload: bytes) -> Value:
+    """Return the tag record with a payload."""
+    return int(ValueType.BYTES), int(Flag.EVICTABLE), payload[: TAG_RECORD_BYTES - HEADER_BYTES]
 
 
 def value_bytes_of(tag_record: bytes) -> int:
@@ -115,10 +120,10 @@ def is_current(record: bytes, tag_records: Sequence[Any]) -> bool:
 
 
 def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[bytes]) -> Value:
-    """Wrap a value, so that it is current while these keys have these records."""
+    """Wrap a value, so that it is current while these keys have these records. Without records, the digest is zero."""
     value_type, flags, payload = value
     joined = _KEY_SEPARATOR.join(keys)
-    head = _HEAD.pack(_FORMAT, _digest(tag_records), len(joined))
+    head = _HEAD.pack(_FORMAT, _digest(tag_records) if tag_records else b"", len(joined))
     return (
         TAGGED,
         int(Flag.EVICTABLE),
@@ -126,9 +131,47 @@ def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[byte
     )
 
 
+def keys_in(value: Value) -> list[bytes]:
+    """Like :func:`tag_keys`, for any value that is about to be stored."""
+    record = pack_header(value[0], value[1], 0, 0, 0, 0) + value[2]
+    return tag_keys(record) if is_tagged(record) else []
+
+
+def with_digest(value: Value, tag_records: Sequence[bytes]) -> Value:
+    """Return a tagged value that is current while its tags have these records."""
+    digest = _digest(tag_records)
+    return TAGGED, int(Flag.EVICTABLE), b"".join((value[2][:1], digest, memoryview(value[2])[1 + len(digest) :]))
+
+
+def logged_hash(key: bytes) -> bytes:
+    """Return what stands for a tag's key in the log."""
+    return crc32(key).to_bytes(4, "little")
+
+
+def position_of(log: bytes) -> bytes:
+    """Return the first entry, the last entry and the revision of a log."""
+    return log[HEADER_BYTES:ENTRIES_FROM] + log[-ENTRY_BYTES:] + revision_of(log)[0].to_bytes(8)
+
+
+def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], start: bytes, log: bytes | None) -> bool:
+    """Return whether one of the tags may have been invalidated after a :func:`position_of` the log. Empty means now."""
+    if not start:
+        return False
+    first, last, revision = start[:ENTRY_BYTES], start[ENTRY_BYTES:-8], int.from_bytes(start[-8:])
+    if log is None or log[HEADER_BYTES:ENTRIES_FROM] != first:
+        return True
+    # A tag record from before the start has survived, so its tag was not invalidated, however many others were.
+    newer = [key for key, record in zip(keys, tag_records, strict=True) if revision_of(record)[0] > revision]
+    position = log.find(last, ENTRIES_FROM)
+    if position < 0 or not newer:
+        return bool(newer)
+    logged = {log[at + 4 : at + ENTRY_BYTES] for at in range(position + ENTRY_BYTES, len(log), ENTRY_BYTES)}
+    return bool(logged) and not logged.isdisjoint(map(logged_hash, newer))
+
+
 def _digest(tag_records: Sequence[bytes]) -> bytes:
     return blake2b(b"".join(tag_records), digest_size=16).digest()
 
 
-OUTDATED: Final = tagged_value((int(ValueType.BYTES), 0, b""), (), ())
+OUTDATED: Final = with_digest(tagged_value((int(ValueType.BYTES), 0, b""), (), ()), ())
 """Replaces a value whose tags were invalidated while it was computed. It is never current."""

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace import __version__, node_process
+from django_keyspace.backend import KeyspaceCache, planner
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.upgrading import digests, hand_over, restart, writing
@@ -84,3 +85,29 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path, monkeypatch: pytest.Mon
         visit()
         assert "0.1.0" not in status()
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
+
+
+def test_values_with_tags_are_stored_at_each_step_of_an_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("73b7dc9", tmp_path))
+    monkeypatch.setattr(planner, "_OLD_NODE_RETRY_S", 0)
+    monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
+
+    def uses_new_entries() -> bool:
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
+        assert cache.get_or_set("k", 1, tags="t") == cache.get("k") == 1
+        assert cache.invalidate_tags("t") and cache.get("k") is None
+        assert cache.set("l", 2, tags="t") and cache.get("l") == 2
+        assert await_found(lambda: len(digests(cluster)) == 1 or None)
+        cache.invalidate_tags("t")
+        return any("writes entries of version 3" in node.errors() for node in cluster.nodes.values())
+
+    with running_cluster(3, secret=SECRET) as cluster:
+        assert not uses_new_entries()
+        restart(cluster, "n1", OURS)
+        hand_over(cluster, "n1")
+        assert not uses_new_entries()
+        for name in ("n2", "n3"):
+            restart(cluster, name, OURS)
+        assert uses_new_entries()

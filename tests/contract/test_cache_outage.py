@@ -162,6 +162,7 @@ def test_every_public_method_and_every_operation_is_in_the_tables() -> None:
     assert methods - NOT_CALLS == set(ANSWERS)
     assert set(fallbacks.MISS_ANSWERS) == {*OPERATIONS, "delete_range", "invalidate"} - {
         "status", "members", "atomic", "script", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes",
+        "set_tagged",
     }  # fmt: skip
 
 

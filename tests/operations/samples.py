@@ -85,7 +85,7 @@ def _arguments(new: bytes, payload: Callable[[], bytes]) -> dict[str, Any]:
     value = (1, 0, payload())
     return {
         **dict.fromkeys(("database", "flags", "position", "limit", "frequency"), 0),
-        **dict.fromkeys(("start_key", "identity"), b""),
+        **dict.fromkeys(("start_key", "identity", "start", "tag_record"), b""),
         **dict.fromkeys(("expire", "default"), None),
         **dict.fromkeys(("forward", "with_values"), True),
         **dict.fromkeys(("skip", "everything"), False),

@@ -21,7 +21,7 @@ REVIEWED = {
     *("changes", "revisions_at", "status", "at", "members", "script", "batch", "atomic", "once"),
     *("set", "set_many", "touch", "delete", "delete_many", "incr", "incr_float", "append", "cas", "remove", "rename"),
     *("prune", "clear", "set_expiry", "remove_expiry", "clear_expiries", "collection_write", "cull"),
-    *("expire_sessions", "sweep", "evict"),
+    *("set_tagged", "expire_sessions", "sweep", "evict"),
 }
 """The operations for which every list in ``LISTS`` has been considered."""
 
@@ -67,8 +67,9 @@ def test_a_command_declares_its_bounds(row: collections.Command) -> None:
 
 
 def test_derived_sets() -> None:
-    assert {"set", "append", "cas"} == operations.WITH_VALUE
-    assert {"set", "set_many", "delete", "delete_many", "incr", "incr_float"} == write_admission.CHEAP_WRITES
+    assert {"set", "set_tagged", "append", "cas"} == operations.WITH_VALUE
+    cheap = {"set", "set_tagged", "set_many", "delete", "delete_many", "incr", "incr_float"}
+    assert cheap == write_admission.CHEAP_WRITES
     assert {"incr", "incr_float", "append"} == planner._UPDATES
     assert {"get", "get_many", "exists", "length", "ttl"} == operations.BY_KEY & operations.DATA_READS
     assert {"remove", "cas"} == batches._RETURNS

@@ -42,6 +42,7 @@ ORDINARY: list[tuple[Any, ...]] = [
     ("incr", 0, b"key", INT64_MIN, INT64_MAX, None, 255),
     ("incr", 0, b"key", 1, None, 0, 0),
     once("set", 0, b"key", VALUE, 300_000, "present"),
+    once("set_tagged", 0, b"key", VALUE, None, "always", b"start", b"record"),
     once("set_many", 0, ((b"a", VALUE),), None),
     once("incr", 0, b"key", 1, 0, None, 4),
     ("at", "safe", 0, None, ("get", 0, b"key")),

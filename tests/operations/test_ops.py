@@ -10,7 +10,17 @@ from django_keyspace.operations import OPERATIONS, ops
 from django_keyspace.operations.steps import run_steps
 
 STEPS = dict(inspect.getmembers(ops, inspect.isgeneratorfunction))
-BUILT_ELSEWHERE = {"once", "script", "cull", "sweep", "evict", "expire_sessions", "collection_read", "collection_write"}
+BUILT_ELSEWHERE = {
+    "set_tagged",
+    "once",
+    "script",
+    "cull",
+    "sweep",
+    "evict",
+    "expire_sessions",
+    "collection_read",
+    "collection_write",
+}
 
 
 @pytest.mark.parametrize("name", sorted(set(OPERATIONS) - BUILT_ELSEWHERE))

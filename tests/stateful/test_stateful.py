@@ -59,7 +59,7 @@ def compare_stored_bytes(planner: Planner, call: Any, forms: Any) -> Any:
     ("owner", "name", "fault", "on_node"),
     [
         pytest.param(Planner, "_write_or_discard", keep_unreadable_records, False, id="unreadable records stay"),
-        pytest.param(tag_store, "_may_be_invalidated", lambda *logs: False, False, id="the start is not checked"),
+        pytest.param(tag_store, "_start_of", lambda tags: b"", False, id="the start is not checked"),
         pytest.param(Planner, "_expand", compare_stored_bytes, False, id="blocks compare compressed bytes"),
         pytest.param(
             pending_deletes, "_renews", bool, True, id="failed writes leave old values", marks=pytest.mark.node

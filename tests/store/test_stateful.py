@@ -38,7 +38,7 @@ from tests.store.strategies import (
 )
 
 NEVER = ("incr", 0, b"never there", 1, None, None, 0)
-ELSEWHERE = {"once", "expire_sessions", "collection_read", "collection_write"}
+ELSEWHERE = {"once", "set_tagged", "expire_sessions", "collection_read", "collection_write"}
 """Operations that other tests try against a model of their own, or against Redis."""
 ABOUT_NODES = {"at", "members", "changes", "revisions_at"}
 """Operations that serve the clients of nodes. The contract tests them."""

@@ -1,4 +1,4 @@
-"""Stores tagged values and invalidates tags, with operations that every release has.
+"""Stores tagged values and invalidates tags.
 
 An invalidation deletes the tag's record, which outdates the values that are stored. The *log* catches the values that are still
 being computed: each invalidation appends an entry with a hash of the tag. A computation reads the log at its start, and again
@@ -6,29 +6,40 @@ after it has read its tag records. If one of its tags was logged in between, or 
 stored. So losing the log or a tag record can only cause misses.
 
 The log's first entry identifies it, and stays when the log is trimmed.
+
+The operation ``set_tagged`` does all of this for one value in the store. :func:`with_tags` needs only operations that every
+release has.
 """
 
 from __future__ import annotations
 
 import contextlib
-import secrets
+import os
 from collections.abc import Sequence
 from typing import Final
 
-from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Dependencies
 from django_keyspace.conf import REQUEST
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.operations import Value, ops, value_too_large
+from django_keyspace.operations import Call, Value, ops, value_too_large
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, revision_of, unchanged
-from django_keyspace.store.tag_records import LOG_KEY, OUTDATED, new_tag_record, tag_key, tagged_value
+from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unchanged
+from django_keyspace.store.tag_records import (
+    ENTRIES_FROM,
+    ENTRY_BYTES,
+    LOG_KEY,
+    OUTDATED,
+    logged_hash,
+    may_be_invalidated,
+    position_of,
+    tag_key,
+    tag_record_of,
+    tagged_value,
+)
 
-_ENTRY_BYTES: Final = 8
-"""Four random bytes, and a hash of the tag's key."""
 _ENTRIES_KEPT: Final = 256
-_ENTRIES_FROM: Final = HEADER_BYTES + _ENTRY_BYTES
+_KEYS_PER_WRITE: Final = 2_000
 
 
 def read_start(database: int, consistency: str) -> Steps[bytes]:
@@ -38,28 +49,47 @@ def read_start(database: int, consistency: str) -> Steps[bytes]:
     """
     level = REQUEST if consistency == REQUEST else "safe"
     (log,) = yield from _read(database, [LOG_KEY], level)
-    if log is None or len(log) <= _ENTRIES_FROM:
+    if log is None or len(log) <= ENTRIES_FROM:
         with contextlib.suppress(NoSpace):
-            yield from ops.append(database, LOG_KEY, _bytes(secrets.token_bytes(2 * _ENTRY_BYTES)), None)
+            yield from ops.append(database, LOG_KEY, _bytes(os.urandom(2 * ENTRY_BYTES)), None)
         (log,) = yield from _read(database, [LOG_KEY], level)
     return log or UNKNOWN_START
 
 
 def invalidate(database: int, keys: Sequence[bytes]) -> Steps[bool]:
     """Invalidate the tags with these keys. Returns True."""
-    if len(keys) <= _ENTRIES_KEPT:
-        entries = _bytes(b"".join(secrets.token_bytes(4) + _hash(key) for key in keys))
-        with contextlib.suppress(NoSpace):
-            logged, deleted = yield from ops.batch(
-                [("append", database, LOG_KEY, entries, None), ("delete_many", database, keys)]
-            )
-            if logged[0] == deleted[0] == "ok":
-                if logged[1] > 2 * _ENTRIES_KEPT * _ENTRY_BYTES:
-                    with contextlib.suppress(*OUTAGES):
-                        yield from _trim_log(database)
-                return True
-    yield from ops.delete_many(database, [LOG_KEY, *keys])
+    for at in range(0, len(keys), _KEYS_PER_WRITE):
+        if not (yield from _log_and_delete(database, keys[at : at + _KEYS_PER_WRITE])):
+            yield from ops.delete_many(database, [LOG_KEY, *keys[at:]])
+            break
     return True
+
+
+def _log_and_delete(database: int, keys: Sequence[bytes]) -> Steps[bool]:
+    """Returns False if the log cannot take the entries."""
+    entries = _bytes(b"".join(os.urandom(4) + logged_hash(key) for key in keys))
+    with contextlib.suppress(NoSpace):
+        logged, deleted = yield from ops.batch(
+            [("append", database, LOG_KEY, entries, None), ("delete_many", database, keys)]
+        )
+        if logged[0] == deleted[0] == "ok":
+            if logged[1] > 2 * _ENTRIES_KEPT * ENTRY_BYTES:
+                with contextlib.suppress(*OUTAGES):
+                    yield from _trim_log(database)
+            return True
+    return False
+
+
+def as_one_operation(call: Call, limit_bytes: int) -> Call | None:
+    """Return the ``set_tagged`` for a ``set`` with ``Dependencies``; None if the start is unknown or the value too large."""
+    _, database, key, value, expire, presence, tags = call
+    if tags.start == UNKNOWN_START:
+        return None
+    keys = _keys_of(tags)
+    wrapped = tagged_value(value, keys, ())
+    if len(wrapped[2]) > limit_bytes:
+        return None
+    return "set_tagged", database, key, wrapped, expire, presence, _start_of(tags), _new_payload(len(value[2]), keys)
 
 
 def with_tags(database: int, values: Sequence[Value], tags: Dependencies, limit_bytes: int) -> Steps[list[Value]]:
@@ -70,48 +100,45 @@ def with_tags(database: int, values: Sequence[Value], tags: Dependencies, limit_
     """
     if tags.start == UNKNOWN_START:
         return [OUTDATED] * len(values)
-    keys = sorted(tag_key(tags.key_prefix, name) for name in tags.names)
+    keys = _keys_of(tags)
     *records, log = yield from _read(database, [*keys, LOG_KEY])
     if missing := [key for key, record in zip(keys, records, strict=True) if record is None]:
-        # Slightly less than the value's size, so that eviction tends to choose the value first.
-        value_bytes = (min(len(value[2]) for value in values) + sum(map(len, keys))) * 3 // 4
-        yield from ops.batch([("set", database, key, new_tag_record(value_bytes), None, "absent") for key in missing])
+        new = tag_record_of(_new_payload(min(len(value[2]) for value in values), keys))
+        yield from ops.batch([("set", database, key, new, None, "absent") for key in missing])
         *records, log = yield from _read(database, [*keys, LOG_KEY])
-    found = {key: record for key, record in zip(keys, records, strict=True) if record is not None}
-    if len(found) < len(keys) or (tags.start is not None and _may_be_invalidated(found, tags.start, log)):
+    found = [record for record in records if record is not None]
+    if len(found) < len(keys) or may_be_invalidated(keys, found, _start_of(tags), log):
         return [OUTDATED] * len(values)
-    wrapped = [tagged_value(value, keys, list(found.values())) for value in values]
+    wrapped = [tagged_value(value, keys, found) for value in values]
     if (size_bytes := max(len(value[2]) for value in wrapped)) > limit_bytes:
         raise value_too_large(size_bytes, limit_bytes)
     return wrapped
 
 
-def _may_be_invalidated(records: dict[bytes, bytes], start: bytes, log: bytes | None) -> bool:
-    if log is None or log[HEADER_BYTES:_ENTRIES_FROM] != start[HEADER_BYTES:_ENTRIES_FROM]:
-        return True
-    # A tag record from before the start has survived, so its tag was not invalidated, however many others were.
-    newer = [key for key, record in records.items() if revision_of(record) > revision_of(start)]
-    position = log.find(start[-_ENTRY_BYTES:], _ENTRIES_FROM)
-    if position < 0:
-        return bool(newer)
-    logged = {log[at + 4 : at + _ENTRY_BYTES] for at in range(position + _ENTRY_BYTES, len(log), _ENTRY_BYTES)}
-    return bool(logged) and not logged.isdisjoint(map(_hash, newer))
+def _keys_of(tags: Dependencies) -> list[bytes]:
+    return sorted([tag_key(tags.key_prefix, name) for name in tags.names])
+
+
+def _start_of(tags: Dependencies) -> bytes:
+    return b"" if tags.start is None else position_of(tags.start)
+
+
+def _new_payload(value_bytes: int, keys: Sequence[bytes]) -> bytes:
+    """Return the payload of a tag record that differs from all earlier ones."""
+    # Slightly less than the value's size, so that eviction tends to choose the value first.
+    return os.urandom(8) + ((value_bytes + sum(map(len, keys))) * 3 // 4).to_bytes(4, "little")
 
 
 def _trim_log(database: int) -> Steps[None]:
     (log,) = yield from _read(database, [LOG_KEY])
-    if log is not None and len(log) > 2 * _ENTRIES_KEPT * _ENTRY_BYTES:
-        shorter = _bytes(log[HEADER_BYTES:_ENTRIES_FROM] + log[-_ENTRIES_KEPT * _ENTRY_BYTES :])
+    if log is not None and len(log) > 2 * _ENTRIES_KEPT * ENTRY_BYTES:
+        shorter = _bytes(log[HEADER_BYTES:ENTRIES_FROM] + log[-_ENTRIES_KEPT * ENTRY_BYTES :])
         yield from ops.cas(database, unchanged(LOG_KEY, log), shorter, None)
 
 
 def _read(database: int, keys: Sequence[bytes], level: str = "safe") -> Steps[Sequence[bytes | None]]:
     records: Sequence[bytes | None] = (yield from ops.at(level, 0, None, ("get_many", database, keys)))[0]
     return records
-
-
-def _hash(key: bytes) -> bytes:
-    return crc32(key).to_bytes(4, "little")
 
 
 def _bytes(payload: bytes) -> Value:

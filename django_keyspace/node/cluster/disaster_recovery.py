@@ -99,11 +99,11 @@ def _has_tags(store: Store, database: int) -> bool:
 
 
 def _tag_writes(calls: Iterable[Call]) -> Iterator[int]:
-    """Yield the database of each write that creates a tag record."""
+    """Yield the database of each write that may create a tag record."""
     for call in map(unwrap_once, calls):
         if call[0] in BLOCKS:
             yield from _tag_writes(call[-1])
-        elif any(key.startswith(RESERVED_PREFIX) for key in created_keys(call)):
+        elif call[0] == "set_tagged" or any(key.startswith(RESERVED_PREFIX) for key in created_keys(call)):
             yield call[1]
 
 

@@ -32,7 +32,7 @@ def read(location: str, shared: Any, options: dict[str, Any], checks_start: bool
     django.setup()
     computations.note_use()
     if not checks_start:
-        tag_store._may_be_invalidated = lambda *logs: False
+        tag_store._start_of = lambda tags: b""
     cache = connect(location)
 
     def fragment() -> int:

@@ -1,0 +1,112 @@
+"""A value with tags is stored by one operation, or by several where nodes refuse it. Both ways follow the same rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from django_keyspace.backend import KeyspaceCache, planner
+from django_keyspace.backend.tagging import tag_store
+from django_keyspace.exceptions import NotSupported, UnknownOperation, ValueTooLarge
+from django_keyspace.operations import Call
+from django_keyspace.store.tag_records import tag_key
+
+
+def spy(cache: KeyspaceCache, refusal: type[Exception] | None = None) -> list[str]:
+    """Return a list that gets the name of each operation. ``set_tagged`` raises ``refusal``."""
+    names, send = [], cache._send_operation
+
+    def sending(*call: Any) -> Any:
+        names.append(call[0])
+        if refusal is not None and call[0] == "set_tagged":
+            raise refusal("an earlier release")
+        return send(*call)
+
+    cache._send_operation = sending
+    return names
+
+
+@pytest.fixture(autouse=True)
+def _no_refusal_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(planner, "_refused_at_s", {})
+
+
+@pytest.fixture(params=["one operation", "several"])
+def either_way(request: pytest.FixtureRequest, cache: KeyspaceCache) -> KeyspaceCache:
+    spy(cache, UnknownOperation if request.param == "several" else None)
+    return cache
+
+
+def test_a_set_with_tags_is_one_operation(cache: KeyspaceCache) -> None:
+    names = spy(cache)
+    assert cache.set("k", [1], tags=["a", "b"]) and cache.add("l", 2, tags=["b", "c"])
+    assert names == ["set_tagged"] * 2
+    assert not cache.add("k", 3, tags="a") and not cache.set("m", 3, xx=True, tags="a")
+    assert cache.get_many("klm") == {"k": [1], "l": 2}
+    cache.invalidate_tags("a")
+    assert not cache.set("k", 4, xx=True, tags="a")
+    assert cache.add("m", 5, tags="a")
+    assert cache.get_many("klm") == {"l": 2, "m": 5}
+
+
+@pytest.mark.parametrize("refusal", [UnknownOperation, NotSupported])
+def test_an_earlier_release_is_asked_again_only_after_a_while(
+    cache: KeyspaceCache, refusal: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = spy(cache, refusal)
+    for number in range(3):
+        assert cache.set("k", number, tags="t") and cache.get("k") == number
+    assert names.count("set_tagged") == 1
+    monkeypatch.setattr(planner, "_OLD_NODE_RETRY_S", 0)
+    cache.set("k", 3, tags="t")
+    assert names.count("set_tagged") == 2
+
+
+def computing(meanwhile: Callable[[], object]) -> Callable[[], str]:
+    return lambda: (meanwhile(), "value")[1]
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+@pytest.mark.parametrize(("invalidated", "expected"), [("t", None), ("other", "value")])
+def test_an_invalidation_during_the_computation_keeps_the_value_out(
+    either_way: KeyspaceCache, is_known: bool, invalidated: str, expected: str | None
+) -> None:
+    cache = either_way
+    if is_known:
+        cache.set("earlier", 1, tags="t")
+    assert cache.get_or_set("k", computing(lambda: cache.invalidate_tags(invalidated)), tags="t") == "value"
+    assert cache.get("k") == expected
+
+
+def test_a_refused_value_leaves_its_tag_for_the_next_attempt(
+    either_way: KeyspaceCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tag_store, "_ENTRIES_KEPT", 2)
+    monkeypatch.setattr(tag_store, "_KEYS_PER_WRITE", 4)
+    cache, others = either_way, [f"other{number}" for number in range(10)]
+    for expected in (None, "value"):
+        cache.set("last", 1, tags=others[-1])
+        cache.invalidate_tags("unrelated")
+        cache.get_or_set("k", computing(lambda: cache.invalidate_tags(*others)), tags="t")
+        assert (cache.get("k"), cache.get("last")) == (expected, None)
+
+
+def test_tags_count_towards_the_largest_value(location: str) -> None:
+    cache = KeyspaceCache(location, {"OPTIONS": {"value_bytes_max": 1000}})
+    with pytest.raises(ValueTooLarge):
+        cache.set("k", b"x" * 990, tags="t")
+    assert cache.get("k") is None
+
+
+@pytest.mark.parametrize("location", [pytest.param("node", marks=pytest.mark.node)], indirect=True)
+def test_only_new_tag_records_are_reported_as_changes(cache: KeyspaceCache) -> None:
+    def changes(identity: bytes, position: int) -> Call:
+        return tuple(cache._send_operation("changes", 0, identity, position, [], (0, 0, [])))
+
+    changes(b"", 0)
+    cache.set("k", 1, tags="known")
+    identity, position, *_ = changes(b"", 0)
+    cache.set("k", 2, tags=["known", "new"])
+    assert set(changes(identity, position)[3]) == {b":1:k", tag_key("", "new")}
