@@ -33,11 +33,16 @@ Chunk = tuple[list[bytes], Any]
 _Piece = tuple[bytes, int, bytes]
 """A node that fits into a page: its separator, its number of entries and its bytes."""
 
+_Path = list[tuple[Node, int]]
+"""The branches from the root to a leaf, each with the index of the next node."""
+
+_FEW_CHANGES: Final = 2
+"""A member's new score is two changes in the tree by score."""
 _DECODED_MAX: Final = 256
-_decoded: Final[dict[bytes, Node]] = {}
+_decoded: Final[dict[bytes, tuple[Node, bytes]]] = {}
 """Cache of decoded roots and branches by their bytes, since most commands need the same ones.
 
-Commands change copies.
+Commands change copies. The second item is empty, or the packed branch without its counts.
 """
 
 
@@ -45,7 +50,7 @@ def _decode(packed: bytes, is_root: bool = False) -> Node:
     if len(packed) > PAGE_BYTES or not (is_root or packed[0] == _BRANCH_HEADER):
         node: Node = unpackb(packed)
     elif (known := _decoded.get(packed)) is not None:
-        node = _copy(known)
+        node = _copy(known[0])
     else:
         _remember(packed, node := unpackb(packed))
     return node
@@ -54,7 +59,7 @@ def _decode(packed: bytes, is_root: bool = False) -> Node:
 def _remember(packed: bytes, node: Node) -> None:
     if len(_decoded) >= _DECODED_MAX:
         _decoded.clear()
-    _decoded[packed] = _copy(node)
+    _decoded[packed] = _copy(node), b""
 
 
 def _copy(node: Node) -> Node:
@@ -130,10 +135,11 @@ class Tree:
     In a tree without values, an entry's key is returned as its value.
     """
 
-    __slots__ = ("_is_sorted", "_pages", "_root", "_stored_root")
+    __slots__ = ("_is_sorted", "_pages", "_paths", "_root", "_stored_root")
 
     def __init__(self, pages: Pages, root: bytes, *, is_sorted: bool, has_values: bool) -> None:
         self._pages, self._stored_root, self._is_sorted = pages, root, is_sorted
+        self._paths: list[_Path] | None = []  # of the changed entries, while they are few
         self._root = _decode(root, True) if root else [[], [] if has_values else None]
 
     # ------------------------------------------------------------------------------------------------- by key
@@ -183,7 +189,7 @@ class Tree:
         self._note(path, -1)
         return key if values is None else values.pop(at)
 
-    def _descend(self, key: bytes) -> tuple[Node, list[tuple[Node, int]]]:
+    def _descend(self, key: bytes) -> tuple[Node, _Path]:
         node, path, load = self._root, [], self._pages.load
         while len(node) == _BRANCH:
             at = bisect_right(node[0], key, 1) - 1
@@ -191,7 +197,9 @@ class Tree:
             node = load(node[1][at])
         return node, path
 
-    def _note(self, path: list[tuple[Node, int]], added: int) -> None:
+    def _note(self, path: _Path, added: int) -> None:
+        if self._paths is not None:
+            self._paths = [*self._paths, path] if len(self._paths) < _FEW_CHANGES else None
         for branch, at in path:
             branch[2][at] += added
             self._pages.dirty.add(branch[1][at])
@@ -224,6 +232,7 @@ class Tree:
     def cut(self, start: int, stop: int) -> None:
         """Remove the entries from ``start`` up to ``stop``."""
         if start < stop:
+            self._paths = None
             self._cut(self._root, start, stop)
 
     def _cut(self, node: Node, start: int, stop: int) -> None:
@@ -244,7 +253,7 @@ class Tree:
                 self._cut(self._pages.load(children[at]), low, high)
                 self._note([(node, at)], low - high)
 
-    def _seek(self, position: int) -> tuple[Node, int, list[tuple[Node, int]]]:
+    def _seek(self, position: int) -> tuple[Node, int, _Path]:
         """Return the leaf that holds a position, the index in it, and the path to it.
 
         The end position is in the last leaf.
@@ -266,6 +275,8 @@ class Tree:
         """Hand the changed nodes to :class:`Pages`, and return the bytes of the root. The tree must not be empty."""
         pages, root, pack = self._pages, self._root, Packer(buf_size=4 * PAGE_BYTES).pack
         stored = self._stored_root
+        if self._paths and is_branch(root) and (packed_root := self._pack_paths(self._paths, pack)):
+            return packed_root
         while True:
             pieces, stored = self._pieces(root, pack, stored), b""
             if len(pieces) > 1:
@@ -280,6 +291,24 @@ class Tree:
                     _remember(pieces[0][2], root)
                 return pieces[0][2]
 
+    def _pack_paths(self, paths: list[_Path], pack: Callable[[Node], bytes]) -> bytes | None:
+        """Fast path: do what :meth:`pack` does without searching the branches. Returns None if a page must split or merge."""
+        pages, writes = self._pages, {}
+        for path in paths:
+            for branch, at in path:
+                if (number := branch[1][at]) not in writes:
+                    node = pages.nodes[number]
+                    packed = _recounted(node, pages.branches[number], pack) if len(node) == _BRANCH else pack(node)
+                    if not min(_SPARSE_BYTES, pages.sizes[number]) <= len(packed) <= PAGE_BYTES:
+                        return None
+                    writes[number] = packed
+        root = _recounted(self._root, self._stored_root, pack)
+        if len(root) > PAGE_BYTES:
+            return None
+        for number, packed in writes.items():
+            pages.write(number, packed)
+        return root
+
     def _pieces(self, node: Node, pack: Callable[[Node], bytes], stored: bytes = b"") -> list[_Piece]:
         """Store the changed nodes below a node, and return the node itself in pieces that fit into pages.
 
@@ -290,7 +319,7 @@ class Tree:
                 if number in self._pages.dirty:  # not merged into its neighbour meanwhile
                     self._store_child(node, number, pack)
         if len(stored) <= PAGE_BYTES and stored in _decoded:
-            if _decoded.get(stored) == node:
+            if (known := _decoded.get(stored)) and known[0] == node:
                 return [(b"", _count(node), stored)]
             _decoded.pop(stored, None)
         return self._split(node, b"", pack) if node[0] else []
@@ -333,6 +362,21 @@ class Tree:
             middle = separator_between(keys[half - 1], middle)
         left, right = ([column and column[part] for column in node] for part in (slice(half), slice(half, None)))
         return self._split(left, separator, pack) + self._split(right, middle, pack)
+
+
+def _recounted(branch: Node, stored: bytes, pack: Callable[[Node], bytes]) -> bytes:
+    """Pack a branch in which only the counts may differ from its stored bytes."""
+    known = _decoded.get(stored)
+    if known is None:
+        return pack(branch)
+    (separators, children, old_counts), head = known
+    if old_counts == branch[2]:
+        return stored
+    counts = pack(branch[2])
+    head = head or pack(branch)[: -len(counts)]
+    _decoded.pop(stored, None)
+    _decoded[packed := head + counts] = [separators, children, branch[2][:]], head
+    return packed
 
 
 def separator_between(low: bytes, high: bytes) -> bytes:
