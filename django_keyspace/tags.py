@@ -174,7 +174,8 @@ def register(model: ModelClass, /, *more: type) -> ModelClass:
     Raises:
         InvalidArgument: an argument is not a concrete model class.
     """
-    for each in (model, *more):
+    models: list[type] = [model, *more]
+    for each in models:
         _registry.add(each)
         if is_key_value_model(each):
             from django_keyspace.kv import signals as kv_signals

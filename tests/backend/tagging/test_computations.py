@@ -173,6 +173,18 @@ def test_tagged_writes_inherit_nothing_from_each_other_or_from_outer_computation
     assert list(map(cache.tags_of, ["a", "b", "c", "all"])) == [["a"], ["b"], ["c"], ["a", "b", "c", "outer"]]
 
 
+# ------------------------------------------------------------------------------------------------- imports
+
+
+@pytest.mark.parametrize("objects", [300, 2_100])
+def test_an_import_keeps_out_only_the_values_of_its_objects(objects: int) -> None:
+    names = [f"product:{number}" for number in range(objects)]
+    for tag, is_cached in [("news", True), (names[0], False), (names[-1], False)]:
+        for _ in range(3):
+            cache.get_or_set(tag, lambda: tags.invalidate(names), tags=tag)
+        assert cache.has_key(tag) is is_cached
+
+
 # ------------------------------------------------------------------------------------------------- autocommit off
 
 
