@@ -1,6 +1,6 @@
 """Compares a shop's cached pages, fragments and values with uncached ones, after each of many random writes.
 
-    python -m tests.backend.tagging.random_writes {track,register} [--seed N] [--rounds N] [--postgresql PORT]
+    python -m tests.backend.tagging.random_writes {track,register} [--seed N] [--rounds N] [--postgresql PORT] [--location URL]
 
 A round commits every kind of write once, and rolls some back.
 Nothing may be stale, and what a write cannot have touched must stay cached.
@@ -356,6 +356,7 @@ def main() -> None:
     parser.add_argument(
         "--postgresql", type=int, metavar="PORT", help="a server on 127.0.0.1 without the shop's tables"
     )
+    parser.add_argument("--location", help="an empty cache; by default a temporary folder")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, ThreadPoolExecutor(1) as other_thread:
         pragmas = {"init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=OFF"}
@@ -363,12 +364,13 @@ def main() -> None:
         if options.postgresql:
             database = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "PORT": options.postgresql}
             database |= {"NAME": "postgres", "USER": "postgres"}
+        location = options.location or Path(folder, "cache")
         settings.configure(
             SECRET_KEY="only for this test",
             ALLOWED_HOSTS=["testserver"],
             INSTALLED_APPS=["django_keyspace"],
             DATABASES={"default": database},
-            CACHES={"default": {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": Path(folder, "cache")}},
+            CACHES={"default": {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": location}},
         )
         django.setup()
         try:

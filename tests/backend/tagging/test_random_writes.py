@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from django_keyspace.testing import running_node
 from tests.doc_pages import ROOT
 from tests.postgresql import running_postgresql
 
@@ -36,11 +37,13 @@ def test_on_sqlite(way: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
-def test_longer_on_sqlite(way: str) -> None:
-    run(way, "--seed=2")
+@pytest.mark.node
+def test_with_a_node(way: str) -> None:
+    with running_node() as node:
+        run(way, "--seed=2", "--rounds=2", f"--location={node.location}")
 
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_on_postgresql(way: str, postgresql_port: int) -> None:
-    run(way, "--seed=3", f"--postgresql={postgresql_port}")
+    run(way, "--seed=3", "--rounds=5", f"--postgresql={postgresql_port}")
