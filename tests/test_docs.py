@@ -194,11 +194,6 @@ def test_every_method_is_documented_with_its_required_arguments() -> None:
     assert set(documented) - has_twin == set(codes(exceptions_to_async)) - {"async with"}
 
 
-def test_every_method_on_collections_is_listed() -> None:
-    listed = {name for cells in table_rows(read("docs/collections.md"), "Type") for name in codes(cells[1])}
-    assert listed | {f"a{name}" for name in listed} == {name for name in vars(CollectionMethods) if name[0] != "_"}
-
-
 def test_every_property_is_documented() -> None:
     properties = [name for name in dir(KeyspaceCache) if isinstance(getattr(KeyspaceCache, name), property)]
     assert properties

@@ -185,10 +185,11 @@ OWN_COMMANDS: Final = _rows("any", _LIST, {"portion": 3}) | _rows("any", _REMOVE
 """
 COMBINING: Final = frozenset(name for name, row in COMMANDS.items() if row.stores not in ("nothing", "words"))
 """The commands that store a result which they compute from other keys."""
+RANDOM: Final = frozenset({"spop", "srandmember", "hrandfield", "zrandmember"})
+"""The commands that draw members at random. Their second argument is a count."""
 ADD_COMMANDS: Final = {"hash": "hset", "set": "sadd", "zset": "zadd", "list": "rpush"}
 
 _ROWS: Final = COMMANDS | OWN_COMMANDS
-_RANDOM: Final = frozenset({"spop", "srandmember", "hrandfield", "zrandmember"})
 _OPTIONS_MAX: Final = 5
 _BRIEF: Final = frozenset(name for name, row in COMMANDS.items() if (row.reads, row.returns) == ("members", "summary"))
 _BRIEF_WORDS_MAX: Final = 32
@@ -204,7 +205,7 @@ def collection_call(
         flags: the record's flags, if the command creates one.
         expire: as for ``incr``.
     """
-    seed = getrandbits(63) if name in _RANDOM else 0
+    seed = getrandbits(63) if name in RANDOM else 0
     if _ROWS[name].writes:
         return ("collection_write", database, name, words, seed, flags, expire)
     return ("collection_read", database, name, words, seed)

@@ -176,19 +176,20 @@ def zrange(
         start, stop = _by_rank(scope, *words[:3])
         members = scope.open(words[0], ZSET)
         span = (members.length - stop, members.length - start) if backward else (start, stop)
-        return _read(scope, members, span, bool(backward), with_scores)
-    if with_scores and not stores and find is _by_lex:
+    elif with_scores and not stores and find is _by_lex:
         raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
-    start, stop = find(scope, words[0], words[2], words[1]) if backward else find(scope, *words[:3])
-    size = 0 if offset < 0 else stop - start - offset if count < 0 else min(stop - start - offset, count)
-    start = stop - offset - size if backward else start + offset
-    return _read(scope, scope.open(words[0], ZSET), (start, start + size), bool(backward), with_scores)
+    else:
+        start, stop = find(scope, words[0], words[2], words[1]) if backward else find(scope, *words[:3])
+        size = 0 if offset < 0 else stop - start - offset if count < 0 else min(stop - start - offset, count)
+        start = stop - offset - size if backward else start + offset
+        span = start, start + size
+    if stores:
+        scope.visit(span[1] - span[0])
+    return _read(scope, scope.open(words[0], ZSET), span, bool(backward), with_scores)
 
 
 def zrangestore(scope: Scope, words: Words) -> int:
-    scores = dict(zrange(None, None, scope, words[1:], stores=True))
-    scope.visit(len(scores))
-    return _store(scope, words[0], scores)
+    return _store(scope, words[0], dict(zrange(None, None, scope, words[1:], stores=True)))
 
 
 def zcount(find: _Finder, scope: Scope, words: Words) -> int:

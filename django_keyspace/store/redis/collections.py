@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
-from django_keyspace.operations import collections
+from django_keyspace.operations import INT64_MIN, collections
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.redis.protocol import NULL_ARRAY, OK, MapReply, PairsReply, SetReply
+from django_keyspace.store.plain_values import is_integer
+from django_keyspace.store.redis.protocol import NULL_ARRAY, OK, ErrorReply, MapReply, PairsReply, SetReply
 from django_keyspace.store.redis.table import Context, command
+
+_COUNT_MIN: Final = INT64_MIN // 2
 
 
 def _run(row: collections.Command, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    if row.name in collections.RANDOM and arguments[1:] and is_integer(arguments[1]) and int(arguments[1]) < _COUNT_MIN:
+        raise ErrorReply("ERR value is out of range" + ", must be positive" * row.writes)
     result = yield collections.collection_call(context.database, row.name, list(arguments), context.flags)
     if row.reply == "ok":
         return OK

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
-from django_keyspace.store.redis import collections, information, keys, scripts, sorting, strings, transactions
+from django_keyspace.store.redis import (
+    blocking,
+    collections,
+    information,
+    keys,
+    scripts,
+    sorting,
+    strings,
+    transactions,
+)
 from django_keyspace.store.redis.table import COMMANDS, Command
 
 __all__ = [
     "COMMANDS",
+    "blocking",
     "collections",
     "find_command",
     "information",

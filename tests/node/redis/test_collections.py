@@ -131,6 +131,11 @@ def test_sort_with_patterns(real: Any, ours: Any) -> None:  # noqa: F811
     assert outcome(pipelined, ours, program) == outcome(pipelined, real, program)
 
 
+@pytest.mark.parametrize("name", ["SPOP", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER"])
+def test_a_count_that_overflows(ours: Any, name: str) -> None:  # noqa: F811
+    assert ours.send([name, "none", str(-(2**63))])[0].startswith("-ERR value is out of range")
+
+
 def test_copy_of_a_large_collection_to_another_database(ours: Any) -> None:  # noqa: F811
     pairs = [word for number in range(11_000) for word in (str(number), f"m{number}")]
     ours.send(["RESET"], ["FLUSHALL"], ["ZADD", "z", *pairs], ["EXPIRE", "z", "1000"])
