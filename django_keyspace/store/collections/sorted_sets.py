@@ -8,6 +8,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import chain
 from math import isnan
 from operator import add, itemgetter
 from typing import Any, Final
@@ -292,7 +293,7 @@ def _aggregated(
     scope.count_combined((source for source, _ in weighted), None if is_union else weighted[0][0].length)
     scores: dict[bytes, float] = {}
     for turn, (source, weight) in enumerate(weighted):
-        rows: Iterable[tuple[bytes, Any]]
+        rows: Iterable[Any]
         if turn and not is_union:
             scope.visit(len(scores))
             rows = [(member, value) for member in scores if (value := source.tree.get(member)) is not None]
@@ -300,7 +301,7 @@ def _aggregated(
         else:
             scope.visit(source.length)
             chunks = source.tree.chunks(0, source.length)
-            rows = (row for keys, values in chunks for row in zip(keys, values or keys, strict=True))
+            rows = chain.from_iterable(zip(keys, values or keys, strict=True) for keys, values in chunks)
         for member, value in rows:
             score = weight if source.value_type == SET else weight * value
             if is_union and isnan(score):

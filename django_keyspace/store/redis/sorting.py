@@ -16,7 +16,7 @@ from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT
 from django_keyspace.store.redis.table import ONE_KEY, Context, command, syntax_error
 from django_keyspace.store.redis.values import integer_of
 
-_READ_ALL: Final = {"list": ("lrange", b"0", b"-1"), "zset": ("zrange", b"0", b"-1"), "set": ("smembers",)}
+_READ_ALL: Final = {"list": ("lrange", [b"0", b"-1"]), "zset": ("zrange", [b"0", b"-1"]), "set": ("smembers", [])}
 _NOT_A_NUMBER: Final = "One or more scores can't be converted into double"
 
 
@@ -60,7 +60,7 @@ def _sort(may_store: bool, context: Context, arguments: Sequence[bytes]) -> Step
     type_name = "list" if record is None else COLLECTION_TYPES.get(record[TYPE_AT])
     if type_name not in _READ_ALL:
         raise WrongType("The value under the key is not a list, set or sorted set.")
-    name, *words = _READ_ALL[type_name]
+    name, words = _READ_ALL[type_name]
     members = list((yield collection_call(context.database, name, [key, *words])))
     if options.is_sorted:
         members = yield from _sorted(context, members, options)
