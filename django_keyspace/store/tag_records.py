@@ -150,7 +150,7 @@ def logged_hash(key: bytes) -> bytes:
 
 def position_of(log: bytes) -> bytes:
     """Return the first entry, the last entry and the revision of a log."""
-    return log[HEADER_BYTES:ENTRIES_FROM] + log[-ENTRY_BYTES:] + revision_of(log)[0].to_bytes(8)
+    return log[HEADER_BYTES:ENTRIES_FROM] + log[-ENTRY_BYTES:] + int.to_bytes(revision_of(log)[0], 8)
 
 
 def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], start: bytes, log: bytes | None) -> bool:

@@ -376,7 +376,9 @@ class Codec:
                 if payload is None:
                     payload = self._unpack(record, value_type, flags, checksum)
                     self._read_cache.offer(address, record, payload)
-                elif type(payload) is dict:
+                elif type(payload) is bytes and value_type == _PICKLE:
+                    return pickle.loads(payload)
+                elif isinstance(payload, dict):
                     return payload.copy()
                 elif type(payload) is memoryview and value_type == _PICKLE:
                     return self._load_view(address, payload)
@@ -490,7 +492,7 @@ class Codec:
                 elif value_type in _PICKLES and (entry := entry_at(address := (identity, stored_key))):
                     used.append(address)
                     verified = entry[1] if entry[0] == record else self._read_cache.payload(address, record)
-                    if type(verified) is dict:
+                    if isinstance(verified, dict):
                         values[key] = verified.copy()
                         continue
                     if verified is not None:
