@@ -84,15 +84,17 @@ def slow_calls(target: Target) -> tuple[list[dict[str, Any]], list[str]]:
         KeyspaceError: no node reports.
     """
     if target.nodes is None:
-        calls = [{**call, "node": "-"} for call in read_folder(target.name)]
-        for call in calls:
-            call["keys"] = [_text(key.encode(errors="surrogateescape")) for key in call["keys"]]
-        return calls, []
+        calls = read_folder(target.name)
+        return [_shown(call, [key.encode(errors="surrogateescape") for key in call["keys"]], "-") for call in calls], []
     reports, silent = ask_reports(target.nodes, "slow_calls")
-    calls = [{**call, "node": node} for node, report in reports.items() for call in report]
-    for call in calls:
-        call["keys"] = list(map(_text, call["keys"]))
+    calls = [_shown(call, call["keys"], node) for node, report in reports.items() for call in report]
     return sorted(calls, key=lambda call: -float(call["at_s"])), silent
+
+
+def _shown(call: dict[str, Any], keys: list[bytes], node: str) -> dict[str, Any]:
+    """Return a slow call with its node, and without the reserved keys."""
+    shown = [_text(key) for key in keys if not key.startswith(RESERVED_PREFIX)]
+    return call | {"node": node, "keys": shown, "keys_in_all": call["keys_in_all"] - len(keys) + len(shown)}
 
 
 def measure_top(target: Target, window_ms: int) -> Top:
@@ -130,7 +132,7 @@ def _survey(store: Store) -> list[dict[str, Any]]:
 
 
 def _text(key: bytes) -> str:
-    return "(tags)" if key.startswith(RESERVED_PREFIX) else key.decode(errors="surrogateescape")
+    return key.decode(errors="surrogateescape")
 
 
 def _merge(figures: dict[str, Any], reports: list[list[dict[str, Any]]], window_ms: int, silent: list[str]) -> Top:

@@ -97,5 +97,6 @@ def test_commands_do_not_count_them_but_clear_them(location: str) -> None:
 
 @pytest.mark.parametrize("location", ["embedded"], indirect=True)
 def test_a_folders_slow_log_names_none(location: str) -> None:
-    note_in_folder(location, [("get", 0, LOG_KEY)], 1.0)
-    assert "(tags)" in command("keyspace_slowlog")
+    note_in_folder(location, [("get_many", 0, [b"slow", LOG_KEY])], 1.0)
+    shown = command("keyspace_slowlog")
+    assert " slow " in shown and "tags" not in shown and "more" not in shown
