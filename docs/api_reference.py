@@ -119,7 +119,7 @@ def cache_page() -> Iterator[Part]:
         yield f"## {heading}"
         for name, preferred in methods:
             (method,) = members_of(path, KeyspaceCache, [name])
-            if preferred:
+            if preferred and "Prefer :meth:" not in method.value.__doc__:  # some names share a method and its docstring
                 method.note = f"Prefer :meth:`{re.findall(r'[a-z_]+', preferred)[0]}`."
             yield method
     yield "## Properties"

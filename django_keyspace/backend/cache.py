@@ -1,8 +1,9 @@
 """``KeyspaceCache``: Django's cache API, sync and async, over an embedded store or a node.
 
 Methods are written once, as steps (``operations/steps.py``). ``get``, ``set`` and ``incr`` also have fast paths,
-because a page calls them often enough for the generator's overhead to matter. Other names for a method are in the table
-at the end of the class.
+because a page calls them often enough for the generator's overhead to matter.
+
+The class has the order of docs/cache.md: Django's methods, the recommended additions, and names from other libraries.
 """
 
 from __future__ import annotations
@@ -84,12 +85,12 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     Arguments:
         location: ``LOCATION``: a folder (path or ``embedded:`` URL) or ``keyspace://host:port/database``.
-        params: the alias's other settings; ``OPTIONS`` are listed in ``django_keyspace.conf.OPTIONS``.
+        params: the alias's other settings, such as ``OPTIONS`` and ``TIMEOUT``.
     Raises:
         ConfigurationError: the settings are invalid.
 
     Objects are thin and hold no per-call state; any number of them may be made. Subclasses may override what ``BaseCache`` lets
-    them override: see ``backend/overridden_methods.py``.
+    them override.
     """
 
     _limits_timeouts: ClassVar[bool] = False
@@ -558,640 +559,6 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     decr_version, adecr_version = twins(_decr_version)
 
-    def close(self, **kwargs: Any) -> None:
-        """Do nothing: Django calls this after each request, and the store stays open for the process."""
-
-    async def aclose(self, **kwargs: Any) -> None:
-        """Do nothing. See :meth:`close`."""
-
-    def shutdown(self) -> None:
-        """Sync and close the store in this process; the next call opens it again."""
-        self._alias_state.engine.close()
-
-    # ------------------------------------------------------------------------------------------- deadlines
-
-    def _ttl(self, key: Any, version: Any = None) -> Steps[float | None]:
-        """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
-        left_ms = yield from ops.ttl(self._database, self._key(key, version))
-        return 0 if left_ms is None else None if left_ms < 0 else left_ms / 1000
-
-    ttl, attl = twins(_ttl)
-
-    def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Like :meth:`ttl`, in milliseconds."""
-        left_ms = yield from ops.ttl(self._database, self._key(key, version))
-        return 0 if left_ms is None else None if left_ms < 0 else left_ms
-
-    pttl, apttl = twins(_pttl)
-
-    def _expire_key(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Set a key's timeout, like ``touch`` without a default. Returns True if the key exists."""
-        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
-
-    expire, aexpire = twins(_expire_key)
-
-    def _expire_at(self, key: Any, when: datetime | float, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a datetime or a Unix time. Returns True if the key exists."""
-        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(when)))
-
-    expire_at, aexpire_at = twins(_expire_at)
-
-    def _persist(self, key: Any, version: Any = None) -> Steps[bool]:
-        """Remove a key's timeout. Returns True if the key exists."""
-        return (yield from ops.touch(self._database, self._key(key, version), self._expire(None)))
-
-    persist, apersist = twins(_persist)
-
-    def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Set an expiry on the key itself, for present and future values. Returns True.
-
-        It stays when the value is overwritten, deleted or renamed, until :meth:`remove_expiry`. If the value has a timeout
-        too, the earlier one counts. Source: Keyspace's set_expiry.
-        """
-        expiry = self._expire(timeout)
-        if expiry is None:
-            raise InvalidArgument("set_expiry() needs a timeout, not None. Nothing was changed. Use remove_expiry().")
-        return (yield from ops.set_expiry(self._database, self._key(key, version), expiry))
-
-    set_expiry, aset_expiry = twins(_set_expiry)
-
-    def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
-        """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0."""
-        return (yield from ops.remove_expiry(self._database, self._key(key, version)))
-
-    remove_expiry, aremove_expiry = twins(_remove_expiry)
-
-    def _clear_expiries(self) -> Steps[int]:
-        """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number."""
-        return (yield from ops.clear_expiries(self._database))
-
-    clear_expiries, aclear_expiries = twins(_clear_expiries)
-
-    # ------------------------------------------------------------------------------------------- one key
-
-    def _incr_float(
-        self,
-        key: Any,
-        delta: float = 1.0,
-        version: Any = None,
-        *,
-        default: float | None = None,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-    ) -> Steps[float]:
-        """Add to a float or an integer, atomically; its timeout stays as it is. See ``incr`` for the arguments."""
-        flags = self._alias_state.codec.flags
-        delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
-        return (
-            yield from ops.incr_float(
-                self._database, self._key(key, version), delta, default, self._expire(timeout), flags
-            )
-        )
-
-    incr_float, aincr_float = twins(_incr_float)
-
-    def _append(
-        self, key: Any, value: str | bytes, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
-    ) -> Steps[int]:
-        """Append text to text or bytes to bytes, atomically; the timeout stays as it is.
-
-        A missing key is created with ``timeout``.
-
-        Returns:
-            The new length in bytes.
-        Raises:
-            WrongType: the value under the key is something else.
-        """
-        if type(value) not in (str, bytes):
-            raise WrongType(f"Only str and bytes can be appended, not {type(value).__name__}. Nothing was changed.")
-        encoded = self._alias_state.codec.encode_uncompressed(value)
-        return (yield from ops.append(self._database, self._key(key, version), encoded, self._expire(timeout)))
-
-    append, aappend = twins(_append)
-
-    def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
-        """Return ``(value, revision)``. The revision changes with each write, and is 0 for a missing key."""
-        record = yield from ops.get(self._database, self._key(key, version))
-        value = self._value(record, _MISSING)
-        return (default, 0) if record is None or value is _MISSING else (value, revision_of(record)[0])
-
-    get_with_revision, aget_with_revision = twins(_get_with_revision)
-
-    def _cas(
-        self,
-        key: Any,
-        old: Any,
-        new: Any,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        version: Any = None,
-        *,
-        revision: int | None = None,
-    ) -> Steps[bool]:
-        """Compare and swap, atomically.
-
-        Arguments:
-            old: the expected value; None if the key must be missing.
-            new: the value to store; None deletes the key.
-            revision: the expected revision, from ``get_with_revision``. It replaces ``old``.
-        Returns:
-            True if it was swapped.
-        """
-        full, expire = self._key(key, version), self._expire(timeout)
-        value = None if new is None else self._encode(new)
-        if revision is not None:
-            condition: tuple[Any, ...] = ("revision", full, revision) if revision else ("absent", full)
-        elif old is None:
-            condition = ("absent", full)
-        else:
-            content = self._alias_state.codec.content(self._encode(old))
-            condition = ("equal", full, old) if content is None else ("value", full, *content)
-        return (yield from ops.cas(self._database, condition, value, expire))[0]
-
-    cas, acas = twins(_cas)
-
-    def _test_and_set(
-        self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
-    ) -> Steps[Any]:
-        """Like :meth:`cas`, but return the new value if it was stored, otherwise None."""
-        return value if (yield from self._cas(key, test, value, timeout, version)) else None
-
-    test_and_set, atest_and_set = twins(_test_and_set)
-
-    def _rename(self, key: Any, new_key: Any, version: Any = None) -> Steps[bool]:
-        """Move a value with its timeout to another key, and replace the value there. Returns False if the key is missing."""
-        return (yield from ops.rename(self._database, self._key(key, version), self._key(new_key, version)))
-
-    rename, arename = twins(_rename)
-
-    def _remove(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
-        """Atomically delete a key and return its value, or ``default``. A value that cannot be loaded is kept.
-
-        Raises:
-            WrongType: the value cannot be loaded, and is not evictable.
-        """
-        record = yield from ops.remove(self._database, self._key(key, version))
-        value = self._value(record, _MISSING)
-        if value is _MISSING and record is not None and is_durable_value(record):
-            raise cannot_load(key, is_item=False)
-        return default if value is _MISSING else value
-
-    remove, aremove = twins(_remove)
-
-    def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Return the size of an encoded value in bytes, or None. Automatic compression does not change it."""
-        record = yield from ops.get(self._database, self._key(key, version))
-        codec = self._alias_state.codec
-        return None if record is None or codec.counts_as_missing(record) else codec.length(record)
-
-    length, alength = twins(_length)
-
-    # ------------------------------------------------------------------------------------------- tags
-
-    def _invalidate_tags(self, *tags: object) -> Steps[bool]:
-        """Turn every value of this alias that depends on one of the tags into a miss, even one that is still being computed.
-
-        Inside a database transaction, the tags are invalidated again when it commits.
-
-        Arguments:
-            tags: text, saved model instances, model classes, or iterables of these.
-        Returns:
-            True; False if ``on_error="miss"`` has postponed it.
-        Raises:
-            NotSupported: the alias is not evictable, or a transaction with autocommit off is open.
-        """
-        return (yield from Tagger(self).invalidate(tags))
-
-    invalidate_tags, ainvalidate_tags = twins(_invalidate_tags)
-
-    def _tags_of(self, key: Any, version: Any = None) -> Steps[list[str]]:
-        """Return the tags of a key's value, in order. A missing or invalidated value has none."""
-        (record,) = yield from latest_records(self._database, [self._key(key, version)])
-        return (
-            tag_names(record)
-            if type(record) is Current and not self._alias_state.codec.counts_as_missing(record)
-            else []
-        )
-
-    tags_of, atags_of = twins(_tags_of)
-
-    # ------------------------------------------------------------------------------------------- several operations
-
-    def batch(self) -> Batch:
-        """Collect calls and send them together, each with its own status: see :class:`~django_keyspace.backend.batch.Batch`."""
-        return Batch(self)
-
-    def atomic(self) -> Atomic:
-        """Collect calls and apply all or none of them: see :class:`~django_keyspace.backend.batch.Atomic`."""
-        return Atomic(self)
-
-    # ------------------------------------------------------------------------------------------- listings
-
-    def _prune(self, prefix: str, version: Any = None, *, atomic: bool | None = None) -> Steps[int]:
-        """Delete every key that begins with a prefix. Returns their number.
-
-        Arguments:
-            atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
-                may see some of them. By default, up to 100,000 keys are deleted atomically.
-        """
-        if atomic is not None and type(atomic) is not bool:
-            raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
-        return (yield from self._delete_matching(self._prefix_key(prefix, version), None, atomic))
-
-    prune, aprune = twins(_prune)
-
-    def _delete_matching(
-        self, prefix: bytes, matches: Callable[[bytes], bool] | None, atomic: bool | None = None
-    ) -> Steps[int]:
-        """Delete the stored keys with a prefix that match. After an outage, ``matches`` runs later in another thread."""
-        deleted: int = yield "delete_range", self._database, prefix, matches, atomic
-        return deleted
-
-    def _rows(
-        self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
-    ) -> Steps[list[Any]]:
-        """Return the stored keys of a listing, or its ``(key, record)`` pairs."""
-        checked_integer("count", count, 0, then=". Use 0 for no limit.")
-        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
-        scan = RangeScan(
-            self._database, full, start, skip, forward=forward, limit=count or None, with_values=with_values
-        )
-        rows: list[Any] = []
-        for call in scan:
-            rows += scan.take((yield call))
-        return rows
-
-    def _start_key(self, start_key: str, version: Any) -> bytes:
-        return self._prefix_key(start_key, version) if start_key else b""
-
-    def _list_keys(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[list[str]]:
-        """Return the keys with a prefix, in byte order.
-
-        Arguments:
-            start_key: a whole key to start at, inclusive; it need not exist.
-            count: the most keys to return; 0 for all.
-            skip: leave out the first key. With the last key of a page as ``start_key``, this returns the next page.
-            forward: False lists in descending order, from the end of the prefix or from ``start_key``.
-        """
-        keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
-        return list(map(self._key_reverser(version), keys))
-
-    list_keys, alist_keys = twins(_list_keys)
-
-    def _list_key_values(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[dict[str, Any]]:
-        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
-        values: dict[str, Any] = {}
-        reverse = self._key_reverser(version)
-        for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
-            try:
-                values[reverse(key)] = self._decode(record)
-            except Unreadable:
-                continue
-        return values
-
-    list_key_values, alist_key_values = twins(_list_key_values)
-
-    def _count(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[int]:
-        """Return the number of keys that :meth:`list_keys` would list."""
-        checked_integer("count", count, 0, then=". Use 0 for no limit.")
-        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
-        total = RangeCount(self._database, full, start, skip, forward=forward, limit=count or None)
-        for call in total:
-            total.take((yield call))
-        return total.number
-
-    count, acount = twins(_count)
-
-    def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
-        """Yield the keys that match a glob pattern, in byte order, page by page.
-
-        ``news:*`` reads only keys with the prefix ``news:``.
-
-        Keys that are added or deleted meanwhile may or may not be seen. No transaction is held while the caller works.
-        ``itersize`` has no effect: pages have a fixed size.
-        """
-        prefix, matches = parse_glob(pattern)
-        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
-        for call in scan:
-            for key in scan.take(self._execute(call)):
-                if matches(user_key := reverse(key)):
-                    yield user_key
-
-    async def aiter_keys(
-        self, pattern: str = "*", version: Any = None, *, itersize: int | None = None
-    ) -> AsyncIterator[str]:
-        """Async version of :meth:`iter_keys`."""
-        prefix, matches = parse_glob(pattern)
-        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
-        for call in scan:
-            for key in scan.take(await self._aexecute(call)):
-                if matches(user_key := reverse(key)):
-                    yield user_key
-
-    def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
-        """Return the keys that match a glob pattern, in byte order. See :meth:`iter_keys`."""
-        return list(self.iter_keys(pattern, version))
-
-    async def akeys(self, pattern: str = "*", version: Any = None) -> list[str]:
-        """Async version of :meth:`keys`."""
-        return [key async for key in self.aiter_keys(pattern, version)]
-
-    def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
-        """Delete keys that match a glob pattern, up to 1,000 at a time. Returns their number.
-
-        A pattern that is a literal and one ``*`` at its end is a :meth:`prune`. ``itersize`` has no effect.
-        """
-        prefix, matches = parse_glob(pattern)
-        if pattern == f"{prefix}*":
-            return (yield from self._prune(prefix, version))
-        reverse = self._key_reverser(version)
-        return (
-            yield from self._delete_matching(
-                self._prefix_key(prefix, version), KeyMatcher(pattern, lambda key: matches(reverse(key)))
-            )
-        )
-
-    delete_pattern, adelete_pattern = twins(_delete_pattern)
-
-    # ------------------------------------------------------------------------------------------- searches, as in Kyoto Tycoon
-
-    def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all for None."""
-        limit = checked_limit(max_keys)
-        if limit == 0:
-            self._prefix_key(prefix, version)
-            return []
-        return (yield from self._list_keys(prefix, count=max(limit or 0, 0), version=version))
-
-    match_prefix, amatch_prefix = twins(_match_prefix)
-
-    def _match_regex(self, pattern: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Return the keys in which a regular expression matches, in byte order.
-
-        Arguments:
-            pattern: in RE2's syntax, which matches in linear time. It is case-sensitive and may match anywhere in a
-                key; ``^`` and ``$`` anchor it. If it begins with ``^`` and a literal, only keys with that prefix are
-                read.
-            max_keys: the most keys to return; None for all.
-        Raises:
-            InvalidArgument: the pattern is invalid, or compiles to too many instructions.
-            NotSupported: the extra ``search`` is not installed on the store's host.
-        """
-        prefix = self._prefix_key("", version)
-        keys = yield from searches.match_regex(
-            self._database, prefix, search_word("pattern", pattern), checked_limit(max_keys)
-        )
-        return list(map(self._key_reverser(version), keys))
-
-    match_regex, amatch_regex = twins(_match_regex)
-
-    def _match_similar(
-        self, origin: str, distance: int | None = None, max_keys: int | None = None, version: Any = None
-    ) -> Steps[list[str]]:
-        """Return the keys within an edit distance of ``origin``, the nearest first, then in byte order.
-
-        Arguments:
-            distance: how many insertions, deletions and substitutions of a character there may be; None means 1.
-            max_keys: the most keys to return; None for all.
-        Raises:
-            NotSupported: the extra ``search`` is not installed on the store's host.
-        """
-        prefix, word = self._prefix_key("", version), search_word("origin", origin)
-        edits = _DISTANCE_DEFAULT
-        if distance is not None:
-            edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")
-        limit = checked_limit(max_keys)
-        nearest = yield from searches.match_similar(self._database, prefix, word, edits, limit)
-        reverse = self._key_reverser(version)
-        return [reverse(key) for _, key in nearest]
-
-    match_similar, amatch_similar = twins(_match_similar)
-
-    # ------------------------------------------------------------------------------------------- dirty reads
-
-    def _with_dirty_reads(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
-        """Run steps with dirty reads, which any node may answer."""
-        state = self._alias_state
-        try:
-            call = next(steps)
-            while True:
-                try:
-                    answer, index, age_ms, node = yield from ops.at("dirty", 0, max_staleness_ms, call)
-                except KeyspaceError as error:
-                    call = steps.throw(error)
-                    continue
-                if age_ms is None:  # an outage was already recorded as a miss, or this call is part of a batch
-                    state.last_read.set(None)
-                else:
-                    state.last_read.set((node, index, age_ms))
-                    state.last_status.set(status_of_answer(answer))
-                call = steps.send(answer)
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
-
-    @property
-    def last_read(self) -> LastRead | None:
-        """Return which node answered the last dirty read of this alias in this thread or task, and how old the data was.
-
-        With the option ``consistency``: the last read of that level. None before the first."""
-        note = self._alias_state.last_read.get()
-        return None if note is None else LastRead(*note)
-
-    def _dirty_get(
-        self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
-    ) -> Steps[Any]:
-        """Like ``get``, but may be stale.
-
-        Arguments:
-            max_staleness_ms: the maximum age of the answer; None for no limit.
-        Raises:
-            TooStale: no node is fresh enough.
-        """
-        return (yield from self._with_dirty_reads(self._get(key, default, version), max_staleness_ms))
-
-    dirty_get, adirty_get = twins(_dirty_get)
-
-    def _dirty_list_keys(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-        *,
-        max_staleness_ms: int | None = None,
-    ) -> Steps[list[str]]:
-        """Like ``list_keys``, but may be stale."""
-        steps = self._list_keys(prefix, start_key, count, skip, forward, version)
-        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
-
-    dirty_list_keys, adirty_list_keys = twins(_dirty_list_keys)
-
-    def _dirty_list_key_values(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-        *,
-        max_staleness_ms: int | None = None,
-    ) -> Steps[dict[str, Any]]:
-        """Like ``list_key_values``, but may be stale."""
-        steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
-        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
-
-    dirty_list_key_values, adirty_list_key_values = twins(_dirty_list_key_values)
-
-    def _dirty_count(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-        *,
-        max_staleness_ms: int | None = None,
-    ) -> Steps[int]:
-        """Like ``count``, but may be stale."""
-        steps = self._count(prefix, start_key, count, skip, forward, version)
-        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
-
-    dirty_count, adirty_count = twins(_dirty_count)
-
-    # ------------------------------------------------------------------------------------------- Lua scripts
-
-    def _script(
-        self,
-        function: str,
-        arguments: Mapping[str, Any] | Sequence[Any] | None = None,
-        version: Any = None,
-        *,
-        time_ms: int | None = None,
-    ) -> Steps[Any]:
-        """Run a Lua function on the store's host. Its writes through ``db`` are stored all or not at all.
-
-        Arguments:
-            function: its name, in the scripts that are loaded or in the library.
-            arguments: a mapping, which it gets as one table; or a sequence, which it gets one by one.
-            time_ms: how long it may take, in milliseconds; default: 2,000.
-        Returns:
-            The function's result: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
-        Raises:
-            ScriptError: it failed, or was stopped. Nothing was changed.
-        Source: Kyoto Tycoon's ``script``; docs/scripts.md.
-        """
-        if not isinstance(function, str) or not function:
-            raise InvalidArgument(
-                f"The name of a Lua function must be a str, not {function!r:.80}. Nothing was changed."
-            )
-        sources = [*configured_sources(), *self._alias_state.scripts.items()]
-        call = self._script_call(function, arguments, sources, version, time_ms)
-        return script_result((yield call))
-
-    script, ascript = twins(_script)
-
-    def _load_script(self, source: str, name: str = "script.lua") -> Steps[list[str]]:
-        """Make the functions of a Lua source known to :meth:`script`, for this alias in this process.
-
-        Arguments:
-            source: Lua code. It is run once to check for errors, without changing any data.
-            name: its name in error messages. A source of the same name is replaced.
-        Returns:
-            The names of the functions that it defines.
-        Raises:
-            ScriptSyntaxError, ScriptFailed: the source has an error. Nothing was changed.
-        """
-        if not isinstance(source, str) or not isinstance(name, str):
-            raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
-        # Load it alone first, to list only its own functions.
-        names = script_result((yield self._script_call("", None, [(name, source)], None, None)))
-        self._alias_state.scripts = {**self._alias_state.scripts, name: source}
-        return list(names)
-
-    load_script, aload_script = twins(_load_script)
-
-    def _script_call(
-        self, function: str, arguments: Any, sources: Sequence[Source], version: Any, time_ms: int | None
-    ) -> tuple[Any, ...]:
-        prefix = self._head(version)
-        return script_call(
-            self._database,
-            function,
-            arguments,
-            prefix=prefix,
-            sources=sources,
-            flags=self._alias_state.codec.flags,
-            time_ms=0 if time_ms is None else time_ms,
-        )
-
-    # ------------------------------------------------------------------------------------------- locks and single flight
-
-    def lock(
-        self,
-        name: str,
-        timeout: Any = LEASE_S_DEFAULT,
-        wait: Any = WAIT_S_DEFAULT,
-        version: Any = None,
-        *,
-        blocking: bool = True,
-        blocking_timeout: Any = None,
-        sleep: Any = None,
-        thread_local: Any = None,
-    ) -> Lock:
-        """Return a lease lock: ``with cache.lock("job", timeout=30) as lease: ... lease.token``, or ``async with``.
-
-        Arguments:
-            name: the name that all users of the lock share.
-            timeout: seconds until the lease expires.
-            wait: seconds to wait for the lock.
-            version: as for keys.
-            blocking: False does not wait.
-            blocking_timeout: django-redis's name for ``wait``.
-            sleep: seconds between attempts. By default the pauses grow from 1 to 100 ms.
-            thread_local: True lets threads share the lock object: each sees only its own acquisition.
-        Returns:
-            A :class:`~django_keyspace.backend.locks.Lock` that is not acquired yet.
-        """
-        if blocking_timeout is not None:
-            wait = blocking_timeout
-        return Lock(
-            self,
-            name,
-            timeout,
-            wait,
-            version,
-            blocking=blocking,
-            sleep=sleep,
-            thread_local=bool(thread_local),
-        )
-
     def get_or_set(
         self,
         key: Any,
@@ -1212,8 +579,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             stale_timeout: seconds to keep a value beyond ``timeout``. Meanwhile one caller computes the new value and the
                 others get the old one. All callers of a key must pass the same number. Implies ``lock``.
             tags: what the value depends on, besides the tags that are collected while it is computed.
-        Raises:
-            Whatever ``default`` raises; the next caller tries again.
+
+        If ``default`` raises, so does this call, and the next caller tries again.
         """
         is_plain = stale_timeout is None and tags is None
         if is_plain and (value := self.get(key, _MISSING, version)) is not _MISSING:
@@ -1277,6 +644,372 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     _reread, _areread = twins(_get_uncounted)
 
+    def _flight(
+        self, key: Any, default: Any, timeout: Timeout, version: Any, lock: Any, stale_timeout: Any
+    ) -> Flight | None:
+        """Return the single flight for these arguments of ``get_or_set``, or None if Django's plain one will do."""
+        if stale_timeout is None and (lock is None or lock is False):
+            return None
+        if lock is False:
+            raise InvalidArgument(
+                "stale_timeout cannot be combined with lock=False: every caller would compute the new value."
+            )
+        lease_s = LEASE_S_DEFAULT if lock is None or lock is True else seconds("lock", lock, 0.001)
+        stale = 0 if stale_timeout is None else make_expire(seconds("stale_timeout", stale_timeout, 0))
+        expire = self._expire(timeout)
+        return Flight(self, key, version, default, expire, lease_s, stale if isinstance(stale, int) else 0)
+
+    def close(self, **kwargs: Any) -> None:
+        """Do nothing: Django calls this after each request, and the store stays open for the process."""
+
+    async def aclose(self, **kwargs: Any) -> None:
+        """Do nothing. See :meth:`close`."""
+
+    # ------------------------------------------------------------------------------------------- additions: one key
+
+    def _ttl(self, key: Any, version: Any = None) -> Steps[float | None]:
+        """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
+        left_ms = yield from ops.ttl(self._database, self._key(key, version))
+        return 0 if left_ms is None else None if left_ms < 0 else left_ms / 1000
+
+    ttl, attl = twins(_ttl)
+
+    def _expire_at(self, key: Any, when: datetime | float, version: Any = None) -> Steps[bool]:
+        """Let a key expire at a datetime or a Unix time. Returns True if the key exists."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(when)))
+
+    expire_at, aexpire_at = twins(_expire_at)
+
+    def _incr_float(
+        self,
+        key: Any,
+        delta: float = 1.0,
+        version: Any = None,
+        *,
+        default: float | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Steps[float]:
+        """Add to a float or an integer, atomically; its timeout stays as it is. See ``incr`` for the arguments."""
+        flags = self._alias_state.codec.flags
+        delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
+        return (
+            yield from ops.incr_float(
+                self._database, self._key(key, version), delta, default, self._expire(timeout), flags
+            )
+        )
+
+    incr_float, aincr_float = twins(_incr_float)
+
+    def _append(
+        self, key: Any, value: str | bytes, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
+    ) -> Steps[int]:
+        """Append text to text or bytes to bytes, atomically; the timeout stays as it is.
+
+        A missing key is created with ``timeout``.
+
+        Returns:
+            The new length in bytes.
+        Raises:
+            WrongType: the value under the key is something else.
+        """
+        if type(value) not in (str, bytes):
+            raise WrongType(f"Only str and bytes can be appended, not {type(value).__name__}. Nothing was changed.")
+        encoded = self._alias_state.codec.encode_uncompressed(value)
+        return (yield from ops.append(self._database, self._key(key, version), encoded, self._expire(timeout)))
+
+    append, aappend = twins(_append)
+
+    def _cas(
+        self,
+        key: Any,
+        old: Any,
+        new: Any,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+        version: Any = None,
+        *,
+        revision: int | None = None,
+    ) -> Steps[bool]:
+        """Compare and swap, atomically.
+
+        Arguments:
+            old: the expected value; None if the key must be missing.
+            new: the value to store; None deletes the key.
+            revision: the expected revision, from ``get_with_revision``. It replaces ``old``.
+        Returns:
+            True if it was swapped.
+        """
+        full, expire = self._key(key, version), self._expire(timeout)
+        value = None if new is None else self._encode(new)
+        if revision is not None:
+            condition: tuple[Any, ...] = ("revision", full, revision) if revision else ("absent", full)
+        elif old is None:
+            condition = ("absent", full)
+        else:
+            content = self._alias_state.codec.content(self._encode(old))
+            condition = ("equal", full, old) if content is None else ("value", full, *content)
+        return (yield from ops.cas(self._database, condition, value, expire))[0]
+
+    cas, acas = twins(_cas)
+
+    def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
+        """Return ``(value, revision)``. The revision changes with each write, and is 0 for a missing key."""
+        record = yield from ops.get(self._database, self._key(key, version))
+        value = self._value(record, _MISSING)
+        return (default, 0) if record is None or value is _MISSING else (value, revision_of(record)[0])
+
+    get_with_revision, aget_with_revision = twins(_get_with_revision)
+
+    def _rename(self, key: Any, new_key: Any, version: Any = None) -> Steps[bool]:
+        """Move a value with its timeout to another key, and replace the value there. Returns False if the key is missing."""
+        return (yield from ops.rename(self._database, self._key(key, version), self._key(new_key, version)))
+
+    rename, arename = twins(_rename)
+
+    def _remove(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
+        """Atomically delete a key and return its value, or ``default``. A value that cannot be loaded is kept.
+
+        Raises:
+            WrongType: the value cannot be loaded, and is not evictable.
+        """
+        record = yield from ops.remove(self._database, self._key(key, version))
+        value = self._value(record, _MISSING)
+        if value is _MISSING and record is not None and is_durable_value(record):
+            raise cannot_load(key, is_item=False)
+        return default if value is _MISSING else value
+
+    remove, aremove = twins(_remove)
+    pop, apop = remove, aremove
+
+    def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
+        """Return the size of an encoded value in bytes, or None. Automatic compression does not change it."""
+        record = yield from ops.get(self._database, self._key(key, version))
+        codec = self._alias_state.codec
+        return None if record is None or codec.counts_as_missing(record) else codec.length(record)
+
+    length, alength = twins(_length)
+
+    # ------------------------------------------------------------------------------------------- additions: many keys
+
+    def _list_keys(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+    ) -> Steps[list[str]]:
+        """Return the keys with a prefix, in byte order.
+
+        Arguments:
+            start_key: a whole key to start at, inclusive; it need not exist.
+            count: the most keys to return; 0 for all.
+            skip: leave out the first key. With the last key of a page as ``start_key``, this returns the next page.
+            forward: False lists in descending order, from the end of the prefix or from ``start_key``.
+        """
+        keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
+        return list(map(self._key_reverser(version), keys))
+
+    list_keys, alist_keys = twins(_list_keys)
+
+    def _list_key_values(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+    ) -> Steps[dict[str, Any]]:
+        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
+        values: dict[str, Any] = {}
+        reverse = self._key_reverser(version)
+        for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
+            try:
+                values[reverse(key)] = self._decode(record)
+            except Unreadable:
+                continue
+        return values
+
+    list_key_values, alist_key_values = twins(_list_key_values)
+
+    def _count(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+    ) -> Steps[int]:
+        """Return the number of keys that :meth:`list_keys` would list."""
+        checked_integer("count", count, 0, then=". Use 0 for no limit.")
+        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
+        total = RangeCount(self._database, full, start, skip, forward=forward, limit=count or None)
+        for call in total:
+            total.take((yield call))
+        return total.number
+
+    count, acount = twins(_count)
+
+    def _rows(
+        self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
+    ) -> Steps[list[Any]]:
+        """Return the stored keys of a listing, or its ``(key, record)`` pairs."""
+        checked_integer("count", count, 0, then=". Use 0 for no limit.")
+        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
+        scan = RangeScan(
+            self._database, full, start, skip, forward=forward, limit=count or None, with_values=with_values
+        )
+        rows: list[Any] = []
+        for call in scan:
+            rows += scan.take((yield call))
+        return rows
+
+    def _start_key(self, start_key: str, version: Any) -> bytes:
+        return self._prefix_key(start_key, version) if start_key else b""
+
+    def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
+        """Yield the keys that match a glob pattern, in byte order, page by page.
+
+        ``news:*`` reads only keys with the prefix ``news:``.
+
+        Keys that are added or deleted meanwhile may or may not be seen. No transaction is held while the caller works.
+        ``itersize`` has no effect: pages have a fixed size.
+        """
+        prefix, matches = parse_glob(pattern)
+        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
+        for call in scan:
+            for key in scan.take(self._execute(call)):
+                if matches(user_key := reverse(key)):
+                    yield user_key
+
+    async def aiter_keys(
+        self, pattern: str = "*", version: Any = None, *, itersize: int | None = None
+    ) -> AsyncIterator[str]:
+        """Async version of :meth:`iter_keys`."""
+        prefix, matches = parse_glob(pattern)
+        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
+        for call in scan:
+            for key in scan.take(await self._aexecute(call)):
+                if matches(user_key := reverse(key)):
+                    yield user_key
+
+    def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
+        """Delete keys that match a glob pattern, up to 1,000 at a time. Returns their number.
+
+        A pattern that is a literal and one ``*`` at its end is a :meth:`prune`. ``itersize`` has no effect.
+        """
+        prefix, matches = parse_glob(pattern)
+        if pattern == f"{prefix}*":
+            return (yield from self._prune(prefix, version))
+        reverse = self._key_reverser(version)
+        return (
+            yield from self._delete_matching(
+                self._prefix_key(prefix, version), KeyMatcher(pattern, lambda key: matches(reverse(key)))
+            )
+        )
+
+    delete_pattern, adelete_pattern = twins(_delete_pattern)
+
+    def _prune(self, prefix: str, version: Any = None, *, atomic: bool | None = None) -> Steps[int]:
+        """Delete every key that begins with a prefix. Returns their number.
+
+        Arguments:
+            atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
+                may see some of them. By default, up to 100,000 keys are deleted atomically.
+        """
+        if atomic is not None and type(atomic) is not bool:
+            raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
+        return (yield from self._delete_matching(self._prefix_key(prefix, version), None, atomic))
+
+    prune, aprune = twins(_prune)
+
+    def _delete_matching(
+        self, prefix: bytes, matches: Callable[[bytes], bool] | None, atomic: bool | None = None
+    ) -> Steps[int]:
+        """Delete the stored keys with a prefix that match. After an outage, ``matches`` runs later in another thread."""
+        deleted: int = yield "delete_range", self._database, prefix, matches, atomic
+        return deleted
+
+    # ------------------------------------------------------------------------------------------- additions: blocks
+
+    def batch(self) -> Batch:
+        """Collect calls and send them together, each with its own status: see :class:`~django_keyspace.backend.batch.Batch`."""
+        return Batch(self)
+
+    def atomic(self) -> Atomic:
+        """Collect calls and apply all or none of them: see :class:`~django_keyspace.backend.batch.Atomic`."""
+        return Atomic(self)
+
+    # ------------------------------------------------------------------------------------------- additions: tags, locks, scripts
+
+    def _tags_of(self, key: Any, version: Any = None) -> Steps[list[str]]:
+        """Return the tags of a key's value, in order. A missing or invalidated value has none."""
+        (record,) = yield from latest_records(self._database, [self._key(key, version)])
+        return (
+            tag_names(record)
+            if type(record) is Current and not self._alias_state.codec.counts_as_missing(record)
+            else []
+        )
+
+    tags_of, atags_of = twins(_tags_of)
+
+    def _invalidate_tags(self, *tags: object) -> Steps[bool]:
+        """Turn every value of this alias that depends on one of the tags into a miss, even one that is still being computed.
+
+        Inside a database transaction, the tags are invalidated again when it commits.
+
+        Arguments:
+            tags: text, saved model instances, model classes, or iterables of these.
+        Returns:
+            True; False if ``on_error="miss"`` has postponed it.
+        Raises:
+            NotSupported: the alias is not evictable, or a transaction with autocommit off is open.
+        """
+        return (yield from Tagger(self).invalidate(tags))
+
+    invalidate_tags, ainvalidate_tags = twins(_invalidate_tags)
+
+    def lock(
+        self,
+        name: str,
+        timeout: Any = LEASE_S_DEFAULT,
+        wait: Any = WAIT_S_DEFAULT,
+        version: Any = None,
+        *,
+        blocking: bool = True,
+        blocking_timeout: Any = None,
+        sleep: Any = None,
+        thread_local: Any = None,
+    ) -> Lock:
+        """Return a lease lock: ``with cache.lock("job", timeout=30) as lease: ... lease.token``, or ``async with``.
+
+        Arguments:
+            name: the name that all users of the lock share.
+            timeout: seconds until the lease expires.
+            wait: seconds to wait for the lock.
+            version: as for keys.
+            blocking: False does not wait.
+            blocking_timeout: django-redis's name for ``wait``.
+            sleep: seconds between attempts. By default the pauses grow from 1 to 100 ms.
+            thread_local: True lets threads share the lock object: each sees only its own acquisition.
+        Returns:
+            A :class:`~django_keyspace.backend.locks.Lock` that is not acquired yet.
+        """
+        if blocking_timeout is not None:
+            wait = blocking_timeout
+        return Lock(
+            self,
+            name,
+            timeout,
+            wait,
+            version,
+            blocking=blocking,
+            sleep=sleep,
+            thread_local=bool(thread_local),
+        )
+
     def memoize(
         self,
         timeout: Timeout = DEFAULT_TIMEOUT,
@@ -1308,22 +1041,71 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             tags = list(Tagger(self).declared(tags))
         return Memoize(self, timeout, prefix, version, lock, stale_timeout, key, tags)
 
-    def _flight(
-        self, key: Any, default: Any, timeout: Timeout, version: Any, lock: Any, stale_timeout: Any
-    ) -> Flight | None:
-        """Return the single flight for these arguments of ``get_or_set``, or None if Django's plain one will do."""
-        if stale_timeout is None and (lock is None or lock is False):
-            return None
-        if lock is False:
-            raise InvalidArgument(
-                "stale_timeout cannot be combined with lock=False: every caller would compute the new value."
-            )
-        lease_s = LEASE_S_DEFAULT if lock is None or lock is True else seconds("lock", lock, 0.001)
-        stale = 0 if stale_timeout is None else make_expire(seconds("stale_timeout", stale_timeout, 0))
-        expire = self._expire(timeout)
-        return Flight(self, key, version, default, expire, lease_s, stale if isinstance(stale, int) else 0)
+    def _load_script(self, source: str, name: str = "script.lua") -> Steps[list[str]]:
+        """Make the functions of a Lua source known to :meth:`script`, for this alias in this process.
 
-    # ------------------------------------------------------------------------------------------- status
+        Arguments:
+            source: Lua code. It is run once to check for errors, without changing any data.
+            name: its name in error messages. A source of the same name is replaced.
+        Returns:
+            The names of the functions that it defines.
+        Raises:
+            ScriptSyntaxError, ScriptFailed: the source has an error. Nothing was changed.
+        """
+        if not isinstance(source, str) or not isinstance(name, str):
+            raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
+        # Load it alone first, to list only its own functions.
+        names = script_result((yield self._script_call("", None, [(name, source)], None, None)))
+        self._alias_state.scripts = {**self._alias_state.scripts, name: source}
+        return list(names)
+
+    load_script, aload_script = twins(_load_script)
+
+    def _script(
+        self,
+        function: str,
+        arguments: Mapping[str, Any] | Sequence[Any] | None = None,
+        version: Any = None,
+        *,
+        time_ms: int | None = None,
+    ) -> Steps[Any]:
+        """Run a Lua function on the store's host. Its writes through ``db`` are stored all or not at all.
+
+        Arguments:
+            function: its name, in the scripts that are loaded or in the library.
+            arguments: a mapping, which it gets as one table; or a sequence, which it gets one by one.
+            time_ms: how long it may take, in milliseconds; default: 2,000.
+        Returns:
+            The function's result: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
+        Raises:
+            ScriptError: it failed, or was stopped. Nothing was changed.
+        Source: Kyoto Tycoon's ``script``; docs/scripts.md.
+        """
+        if not isinstance(function, str) or not function:
+            raise InvalidArgument(
+                f"The name of a Lua function must be a str, not {function!r:.80}. Nothing was changed."
+            )
+        sources = [*configured_sources(), *self._alias_state.scripts.items()]
+        call = self._script_call(function, arguments, sources, version, time_ms)
+        return script_result((yield call))
+
+    script, ascript = twins(_script)
+
+    def _script_call(
+        self, function: str, arguments: Any, sources: Sequence[Source], version: Any, time_ms: int | None
+    ) -> tuple[Any, ...]:
+        prefix = self._head(version)
+        return script_call(
+            self._database,
+            function,
+            arguments,
+            prefix=prefix,
+            sources=sources,
+            flags=self._alias_state.codec.flags,
+            time_ms=0 if time_ms is None else time_ms,
+        )
+
+    # ------------------------------------------------------------------------------------------- additions: status
 
     def _status(self) -> Steps[dict[str, Any]]:
         """Return the store's statistics, and this process's ``counters``, ``outages`` and ``replica``."""
@@ -1348,40 +1130,281 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     members, amembers = twins(_members)
 
-    def _size(self) -> Steps[int]:
-        """Return the size of the store's data in bytes, for all databases together."""
-        return (yield from ops.status())["used_bytes"]
-
-    size, asize = twins(_size)
+    def shutdown(self) -> None:
+        """Sync and close the store in this process; the next call opens it again."""
+        self._alias_state.engine.close()
 
     @property
     def last_status(self) -> Status | None:
         """Status of this alias's last call in this thread or task (Keyspace's codes); None before the first."""
         return self._alias_state.last_status.get()
 
-    # ------------------------------------------------------------------------------------------- Kyoto Tycoon, django-redis
+    @property
+    def last_read(self) -> LastRead | None:
+        """Return which node answered the last dirty read of this alias in this thread or task, and how old the data was.
 
-    def _replace(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
-        """Store a value if the key exists. Returns True if it was stored."""
-        return (yield from self._set(key, value, timeout, version, xx=True))
+        With the option ``consistency``: the last read of that level. None before the first."""
+        note = self._alias_state.last_read.get()
+        return None if note is None else LastRead(*note)
 
-    replace, areplace = twins(_replace)
+    # ------------------------------------------------------------------------------------------- names from django-redis
+
+    def _expire_key(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
+        """Set a key's timeout. Returns True if the key exists. Prefer :meth:`touch`."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
+
+    expire, aexpire = twins(_expire_key)
+
+    def _pexpire(self, key: Any, timeout: int | timedelta | None, version: Any = None) -> Steps[bool]:
+        """Set the timeout of a key, in milliseconds. Returns True if the key exists. Prefer :meth:`touch`."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(duration_ms(timeout))))
+
+    pexpire, apexpire = twins(_pexpire)
+
+    def _persist(self, key: Any, version: Any = None) -> Steps[bool]:
+        """Remove a key's timeout. Returns True if the key exists. Prefer :meth:`touch`."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(None)))
+
+    persist, apersist = twins(_persist)
+
+    def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
+        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists.
+
+        Prefer :meth:`expire_at`.
+        """
+        moment = when / 1000 if type(when) is int else when
+        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(moment)))
+
+    pexpire_at, apexpire_at = twins(_pexpire_at)
+
+    def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
+        """Return the time until a key expires, in milliseconds. Prefer :meth:`ttl`."""
+        left_ms = yield from ops.ttl(self._database, self._key(key, version))
+        return 0 if left_ms is None else None if left_ms < 0 else left_ms
+
+    pttl, apttl = twins(_pttl)
+
+    def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
+        """Return the keys that match a glob pattern, in byte order. Prefer :meth:`iter_keys`."""
+        return list(self.iter_keys(pattern, version))
+
+    async def akeys(self, pattern: str = "*", version: Any = None) -> list[str]:
+        """Async version of :meth:`keys`."""
+        return [key async for key in self.aiter_keys(pattern, version)]
+
+    # ------------------------------------------------------------------------------------------- names from Keyspace
+
+    def _test_and_set(
+        self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
+    ) -> Steps[Any]:
+        """Compare and swap. Returns the new value if it was stored, otherwise None. Prefer :meth:`cas`."""
+        return value if (yield from self._cas(key, test, value, timeout, version)) else None
+
+    test_and_set, atest_and_set = twins(_test_and_set)
+
+    def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
+        """Set an expiry on the key itself, for present and future values. Returns True.
+
+        It stays when the value is overwritten, deleted or renamed, until :meth:`remove_expiry`. If the value has a timeout
+        too, the earlier one counts. Source: Keyspace's set_expiry.
+
+        Prefer :meth:`touch`.
+        """
+        expiry = self._expire(timeout)
+        if expiry is None:
+            raise InvalidArgument("set_expiry() needs a timeout, not None. Nothing was changed. Use remove_expiry().")
+        return (yield from ops.set_expiry(self._database, self._key(key, version), expiry))
+
+    set_expiry, aset_expiry = twins(_set_expiry)
+
+    def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
+        """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0.
+
+        Prefer :meth:`touch`.
+        """
+        return (yield from ops.remove_expiry(self._database, self._key(key, version)))
+
+    remove_expiry, aremove_expiry = twins(_remove_expiry)
+
+    def _clear_expiries(self) -> Steps[int]:
+        """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number.
+
+        Prefer :meth:`touch`.
+        """
+        return (yield from ops.clear_expiries(self._database))
+
+    clear_expiries, aclear_expiries = twins(_clear_expiries)
+
+    def _with_dirty_reads(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
+        """Run steps with dirty reads, which any node may answer."""
+        state = self._alias_state
+        try:
+            call = next(steps)
+            while True:
+                try:
+                    answer, index, age_ms, node = yield from ops.at("dirty", 0, max_staleness_ms, call)
+                except KeyspaceError as error:
+                    call = steps.throw(error)
+                    continue
+                if age_ms is None:  # an outage was already recorded as a miss, or this call is part of a batch
+                    state.last_read.set(None)
+                else:
+                    state.last_read.set((node, index, age_ms))
+                    state.last_status.set(status_of_answer(answer))
+                call = steps.send(answer)
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+
+    def _dirty_get(
+        self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
+    ) -> Steps[Any]:
+        """Like ``get``, but may be stale.
+
+        Prefer :meth:`get`.
+
+        Arguments:
+            max_staleness_ms: the maximum age of the answer; None for no limit.
+        Raises:
+            TooStale: no node is fresh enough.
+        """
+        return (yield from self._with_dirty_reads(self._get(key, default, version), max_staleness_ms))
+
+    dirty_get, adirty_get = twins(_dirty_get)
+
+    def _dirty_list_keys(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[list[str]]:
+        """List keys, which may be stale. Prefer :meth:`list_keys`."""
+        steps = self._list_keys(prefix, start_key, count, skip, forward, version)
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
+
+    dirty_list_keys, adirty_list_keys = twins(_dirty_list_keys)
+
+    def _dirty_list_key_values(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[dict[str, Any]]:
+        """List keys and values, which may be stale. Prefer :meth:`list_key_values`."""
+        steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
+
+    dirty_list_key_values, adirty_list_key_values = twins(_dirty_list_key_values)
+
+    def _dirty_count(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[int]:
+        """Count keys; the number may be stale. Prefer :meth:`count`."""
+        steps = self._count(prefix, start_key, count, skip, forward, version)
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
+
+    dirty_count, adirty_count = twins(_dirty_count)
+
+    # ------------------------------------------------------------------------------------------- names from kt
 
     def _set_bulk(self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[int]:
-        """Store many values atomically. Returns their number."""
+        """Store many values atomically. Returns their number. Prefer :meth:`set_many`."""
         return len(data) - len((yield from self._set_many(data, timeout, version)))
 
     set_bulk, aset_bulk = twins(_set_bulk)
 
     def _remove_bulk(self, keys: Iterable[Any], version: Any = None) -> Steps[int]:
-        """Delete many keys atomically. Returns how many existed."""
+        """Delete many keys atomically. Returns how many existed. Prefer :meth:`delete_many`."""
         full = list(self._keys(keys, version))
         return (yield from ops.delete_many(self._database, full)) if full else 0
 
     remove_bulk, aremove_bulk = twins(_remove_bulk)
 
+    def _replace(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
+        """Store a value if the key exists. Returns True if it was stored. Prefer :meth:`set` with ``xx``."""
+        return (yield from self._set(key, value, timeout, version, xx=True))
+
+    replace, areplace = twins(_replace)
+
+    def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
+        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all for None. Prefer :meth:`list_keys`."""
+        limit = checked_limit(max_keys)
+        if limit == 0:
+            self._prefix_key(prefix, version)
+            return []
+        return (yield from self._list_keys(prefix, count=max(limit or 0, 0), version=version))
+
+    match_prefix, amatch_prefix = twins(_match_prefix)
+
+    def _match_regex(self, pattern: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
+        """Return the keys in which a regular expression matches, in byte order.
+
+        Prefer :meth:`iter_keys`, if a pattern is enough.
+
+        Arguments:
+            pattern: in RE2's syntax, which matches in linear time. It is case-sensitive and may match anywhere in a
+                key; ``^`` and ``$`` anchor it. If it begins with ``^`` and a literal, only keys with that prefix are
+                read.
+            max_keys: the most keys to return; None for all.
+        Raises:
+            InvalidArgument: the pattern is invalid, or compiles to too many instructions.
+            NotSupported: the extra ``search`` is not installed on the store's host.
+        """
+        prefix = self._prefix_key("", version)
+        keys = yield from searches.match_regex(
+            self._database, prefix, search_word("pattern", pattern), checked_limit(max_keys)
+        )
+        return list(map(self._key_reverser(version), keys))
+
+    match_regex, amatch_regex = twins(_match_regex)
+
+    def _match_similar(
+        self, origin: str, distance: int | None = None, max_keys: int | None = None, version: Any = None
+    ) -> Steps[list[str]]:
+        """Return the keys within an edit distance of ``origin``, the nearest first, then in byte order.
+
+        Prefer :meth:`iter_keys`, if a pattern is enough.
+
+        Arguments:
+            distance: how many insertions, deletions and substitutions of a character there may be; None means 1.
+            max_keys: the most keys to return; None for all.
+        Raises:
+            NotSupported: the extra ``search`` is not installed on the store's host.
+        """
+        prefix, word = self._prefix_key("", version), search_word("origin", origin)
+        edits = _DISTANCE_DEFAULT
+        if distance is not None:
+            edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")
+        limit = checked_limit(max_keys)
+        nearest = yield from searches.match_similar(self._database, prefix, word, edits, limit)
+        reverse = self._key_reverser(version)
+        return [reverse(key) for _, key in nearest]
+
+    match_similar, amatch_similar = twins(_match_similar)
+
     def _report(self) -> Steps[dict[str, Any]]:
-        """Return ``status`` and platform statistics as one flat dict, with a ``db_N`` for each database."""
+        """Return ``status`` and platform statistics as one flat dict, with a ``db_N`` for each database.
+
+        Prefer :meth:`status`.
+        """
         status = yield from self._status()
         flat: dict[str, Any] = {
             "version": django_keyspace.__version__,
@@ -1403,18 +1426,11 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     report, areport = twins(_report)
 
-    def _pexpire(self, key: Any, timeout: int | timedelta | None, version: Any = None) -> Steps[bool]:
-        """Set the timeout of a key, in milliseconds. Returns True if the key exists."""
-        return (yield from ops.touch(self._database, self._key(key, version), self._expire(duration_ms(timeout))))
+    def _size(self) -> Steps[int]:
+        """Return the size of the store's data in bytes, for all databases together. Prefer :meth:`status`."""
+        return (yield from ops.status())["used_bytes"]
 
-    pexpire, apexpire = twins(_pexpire)
-
-    def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists."""
-        moment = when / 1000 if type(when) is int else when
-        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(moment)))
-
-    pexpire_at, apexpire_at = twins(_pexpire_at)
+    size, asize = twins(_size)
 
     # Other names for methods, from Keyspace and Kyoto Tycoon.
     exists, aexists = has_key, ahas_key
@@ -1425,7 +1441,6 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         dirty_list_key_values,
         adirty_list_key_values,
     )
-    pop, apop = remove, aremove
     seize, aseize = remove, aremove
 
 
