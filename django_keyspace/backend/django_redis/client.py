@@ -22,6 +22,10 @@ _shared: Final[WeakValueDictionary[object, Redis]] = WeakValueDictionary()
 class EncodedItem(bytes):
     """A result of :meth:`Client.encode` that the cache can read only inside a collection."""
 
+    def __reduce__(self) -> tuple[type[bytes], tuple[bytes]]:
+        """Pickle as plain bytes, which every release can load."""
+        return bytes, (bytes(self),)
+
 
 class Client:
     """Stands in for django-redis' ``DefaultClient``. Its other public methods are those of the cache.

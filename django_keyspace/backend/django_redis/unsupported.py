@@ -19,8 +19,8 @@ class Replaced:
     def __get__(self, instance: object, owner: type) -> Replaced:
         if instance is None:
             return self
-        if sys._getframe(1).f_code.co_name == "get_redis_connection":
-            # django-redis would replace an AttributeError with this error, but without the remedy.
+        if sys._getframe(1).f_globals.get("__name__") == "django_redis":
+            # Its get_redis_connection() would replace an AttributeError with this error, but without the remedy.
             raise NotImplementedError(self._remedy)
         raise AttributeError(self._remedy)
 

@@ -147,6 +147,18 @@ def test_get_redis_connection_names_the_backend_that_has_a_client(store_folder):
         with pytest.raises(NotImplementedError, match="DjangoRedisCache"):
             get_redis_connection()
 
+        class Site:
+            def get_redis_connection(self):
+                return getattr(caches["default"], "client", None)
+
+        assert Site().get_redis_connection() is None
+
+
+def test_an_encoded_value_is_pickled_as_bytes(cache):
+    data = cache.client.encode(1.5)
+    cache.set("a", data)
+    assert (type(cache.get("a")), cache.get("a")) == (bytes, data)
+
 
 def test_values_cross_between_cache_and_client(cache, client):
     name = cache.client.make_key("a")
