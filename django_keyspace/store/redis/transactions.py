@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ScriptLimit, ValueTooLarge
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ScriptLimit, UnknownScript, ValueTooLarge
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import unchanged
@@ -101,6 +101,9 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     session.transaction, session.watched = None, {}
     if transaction.has_failed:
         raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
+    for row, request in transaction.queue:
+        if row.name == "script" and request[1].upper() == b"LOAD":  # for an EVALSHA that follows
+            _finish(row.steps(session, request[1:]), None)
     on_data = [(row, request) for row, request in transaction.queue if row.kind != "session"]
     try:
         replies = yield from _run(session, on_data, conditions)
@@ -147,7 +150,10 @@ def _run_with_scripts(session: Session, queue: list[Queued], conditions: Conditi
             if (source := scripts.get(digest)) is not None:
                 sources[digest] = source
         requests.append([b"evalsha", digest, *request[2:]] if row.name in EVALS else request)
-    return (yield from _isolated(session, "exec_scripts", (requests, conditions, session.flags, sources)))
+    try:
+        return (yield from _isolated(session, "exec_scripts", (requests, conditions, session.flags, sources)))
+    except UnknownScript:
+        raise InvalidArgument("scripts in a transaction need django-keyspace 0.4.0. Upgrade all nodes.") from None
 
 
 def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:

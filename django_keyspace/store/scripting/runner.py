@@ -8,7 +8,6 @@ and replicated.
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol
@@ -29,6 +28,7 @@ from django_keyspace.operations import Call, WriteId, check_call, unwrap_once, w
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
 from django_keyspace.store.deduplication import kept_answer
 from django_keyspace.store.errors import explain
+from django_keyspace.store.scripting.lua_version import needs_lua54
 from django_keyspace.store.scripting.originals import OriginalsDatabase
 from django_keyspace.store.scripting.pool import Worker, WorkerEnded, WorkerPool, pool
 from django_keyspace.store.scripting.sources import Source
@@ -44,11 +44,6 @@ FREE_ATTEMPTS: Final = 4
 HELD_ATTEMPTS: Final = 4
 """Further attempts that block them. Expiry and eviction can still cause conflicts."""
 _LOST_SNAPSHOTS_MAX: Final = 20
-_LUA54_NAMES: Final = re.compile(
-    r"\b(math\.(?:tointeger|type|ult|maxinteger|mininteger)|string\.(?:un)?pack|table\.(?:move|pack)|utf8\.(?:char|code|len|off)\w*"
-    r"|rawlen)\b(\s*(?:and\b|or\b|then\b|[=~]=\s*nil))?"
-)
-"""Finds a name that Lua 5.1 lacks, and a test for whether it exists."""
 
 WriteMany = Callable[[Sequence[Call]], list[Any]]
 
@@ -214,11 +209,7 @@ class _Script:
         self.is_builtin = self.function in self._host.builtins
         self.needs_worker = not self.is_builtin or self.function in self._host.lua_builtins
         self.order = b"" if self.is_builtin else encode([all_sources, library, self.function]) + self.arguments
-        if (
-            (library, self.function) == ("redis", "_redis_eval")
-            and own_sources
-            and not _needs_lua54(own_sources[-1][1])
-        ):
+        if (library, self.function) == ("redis", "_redis_eval") and own_sources and not needs_lua54(own_sources[-1][1]):
             self.order = LUA51 + self.order
 
     def wait_until_s(self) -> float:
@@ -247,12 +238,6 @@ class _Script:
             self._tag,
             self._flags,
         )
-
-
-def _needs_lua54(source: str) -> bool:
-    """Return whether a Redis client's script relies on a function that Lua 5.1 lacks."""
-    found = _LUA54_NAMES.findall(source)
-    return bool({name for name, _ in found} - {name for name, test in found if test})
 
 
 def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsDatabase, script: _Script) -> bytes:
@@ -297,6 +282,8 @@ def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsData
             f"The result of function {script.function} takes {len(result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}. "
             "Nothing was changed."
         )
+    if database.calls:
+        decode(result)  # the caller would refuse too many levels or items only after the commit
     return result
 
 

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from hashlib import sha1
 from shutil import which
 from socket import create_connection
 
 import pytest
 
+from django_keyspace.exceptions import UnknownScript
+from django_keyspace.operations import Limits
+from django_keyspace.operations.steps import run_steps
+from django_keyspace.store.redis.protocol import ErrorReply
+from django_keyspace.store.redis.session import Listener, Session
+from django_keyspace.store.redis.table import Context
 from django_keyspace.testing import running_node
 from tests.node.redis.helpers import address_of
 from tests.node.redis.test_differential import DUMP, Client, outcome, pipelined, real  # noqa: F401
@@ -33,14 +40,17 @@ def ours() -> Iterator[Client]:
         "return {'' .. 9223372036854775807 + 1, '' .. 4294967296 * 4294967296, 1 / 0 .. '', 5 % 0 ~= 5 % 0}",
         "return {string.format('%d %s %5.1f %x', 7.9, 6 / 2, 2, 255.5), ('abc'):sub(1.5, 5 / 2), ('x'):rep(2.5)}",
         "return {math.min('10', 9), math.max('10', '9'), math.floor(1e15) .. '', math.log(8, 2) .. '', math.pow(2, 3)}",
-        "return {(('abc'):gsub('%w*', '-')), (('a'):gsub('a', 4 / 2)), '\\x41', tonumber('inf') .. '', #{1, nil, 3}}",
+        "return {(('abc'):gsub('%w*', '-')), (('a'):gsub('a', 4 / 2)), '\\\\x41\\u00e9', tonumber('inf') .. '', #{1, nil, 3}}",
         "local t = {} for k in pairs({pear = 1, fig = 2, plum = 3, lime = 4}) do t[#t + 1] = k end return t",
         "return {2^53, -2^53, -1, -2^31, 2^32 + 5, 1e30, -1e30, 0 / 0, redis.call('DECRBY', 'b', 2^40), _G.KEYS}",
         "redis.call('SET', 'b', 1e15) redis.call('RPUSH', 'l', 0.1, 1e100, 1 / 3) return redis.call('LRANGE', 'l', 0, -1)",
         "return {(math.type and math.type(1) or 'no type'), 4 / 2 .. ''}",
+        "local rawlen = 4 -- no table.pack\n --[=[ ]] math.type(1) ]=] return {rawlen / 2 .. 'utf8.len(', [[\\x41]]}",
+        "local most = math.maxinteger or 4 return {most / 2 .. '', type(table.move) == 'function' and table.move()}",
+        "local utf8 = {} function utf8.len(text) return #text end return {utf8.len('ab') / 2 .. ''}",
         "math.randomseed(42) return {math.random(1e9), math.random(-5, 5), math.random() .. '', math.random(3.7)}",
         "math.randomseed('-7.5') return {math.random(1e9), (pcall(math.random, 0))}",
-        "return {(pcall(unpack, {}, 1, 7000)), (pcall(unpack, {}, 1, 9000)), (pcall(unpack, {}, -2^31, 0))}",
+        "return {(pcall(unpack, {}, 1, 7000)), (pcall(unpack, {}, -2^31, 0))}",
         "return cjson.encode({1, 2.5, 6 / 2, 2^53, 'a/\"\\\\\\n\\0\\127\\200', true, false, cjson.null, {}, {{}}})",
         "return {cjson.encode({a = 1, b = {c = 2}, [3] = 4, [0.5] = 1}), cjson.encode({[4] = 1}), cjson.encode(nil)}",
         "local t = {} t[1] = t return {select(2, pcall(cjson.encode, t)), select(2, pcall(cjson.encode, {[11] = 1}))}",
@@ -102,10 +112,39 @@ def test_each_call_draws_other_random_numbers(ours: Client) -> None:
 
 @pytest.mark.parametrize(
     "source",
-    ["return 7 // 2", "return math.tointeger(3.0)", "return table.unpack({3})", "return cjson.decode('3') | 0"],
+    [
+        *["return 7 // 2", "return math.tointeger(3.0)", "return table.unpack({3})", "return cjson.decode('3') | 0"],
+        *["return ('\\x03'):byte()", "return #'\\u{20ac}'", "return #('i3'):pack(1)", "return string.packsize('i3')"],
+        "if tonumber('9223372036854775807') == math.maxinteger then return 3 end",
+        *["return #('a'):rep(2, ',') + #('a'):rep(0, ',')", "return select(2, xpcall(math.abs, error, -3))"],
+        "local t = {} for i = 1, 20000 do t[i] = i end return #{unpack(t)} - select(19997, unpack(t))",
+        "local t, s = {}, ('x'):rep(2^19) for i = 1, 200 do t[i % 72] = s .. i end return 3",  # 36 MiB, and garbage
+    ],
 )
 def test_scripts_written_for_lua_5_4_still_run(ours: Client, source: str) -> None:
     assert ours.send(["EVAL", source, "0"]) == [3]
+
+
+def test_a_result_that_is_refused_changes_nothing(ours: Client) -> None:
+    source = "redis.call('SET', 'a', 1) local t = {} for i = 1, 40 do t = {t} end return t"
+    *_, error, found = ours.send(*START, ["EVAL", source, "0"], ["EXISTS", "a"])
+    assert "32 levels" in error and found == 0
+
+
+def test_a_transaction_runs_the_script_that_it_loads(ours: Client) -> None:
+    digest = sha1(b"return 77").hexdigest()
+    *_, replies = ours.send(*START, ["MULTI"], ["SCRIPT", "LOAD", "return 77"], ["EVALSHA", digest, "0"], ["EXEC"])
+    assert replies == [digest.encode(), 77]
+
+
+def test_an_earlier_leader_refuses_scripts_in_a_transaction() -> None:
+    def execute(call: object) -> None:
+        raise UnknownScript("There is no function 'exec_scripts' in the scripts that are loaded.")
+
+    session = Session(Listener(None), str, Context(0, Limits(), int), lambda: False)
+    with pytest.raises(ErrorReply, match=r"EXECABORT .* Upgrade all nodes"):
+        for request in ([b"MULTI"], [b"EVAL", b"return 1", b"0"], [b"EXEC"]):
+            run_steps(session.execute(request), execute)
 
 
 def test_blocking_pops_do_not_wait(ours: Client) -> None:

@@ -92,15 +92,41 @@ getmetatable("").__metatable = false
 local null_metatable = getmetatable(server.null)
 null_metatable.__tostring, null_metatable.__metatable = function() return "userdata: (nil)" end, false
 
--- The C function can crash if the length of the range overflows.
+-- The C function returns fewer than 8,000 values, and can crash if the length of the range overflows.
+local spread
+
 function environment.unpack(list, first, last)
-  first, last = first and first + 0, last and last + 0
-  if not (abs(first or 1) < 2^30 and abs(last or 1) < 2^30) then
+  first, last = (first or 1) + 0, (last or #list) + 0
+  if not (abs(first) < 2^30 and abs(last) < 2^30) then
     error("too many results to unpack", 2)
+  elseif last - first < 7000 then
+    return unpack(list, first, last)
+  elseif not spread then
+    local items = {}
+    for offset = 0, 199 do
+      items[offset + 1] = "list[at + " .. offset .. "], "
+    end
+    spread = loadstring("local rest, list, at, last = ... return " .. concat(items) .. "rest(list, at + 200, last)")
   end
-  return unpack(list, first, last)
+  return spread(environment.unpack, list, first, last)
 end
 table.unpack = environment.unpack
+
+-- Lua 5.1 would ignore these arguments of later versions.
+local rep, select, xpcall = string.rep, select, xpcall
+
+function string.rep(text, count, separator)
+  return separator and count + 0 >= 1 and rep(text .. separator, count - 1) .. text or rep(text, count)
+end
+
+function environment.xpcall(f, handler, ...)
+  local arguments, count = {...}, select("#", ...)
+  return xpcall(function() return f(unpack(arguments, 1, count)) end, handler)
+end
+
+-- Lua 5.1 does not collect garbage when an allocation fails, and by default only once its memory has doubled.
+collectgarbage("setpause", 125)
+collectgarbage("setstepmul", 400)
 
 -- Redis' generator is rand48, so a script that sets a seed draws the same numbers here. The state has two halves of 24 bits.
 local high, low = floor(seed / 2^24), seed % 2^24
