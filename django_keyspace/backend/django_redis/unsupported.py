@@ -19,10 +19,13 @@ class Replaced:
     def __get__(self, instance: object, owner: type) -> Replaced:
         if instance is None:
             return self
-        if sys._getframe(1).f_globals.get("__name__") == "django_redis":
-            # Its get_redis_connection() would replace an AttributeError with this error, but without the remedy.
-            raise NotImplementedError(self._remedy)
-        raise AttributeError(self._remedy)
+        raise _error_for_caller(self._remedy)
+
+
+def _error_for_caller(remedy: str) -> Exception:
+    """Return an AttributeError, except for django-redis, which would replace it with an error without the remedy."""
+    is_django_redis = sys._getframe(2).f_globals.get("__name__") == "django_redis"
+    return NotImplementedError(remedy) if is_django_redis else AttributeError(remedy)
 
 
 REPLACED: Final[dict[str, Replaced]] = {

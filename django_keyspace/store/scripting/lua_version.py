@@ -27,7 +27,8 @@ _ESCAPES: Final = re.compile(r"\\(?:(x[0-9a-fA-F]{2}|u\{|z\s)|.)", re.DOTALL)
 @lru_cache(maxsize=64)
 def needs_lua54(source: str) -> bool:
     """Return whether a script relies on a name or an escape sequence that Lua 5.1 lacks. The worker detects other syntax."""
-    used, optional = set(), set()
+    used: set[str] = set()
+    optional: set[str] = set()
     for token in _TOKENS.finditer(source):
         if token["use"] or any(_ESCAPES.findall(token["string"] or "")):
             return True
