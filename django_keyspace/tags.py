@@ -136,11 +136,9 @@ def invalidate(*tags: object) -> bool:
 
     Raises:
         KeyspaceError: an alias has failed. The others were invalidated, and after an outage this process keeps retrying.
-        NotSupported: a transaction with autocommit off is open.
     """
-    connections = transactions.open_transactions()  # first, because a queryset among the tags may begin one
     names = names_of(tags)
-    computations.defer_until_commit(names, connections, _invalidate_or_log)
+    computations.defer_until_commit(names, transactions.open_transactions(), _invalidate_or_log)
     return _invalidate(names)
 
 
@@ -186,12 +184,11 @@ def register(model: ModelClass, /, *more: type) -> ModelClass:
 
 
 def _changed(names: Collection[str], connection: Any) -> None:
-    if connection is not None:
-        transactions.require_autocommit(connection)
     is_deferred = connection is not None and transactions.in_transaction(connection)
     if is_deferred:
         computations.defer_until_commit(names, [connection], _invalidate_or_log)
-    if not is_deferred or transactions.in_test_case(connection):
+    # A TestCase never commits, and a manual commit may bypass Django.
+    if not is_deferred or transactions.in_test_case(connection) or transactions.is_manual(connection):
         _invalidate_or_log(names)
 
 

@@ -965,7 +965,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         Returns:
             True; False if ``on_error="miss"`` has postponed it.
         Raises:
-            NotSupported: the alias is not evictable, or a transaction with autocommit off is open.
+            NotSupported: the alias is not evictable.
         """
         return (yield from Tagger(self).invalidate(tags))
 

@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 import warnings
+from functools import partial
 from types import FunctionType, MethodType, ModuleType
 
 import django
@@ -17,7 +18,7 @@ import django.test.runner
 from django.apps import apps
 from django.conf import settings
 from django.core.cache import caches
-from django.db import models, transaction
+from django.db import connections, models, transaction
 from django.dispatch import Signal
 
 BACKEND = "django_keyspace.backend.KeyspaceCache"
@@ -78,6 +79,7 @@ def snapshot():
             "connection.execute_wrappers": list(django.db.connection.execute_wrappers),
             "connection.run_on_commit": bool(django.db.connection.run_on_commit),
         }
+        | {f"connection.{name}": True for name, value in vars(connections["default"]).items() if type(value) is partial}
         | {thread.name: True for thread in threading.enumerate() if thread.name != SHORT_LIVED}
     )
 
@@ -104,6 +106,16 @@ def track_tables():
     from django_keyspace import tags
 
     tags.track()
+
+
+def invalidate_with_autocommit_off():
+    transaction.set_autocommit(False)
+    caches["default"].invalidate_tags("prices")
+
+
+def commit():
+    transaction.commit()
+    transaction.set_autocommit(True)
 
 
 def use_model():
@@ -138,7 +150,8 @@ if hasattr(os, "register_at_fork"):
     note_calls(os, "register_at_fork")
 __import__("pytest")
 changes, before = {}, snapshot()
-for step in import_package, django.setup, use_cache, create_cluster_cache, use_tags, track_tables, use_model:
+steps = import_package, django.setup, use_cache, create_cluster_cache, use_tags, track_tables
+for step in *steps, invalidate_with_autocommit_off, commit, use_model:
     step()
     after = snapshot()
     changes[step.__name__] = sorted(name for name in before | after if before.get(name) != after.get(name))

@@ -34,6 +34,7 @@ def test_the_page_lists_exactly_the_patches_of_a_process(tmp_path: Path) -> None
     assert set().union(*changes.values()) == listed("What")
     assert changes["import_package"] == {"sys.meta_path"}
     assert changes["use_cache"] == changes["use_tags"] == changes["track_tables"] == set()
+    assert changes["commit"] == changes["invalidate_with_autocommit_off"]
 
 
 def test_only_the_listed_functions_depend_on_their_caller() -> None:

@@ -17,13 +17,7 @@ from typing import Any, Final, Self
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging.names import dependency_names
 from django_keyspace.backend.tagging.tables import tracked_tags
-from django_keyspace.backend.tagging.transactions import (
-    DeferredInvalidation,
-    Invalidate,
-    defer,
-    has_manual_transaction,
-    open_invalidations,
-)
+from django_keyspace.backend.tagging.transactions import DeferredInvalidation, Invalidate, defer, open_invalidations
 from django_keyspace.store.tag_records import TAGS_MAX, tag_names
 
 PAGE_PREFIX: Final = "views.decorators.cache.cache_page."
@@ -216,11 +210,10 @@ def defer_until_commit(names: Collection[str], connections: Iterable[Any], inval
     for connection in connections:
         invalidation = defer(connection, names, invalidate)
         for computation in enclosing():
-            if (
-                computation._ended_s is not None and invalidation not in computation.invalidations
-            ):  # a task may run for days
-                computation.invalidations -= {each for each in list(computation.invalidations) if each.is_committed()}
-            computation.invalidations.add(invalidation)
+            seen = computation.invalidations
+            if computation._ended_s is not None and invalidation not in seen:  # a task may run for days
+                seen -= {each for each in list(seen) if each.is_committed()}
+            seen.add(invalidation)
 
 
 def open_fragment(key: str) -> Computation:
@@ -271,10 +264,6 @@ def dependencies(key: object, tags: Collection[str] | None, key_prefix: str, sto
 
 def _is_committed(innermost: Computation | None) -> bool:
     """Return whether a value that is stored now cannot hold uncommitted changes."""
-    if has_manual_transaction():
-        message = "Tagged values are not cached in a transaction with autocommit off. Use transaction.atomic() instead."
-        _log.log(logging.WARNING, ("manual",), message)
-        return False
     computations = innermost._since_start() if innermost else ()
     return not open_invalidations() and all(
         invalidation.is_committed() for each in computations for invalidation in list(each.invalidations)

@@ -85,10 +85,9 @@ class Tagger:
 
     def invalidate(self, tags: object) -> Steps[bool]:
         """Invalidate tags now, and again when this thread's transactions commit."""
-        connections = transactions.open_transactions()  # first, because a queryset among the tags may begin one
         names = names_of(tags)
         self._require_evictable()
-        computations.defer_until_commit(names, connections, Aliases([self.cache]))
+        computations.defer_until_commit(names, transactions.open_transactions(), Aliases([self.cache]))
         return bool(not names or (yield self.invalidation(names)))
 
     def invalidation(self, names: Collection[str]) -> Call:

@@ -17,7 +17,7 @@ from django.db.models import DO_NOTHING, Field, Model
 from django.db.models.signals import class_prepared
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.tagging import computations, transactions
+from django_keyspace.backend.tagging import computations
 from django_keyspace.backend.tagging.names import lineage
 from django_keyspace.backend.tagging.registry import is_key_value_model
 from django_keyspace.backend.tagging.tables import Access, Scanner, Table, plain_name, tracked_tags
@@ -78,7 +78,6 @@ class Tracker:
             computations.add(reads)
         if not writes:
             return execute(sql, params, many, context)
-        transactions.require_autocommit(connection)
         try:
             result = execute(sql, params, many, context)
             if connection.vendor == "sqlite" and not connection.in_atomic_block and context["cursor"].description:

@@ -5,14 +5,18 @@ All access to Django's undocumented state of transactions is here, also that of 
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
 from django.conf import settings
 
-from django_keyspace.exceptions import NotSupported
+from django_keyspace.exceptions import KeyspaceError
+
+logger = logging.getLogger("django_keyspace.backend")
 
 Invalidate = Callable[[Collection[str]], object]
 
@@ -36,9 +40,13 @@ class DeferredInvalidation:
         self._has_run = True
         self.invalidate(self.names)
 
-    def is_open(self) -> bool:
+    def is_waiting(self) -> bool:
         """Return whether the transaction has neither committed nor rolled back."""
         return not self._has_run and in_transaction(self.connection) and self._is_registered()
+
+    def is_open(self) -> bool:
+        """Return whether the transaction may hold uncommitted changes."""
+        return self.is_waiting()
 
     def is_committed(self) -> bool:
         """Return whether the transaction has committed, or would have outside a ``TestCase``."""
@@ -48,9 +56,81 @@ class DeferredInvalidation:
         return any(entry[1] == self.run for entry in self.connection.run_on_commit)
 
 
+class _ManualInvalidation(DeferredInvalidation):
+    """Runs when a transaction with autocommit off ends, even by a rollback.
+
+    Parts of it may have been committed before: by raw SQL, by DDL on MySQL, or by an ``atomic`` block on SQLite.
+    """
+
+    was_committed = False
+
+    def is_waiting(self) -> bool:
+        return not self._has_run
+
+    def is_open(self) -> bool:
+        return not self._has_run and not _is_idle(self.connection.connection)
+
+    def is_committed(self) -> bool:
+        return self.was_committed if self._has_run else not self.is_open()
+
+
+class _ManualTransaction:
+    """Shadows the methods of one connection object that end its transaction, since Django announces no manual commit."""
+
+    def __init__(self, connection: Any) -> None:
+        self.invalidations: dict[Invalidate, _ManualInvalidation] = {}
+        self._connection = connection
+        self._attributes: dict[str, object] = {
+            name: partial(self._call, name, getattr(connection, name))
+            for name in ("commit", "rollback", "close", "set_autocommit")
+        }
+        self._attributes["keyspace_transaction"] = self
+        self._replaced = {name: value for name, value in vars(connection).items() if name in self._attributes}
+        vars(connection).update(self._attributes)
+
+    def _call(self, name: str, method: Callable[..., object], /, *arguments: object, **keywords: object) -> object:
+        connection, has_ended = self._connection, False
+        try:
+            result = method(*arguments, **keywords)
+            has_ended = name in ("commit", "rollback")
+            return result
+        finally:
+            if has_ended or connection.autocommit or connection.connection is None or connection.closed_in_transaction:
+                self._end(was_committed=has_ended and name == "commit")
+
+    def _end(self, *, was_committed: bool) -> None:
+        attributes = vars(self._connection)
+        for name, shadow in self._attributes.items():
+            if attributes.get(name) is shadow:  # otherwise a patch of the site's has replaced it
+                del attributes[name]
+                if name in self._replaced:
+                    attributes[name] = self._replaced[name]
+        while self.invalidations:
+            _, invalidation = self.invalidations.popitem()
+            invalidation.was_committed = was_committed
+            try:
+                invalidation.run()
+            except KeyspaceError as error:
+                logger.error("Tags could not be invalidated at the end of a transaction: %s", error)
+
+
+def _is_idle(driver: Any) -> bool:
+    """Return whether a driver's connection has begun no transaction. Django does not know, nor does every driver."""
+    if hasattr(driver, "in_transaction"):  # SQLite, MySQL Connector
+        return not driver.in_transaction
+    return driver is None or not getattr(getattr(driver, "info", None), "transaction_status", True)  # psycopg
+
+
+def is_manual(connection: Any) -> bool:
+    """Return whether the site has turned autocommit off, outside a ``TestCase``."""
+    if connection.in_atomic_block:
+        return not connection.commit_on_exit and not in_test_case(connection)
+    return not (connection.settings_dict["AUTOCOMMIT"] if connection.connection is None else connection.autocommit)
+
+
 def in_transaction(connection: Any) -> bool:
-    """Return whether a connection is in an ``atomic`` block other than those of a ``TestCase``, which never commit."""
-    return not all(map(_is_of_test_case, connection.atomic_blocks))
+    """Return whether a connection's writes wait for a commit. The blocks of a ``TestCase`` never commit, and do not count."""
+    return not all(map(_is_of_test_case, connection.atomic_blocks)) or is_manual(connection)
 
 
 def in_test_case(connection: Any) -> bool:
@@ -65,23 +145,6 @@ def _is_of_test_case(block: object) -> bool:
 def innermost_block(connection: Any) -> object:
     """Return the innermost open ``atomic`` block, or None."""
     return connection.atomic_blocks[-1] if connection.atomic_blocks else None
-
-
-def require_autocommit(connection: Any) -> None:
-    """Raise NotSupported if the site commits by hand. Django announces no such commit, so no invalidation could follow it."""
-    if _is_manual(connection):
-        raise NotSupported(
-            f"Tags cannot follow a transaction of the database {connection.alias!r} while its autocommit is off, because Django "
-            "does not announce the commit. Roll back, and use transaction.atomic() with autocommit on. If the models are neither "
-            "registered nor tracked, you can also invalidate right after commit()."
-        )
-
-
-def _is_manual(connection: Any) -> bool:
-    """Return whether autocommit is off for another reason than an ``atomic`` block."""
-    if connection.connection is None:
-        return False
-    return not (connection.commit_on_exit if connection.in_atomic_block else connection.autocommit)
 
 
 def open_savepoints(connection: Any) -> frozenset[str]:
@@ -100,57 +163,43 @@ def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: froze
 
 
 def open_transactions() -> list[Any]:
-    """Return this thread's database connections that are in a transaction. Raises NotSupported for a manual one."""
-    connections = _connections()
-    for connection in filter(_in_manual_transaction, connections):
-        require_autocommit(connection)
-    return list(filter(in_transaction, connections))
-
-
-def has_manual_transaction() -> bool:
-    """Return whether this thread has begun a transaction with autocommit off."""
-    return any(map(_in_manual_transaction, _connections()))
-
-
-def _in_manual_transaction(connection: Any) -> bool:
-    """Ask the driver, since Django does not know. A driver that cannot tell counts as idle."""
-    if not _is_manual(connection):
-        return False
-    driver = connection.connection
-    return bool(
-        getattr(driver, "in_transaction", False)  # SQLite, MySQL Connector
-        or getattr(getattr(driver, "info", None), "transaction_status", False)  # psycopg
-        or getattr(driver, "transaction_in_progress", False)  # Oracle
-    )
-
-
-def _connections() -> Sequence[Any]:
+    """Return this thread's database connections that are in a transaction."""
     if "django.db" not in sys.modules or not settings.configured:
-        return ()
+        return []
     from django.db import connections
 
-    return connections.all(initialized_only=True)
+    return list(filter(in_transaction, connections.all(initialized_only=True)))
 
 
 def open_invalidations() -> Sequence[DeferredInvalidation]:
-    """Return the invalidations that wait for a commit in this context."""
-    deferred = _deferred.get()
-    if deferred:
-        deferred = tuple(invalidation for invalidation in deferred if invalidation.is_open())
-        _deferred.set(deferred)
-    return deferred
+    """Return the invalidations of this context whose transactions may hold uncommitted changes."""
+    return [invalidation for invalidation in _waiting() if invalidation.is_open()] if _deferred.get() else ()
+
+
+def _waiting() -> tuple[DeferredInvalidation, ...]:
+    waiting = tuple(invalidation for invalidation in _deferred.get() if invalidation.is_waiting())
+    _deferred.set(waiting)
+    return waiting
 
 
 def defer(connection: Any, names: Collection[str], invalidate: Invalidate) -> DeferredInvalidation:
     """Invalidate tags when a connection's transaction commits, together with the others of that transaction."""
-    waiting = open_invalidations()
+    waiting = _waiting()
     found = next((each for each in waiting if each.connection is connection and each.invalidate == invalidate), None)
     if found is None:
-        found = DeferredInvalidation(connection, invalidate)
-        if in_test_case(connection):
-            connection.on_commit(found.run, robust=True)  # captureOnCommitCallbacks() looks only at the end
-        else:
-            on_commit_first(connection, found.run, open_savepoints(connection))  # later hooks must find no old values
+        found = _schedule(connection, invalidate)
         _deferred.set((*waiting, found))
     found.names.update(names)
     return found
+
+
+def _schedule(connection: Any, invalidate: Invalidate) -> DeferredInvalidation:
+    if is_manual(connection):
+        transaction = vars(connection).get("keyspace_transaction") or _ManualTransaction(connection)
+        return transaction.invalidations.setdefault(invalidate, _ManualInvalidation(connection, invalidate))
+    invalidation = DeferredInvalidation(connection, invalidate)
+    if in_test_case(connection):
+        connection.on_commit(invalidation.run, robust=True)  # captureOnCommitCallbacks() looks only at the end
+    else:  # later hooks must find no old values
+        on_commit_first(connection, invalidation.run, open_savepoints(connection))
+    return invalidation

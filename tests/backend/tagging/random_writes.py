@@ -34,7 +34,7 @@ from django_keyspace import tags
 
 KEYS = (1, 2, 3)
 KINDS = ("page", "fragment", "fragment of a view's rows", "value")
-COMMITS, ROLLBACKS = ("autocommit", "autocommit", "commit"), ("rollback", "savepoint")
+COMMITS, ROLLBACKS = ("autocommit", "autocommit", "commit", "manual commit"), ("rollback", "savepoint", "close")
 
 
 class Read(NamedTuple):
@@ -302,6 +302,13 @@ class Site:
 def ended_by(ending: str) -> Iterator[None]:
     if ending == "autocommit":
         yield
+    elif ending in ("manual commit", "close"):
+        transaction.set_autocommit(False)
+        if connection.vendor == "sqlite":  # its driver begins no transaction for a savepoint, or for WITH
+            connection.cursor().execute("BEGIN")
+        yield
+        (connection.close if ending == "close" else transaction.commit)()
+        transaction.set_autocommit(True)
     else:
         with transaction.atomic(), transaction.atomic() if ending == "savepoint" else contextlib.nullcontext():
             yield
@@ -336,7 +343,8 @@ def run(way: str, seed: int, rounds: int, other_thread: ThreadPoolExecutor) -> C
                     if write.name != "TRUNCATE":  # its lock blocks readers
                         other_thread.submit(site.compare, some).result()
             # A read in the transaction drops its value, which the other thread has then cached again.
-            is_intact = ending in ROLLBACKS and write.name != "TRUNCATE" and not (way == "register" and write.is_silent)
+            was_invalidated = ending not in ("rollback", "savepoint") or (way == "register" and write.is_silent)
+            is_intact = not was_invalidated and write.name != "TRUNCATE"
             counts += site.compare(site.places, set() if is_intact else touched)
             if any(word in write.name.lower() for word in ("delete", "null", "cascade")):
                 shop.fill()

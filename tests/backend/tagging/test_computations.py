@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.core.cache import cache, caches
 from django.core.cache.utils import make_template_fragment_key
-from django.db import connection, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.http import HttpResponse
 from django.template import Context, Template
 from django.test import RequestFactory
@@ -23,7 +24,7 @@ from django.views.decorators.cache import cache_page
 from django_keyspace import tags
 from django_keyspace.backend import pending_deletes
 from django_keyspace.backend.tagging import computations
-from django_keyspace.exceptions import ConfigurationError, NoConnection, NotSupported
+from django_keyspace.exceptions import ConfigurationError, NoConnection
 from tests.waiting import await_condition
 
 OURS = "django_keyspace.backend.KeyspaceCache"
@@ -189,29 +190,93 @@ def test_an_import_keeps_out_only_the_values_of_its_objects(objects: int) -> Non
 
 
 @pytest.fixture
-def write_by_hand(transactional_db: None) -> Iterator[Callable[[], object]]:
-    cursor = connection.cursor()
-    cursor.execute("CREATE TABLE by_hand (price integer)")
+def sql(transactional_db: None) -> Iterator[Callable[[str], Any]]:
+    """Turn autocommit off, and return a function that runs a statement."""
+    cursor, attributes = connection.cursor(), set(vars(connections["default"]))
+    cursor.execute("CREATE TABLE by_hand AS SELECT 3 AS price")
     transaction.set_autocommit(False)
-    yield lambda: cursor.execute("INSERT INTO by_hand VALUES (3)")
+    yield cursor.execute
     transaction.rollback()
+    assert set(vars(connections["default"])) == attributes
     transaction.set_autocommit(True)
     cursor.execute("DROP TABLE by_hand")
 
 
+def visitor_caches_the_price() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(contextvars.Context().run, STORES["set"]).result()
+        assert pool.submit(contextvars.Context().run, lambda: cache.get("k")).result() == 3
+
+
+CHANGES = {
+    "all aliases": tags.invalidate,
+    "one alias": lambda name: caches["default"].invalidate_tags([name]),
+    "a model": lambda name: tags._changed([name], connections["default"]),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("block", [contextlib.nullcontext, transaction.atomic])
-def test_a_manual_transaction_neither_stores_nor_invalidates(write_by_hand: Any, block: Any) -> None:
-    write_by_hand()
+@pytest.mark.parametrize("end", [transaction.commit, transaction.rollback, lambda: transaction.set_autocommit(True)])
+def test_a_manual_transaction_stores_nothing_and_its_end_invalidates(
+    sql: Any, change: Any, block: Any, end: Any
+) -> None:
+    sql("UPDATE by_hand SET price = 4")
+    STORES["set"]()
     with block():
-        for store in STORES.values():
-            store()
-            assert not cache.get_many(["k", FRAGMENT])
-        for change in (tags.invalidate, cache.invalidate_tags, lambda name: tags._changed([name], connection)):
-            with pytest.raises(NotSupported, match="autocommit"):
-                change("price")
+        change("price")
+        assert cache.get("k") is None
+    for store in STORES.values():
+        store()
+        assert not cache.get_many(["k", FRAGMENT])
+    visitor_caches_the_price()
+    assert cache.get("k") is None
+    visitor_caches_the_price()
+    end()
+    assert cache.get("k") is None
+    STORES["set"]()
+    assert cache.get("k") == 3
+
+
+def test_an_invalidation_between_manual_transactions_belongs_to_the_next(sql: Any) -> None:
+    with tags.computation():
+        tags.invalidate("price")
+        cache.set("other", 1, tags="other")
+    assert cache.get("other") == 1
+    sql("UPDATE by_hand SET price = 4")
+    STORES["set"]()
+    assert cache.get("k") is None
+    visitor_caches_the_price()
     transaction.commit()
-    cache.set("k", 3, tags="price")
-    assert (cache.get("k"), tags.invalidate("price"), cache.get("k")) == (3, True, None)
+    assert cache.get("k") is None
+
+
+@pytest.mark.parametrize(("end", "is_stored"), [(transaction.commit, True), (transaction.rollback, False)])
+def test_a_computation_that_saw_a_manual_transaction_needs_its_commit(sql: Any, end: Any, is_stored: bool) -> None:
+    with tags.computation():
+        sql("UPDATE by_hand SET price = 4")
+        tags.invalidate("other")
+        end()
+        STORES["set"]()
+    assert (cache.get("k") == 3) is is_stored
+
+
+def test_invalidations_outlast_a_failed_commit_and_keep_the_sites_patch(sql: Any) -> None:
+    sql("UPDATE by_hand SET price = 4")
+    with mock.patch.object(connections["default"], "commit", side_effect=[DatabaseError, None]) as commit:
+        tags.invalidate("price")
+        with pytest.raises(DatabaseError):
+            transaction.commit()
+        visitor_caches_the_price()
+        transaction.commit()
+        assert (cache.get("k"), connection.commit) == (None, commit)
+
+
+def test_a_manual_commit_succeeds_in_an_outage(sql: Any, caplog: Any) -> None:
+    cache.invalidate_tags("price")
+    with mock.patch.object(caches["default"], "_execute", side_effect=NoConnection("The node is down.")):
+        transaction.commit()
+    assert "The node is down." in caplog.text
 
 
 # ------------------------------------------------------------------------------------------------- several aliases

@@ -17,7 +17,7 @@ from django.apps import apps
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sessions.models import Session
 from django.core.cache import cache, caches
-from django.db import connection, connections, models, transaction
+from django.db import connection, connections, models
 from django.db.backends.signals import connection_created
 from django.db.models.signals import class_prepared
 from django.template import Context, Template
@@ -27,7 +27,7 @@ from django_keyspace import kv, tags
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.checks.tags import check_tag_middleware, check_tracked_aliases
-from django_keyspace.exceptions import InvalidArgument, NotSupported
+from django_keyspace.exceptions import InvalidArgument
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -238,20 +238,6 @@ def test_an_alias_that_is_not_evictable_still_stores_values_that_query(
     count = caches["lasting"].get_or_set("count", shop.Label.objects.count)
     shop.Label.objects.create()
     assert caches["lasting"].incr("count") == count + 1
-
-
-def test_with_autocommit_off_a_tracked_write_is_refused_before_it_runs(shop: Any) -> None:
-    tags.track(shop.Label)
-    count = shop.Label.objects.count()
-    transaction.set_autocommit(False)
-    try:
-        shop.Rack.objects.create()
-        with pytest.raises(NotSupported, match="autocommit"):
-            connection.cursor().execute("INSERT INTO django_keyspace_label DEFAULT VALUES")
-        assert shop.Label.objects.count() == count
-    finally:
-        transaction.rollback()
-        transaction.set_autocommit(True)
 
 
 def test_the_log_names_the_table_and_the_statement_but_no_values(shop: Any, caplog: pytest.LogCaptureFixture) -> None:
