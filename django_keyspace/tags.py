@@ -83,15 +83,14 @@ class _Request(computation):
     def __init__(self, usage: Usage, failing: set[StoreId]) -> None:
         self._usage, self._failing = usage, failing
 
-    def __exit__(self, *exception: object) -> None:
-        self._usage.has_finished = True
-        super().__exit__()
+    def note_response(self, request: HttpRequest, response: object) -> None:
+        self._usage.was_shown |= request.method in ("GET", "HEAD") and getattr(response, "status_code", 200) < 300
 
     def _begin(self, usage: Usage | None = None) -> Iterator[KeyspaceCache]:
         usage = self._usage
         for cache in super()._begin(usage):
             store, starts = cache._alias_state.store_id, self._computation.starts
-            is_needless = not usage.has_tagged_values and (usage.has_finished or store in self._failing)
+            is_needless = not usage.has_tagged_values and (usage.was_shown or store in self._failing)
             if is_needless and cache._alias_state.config.is_remote:
                 starts[store] = UNKNOWN_START
             else:
@@ -116,16 +115,18 @@ class TagMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         if self._is_async:
             return self._acall(request)
-        with self._computation_of(request):
+        with self._computation_of(request) as running:
             response: HttpResponseBase = self.get_response(request)
+        running.note_response(request, response)
         return response
 
     async def _acall(self, request: HttpRequest) -> HttpResponseBase:
-        async with self._computation_of(request):
+        async with self._computation_of(request) as running:
             response: HttpResponseBase = await self.get_response(request)
+        running.note_response(request, response)
         return response
 
-    def _computation_of(self, request: HttpRequest) -> computation:
+    def _computation_of(self, request: HttpRequest) -> _Request:
         if len(self._paths) >= _PATHS_MAX:
             self._paths.clear()
         return _Request(self._paths.setdefault(hash((request.method, request.path)), Usage()), self._failing)

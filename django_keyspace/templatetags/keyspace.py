@@ -6,6 +6,7 @@ import logging
 from typing import Any
 
 from django import template
+from django.template.base import Parser, Token
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging import computations
@@ -25,3 +26,12 @@ def depends_on(context: template.Context, *tags: Any) -> str:
         message = "{% depends_on %} cannot tag pages: put 'django_keyspace.tags.TagMiddleware' first in MIDDLEWARE."
         _log.log(logging.WARNING, (), message)
     return ""
+
+
+_compile_simple_tag = register.tags["depends_on"]
+
+
+@register.tag("depends_on")
+def _compile(parser: Parser, token: Token) -> template.Node:
+    computations.note_use()  # an enclosing fragment reads its start before the tag is rendered
+    return _compile_simple_tag(parser, token)

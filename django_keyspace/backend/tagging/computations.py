@@ -52,9 +52,9 @@ class Dependencies:
 
 @dataclass
 class Usage:
-    """What the requests for one path have done so far."""
+    """What the requests for one path have done so far. Only a successful GET or HEAD shows what its view usually does."""
 
-    has_finished: bool = False
+    was_shown: bool = False
     has_tagged_values: bool = False
 
 
@@ -235,9 +235,9 @@ def inherits_tags(key: object) -> bool:
     return type(key) is str and key.startswith((PAGE_PREFIX, FRAGMENT_PREFIX))
 
 
-def dependencies(key: object, tags: Collection[str] | None, key_prefix: str, store: StoreId) -> Dependencies | None:
+def dependencies(key: object, tags: Collection[str], key_prefix: str, store: StoreId) -> Dependencies | None:
     """Return what a value that is stored now depends on, or None if it has no tags. Closes the key's fragment."""
-    running, names = list(enclosing()), set(tags or ())
+    running, names = list(enclosing()), set(tags)
     for computation in running:
         if len(computation.written) <= TAGS_MAX:
             computation.written |= names
@@ -250,7 +250,7 @@ def dependencies(key: object, tags: Collection[str] | None, key_prefix: str, sto
     if owner is not None:
         names |= owner.names | owner.written
         add(names)
-    elif blocks and tags is not None:
+    elif blocks and tags:
         names |= blocks[0].names
     if not names:
         return None

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_keyspace.backend")
 
+_NESTING_MAX = 3
+"""The longest chain of aliases that an invalidation follows: a page, its fragment, and a value in that fragment."""
 _TOO_MANY = f"A value can have at most {TAGS_MAX:,} tags, so it was not cached. Tag it with a model class instead of its objects."
 
 
@@ -71,8 +73,7 @@ class Tagger:
         """Return the declared and the inherited tags of a value that is stored now, or None."""
         state, key_prefix = self.cache._alias_state, self.cache.key_prefix
         names = self.declared(tags)
-        is_tagged = tags is not None and state.config.evictable
-        found = computations.dependencies(key, names if is_tagged else None, key_prefix, state.store_id)
+        found = computations.dependencies(key, names, key_prefix, state.store_id)
         if found is None or (state.config.evictable and len(found.names) <= TAGS_MAX):
             return found
         reason = _TOO_MANY
@@ -130,8 +131,9 @@ class Aliases:
         caches = list(self._caches.values()) if names else []
         postponed: list[CacheCore] = []
         errors: dict[CacheCore, KeyspaceError] = {}
-        # Until the last alias is done, a page in an earlier one can pick up its old fragments. A second round removes those.
-        for cache in caches + caches[:-1]:
+        # Until the last alias is done, a page in an earlier one can pick up its old fragments. Further rounds remove those.
+        depth = min(len(caches), _NESTING_MAX)
+        for cache in (caches * depth)[: depth * (len(caches) - 1) + 1]:
             try:
                 if cache not in postponed and cache not in errors and not _invalidate(cache, names):
                     postponed.append(cache)

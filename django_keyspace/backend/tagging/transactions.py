@@ -96,7 +96,7 @@ class _ManualTransaction:
             return result
         finally:
             if has_ended or connection.autocommit or connection.connection is None or connection.closed_in_transaction:
-                self._end(was_committed=has_ended and name == "commit")
+                self._end(was_committed=connection.autocommit or (has_ended and name == "commit"))
 
     def _end(self, *, was_committed: bool) -> None:
         attributes = vars(self._connection)

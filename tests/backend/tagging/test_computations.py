@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import itertools
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +24,7 @@ from django.views.decorators.cache import cache_page
 
 from django_keyspace import tags
 from django_keyspace.backend import pending_deletes
-from django_keyspace.backend.tagging import computations
+from django_keyspace.backend.tagging import computations, tagger
 from django_keyspace.exceptions import ConfigurationError, NoConnection
 from tests.waiting import await_condition
 
@@ -128,6 +129,11 @@ def test_a_fragment_outside_a_request_has_a_start_of_its_own() -> None:
     assert contextvars.Context().run(stream) == ["3", "4", "4"]
 
 
+def test_a_fragment_that_is_the_first_use_of_tags_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(computations, "_is_in_use", False)
+    assert [render(3), render(4)] == ["3", "3"]
+
+
 def test_a_pool_thread_adds_its_tags_in_a_copy_of_the_context() -> None:
     with ThreadPoolExecutor(1) as pool:
         cache.get_or_set("k", lambda: pool.submit(contextvars.copy_context().run, render, 3).result())
@@ -142,8 +148,8 @@ def set_in_a_batch(own: list[str]) -> None:
         batch.set("k", 1, tags=own)
 
 
-@pytest.mark.parametrize("own", [[], ["own"]], ids=str)
-def test_a_tagged_write_inherits_what_its_computation_has_read(own: list[str]) -> None:
+def test_a_tagged_write_inherits_what_its_computation_has_read() -> None:
+    own = ["own"]
     cache.set("cached", 1, tags="cached")
     for write in (
         lambda: cache.set("k", 1, tags=own),
@@ -160,6 +166,15 @@ def test_a_tagged_write_inherits_what_its_computation_has_read(own: list[str]) -
             write()
             cache.set("plain", 1)
         assert (cache.tags_of("k"), cache.tags_of("plain")) == (["cached", "declared", "fresh", *own], [])
+
+
+def test_a_write_with_empty_tags_is_a_plain_one() -> None:
+    with tags.computation():
+        tags.depends_on("price")
+        cache.add("visits", 0, tags=())
+        cache.set_many({"code": "1234"}, tags=[])
+    tags.invalidate("price")
+    assert (cache.incr("visits"), cache.get("code")) == (1, "1234")
 
 
 def test_tagged_writes_inherit_nothing_from_each_other_or_from_outer_computations() -> None:
@@ -208,6 +223,11 @@ def visitor_caches_the_price() -> None:
         assert pool.submit(contextvars.Context().run, lambda: cache.get("k")).result() == 3
 
 
+def turn_autocommit_on() -> None:
+    """On SQLite and MySQL, this commits."""
+    transaction.set_autocommit(True)
+
+
 CHANGES = {
     "all aliases": tags.invalidate,
     "one alias": lambda name: caches["default"].invalidate_tags([name]),
@@ -217,7 +237,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("block", [contextlib.nullcontext, transaction.atomic])
-@pytest.mark.parametrize("end", [transaction.commit, transaction.rollback, lambda: transaction.set_autocommit(True)])
+@pytest.mark.parametrize("end", [transaction.commit, transaction.rollback, turn_autocommit_on])
 def test_a_manual_transaction_stores_nothing_and_its_end_invalidates(
     sql: Any, change: Any, block: Any, end: Any
 ) -> None:
@@ -251,7 +271,9 @@ def test_an_invalidation_between_manual_transactions_belongs_to_the_next(sql: An
     assert cache.get("k") is None
 
 
-@pytest.mark.parametrize(("end", "is_stored"), [(transaction.commit, True), (transaction.rollback, False)])
+@pytest.mark.parametrize(
+    ("end", "is_stored"), [(transaction.commit, True), (turn_autocommit_on, True), (transaction.rollback, False)]
+)
 def test_a_computation_that_saw_a_manual_transaction_needs_its_commit(sql: Any, end: Any, is_stored: bool) -> None:
     with tags.computation():
         sql("UPDATE by_hand SET price = 4")
@@ -314,6 +336,29 @@ def test_a_late_invalidation_reaches_the_pages_that_used_the_old_value(
     state.pending._retrying.join()
 
 
+@pytest.mark.parametrize("chain", list(itertools.permutations(["default", "second", "third"])), ids="-".join)
+def test_an_invalidation_reaches_values_that_are_computed_meanwhile_through_three_aliases(
+    settings: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chain: tuple[str, ...]
+) -> None:
+    settings.CACHES = {alias: {"BACKEND": OURS, "LOCATION": tmp_path / alias} for alias in sorted(chain)}
+    page, fragment, value = (caches[alias] for alias in chain)
+    invalidate = tagger._invalidate
+
+    def read(price: int) -> object:
+        return value.get_or_set("k", price, tags="price")
+
+    def invalidate_beside_visitors(*arguments: Any) -> bool:
+        invalidate(*arguments)
+        fragment.get_or_set("k", lambda: read(4))
+        page.get_or_set("k", lambda: fragment.get("k"))
+        return True
+
+    read(3)
+    monkeypatch.setattr(tagger, "_invalidate", invalidate_beside_visitors)
+    tags.invalidate("price")
+    assert {each.get("k") for each in (page, fragment, value)} <= {4, None}
+
+
 @pytest.mark.parametrize("entry", [{"OPTIONS": {"no_such_option": 1}}, {"KEY_FUNCTION": "no.such.function"}], ids=str)
 def test_a_misconfigured_alias_fails_only_its_users(settings: Any, tmp_path: Path, entry: Any, caplog: Any) -> None:
     settings.CACHES = {"broken": {"BACKEND": OURS, "LOCATION": tmp_path / "broken", **entry}, **settings.CACHES}
@@ -360,6 +405,20 @@ def test_a_path_without_tagged_values_asks_no_node_and_stores_nothing_unchecked(
     assert trips == []
     assert [visit(f"/health?price={price}") for price in "345"] == ["3", "4", "4"]
     assert [visit(f"/shop?price={price}") for price in "34"] == ["3", "3"]
+
+
+@pytest.mark.node
+@pytest.mark.parametrize(("method", "status"), [("get", 404), ("get", 302), ("post", 200)])
+def test_errors_redirects_and_forms_keep_no_later_value_out(trips: list[object], method: str, status: int) -> None:
+    def view(request: Any) -> HttpResponse:
+        if request.GET:
+            cache.set("k", 3, tags="price")
+        return HttpResponse(status=status)
+
+    middleware = tags.TagMiddleware(view)
+    for url in ("/product", "/product?exists=1"):
+        middleware(getattr(RequestFactory(), method)(url))
+    assert cache.get("k") == 3
 
 
 @pytest.mark.node
