@@ -75,28 +75,29 @@ class _ManualInvalidation(DeferredInvalidation):
 
 
 class _ManualTransaction:
-    """Shadows the methods of one connection object that end its transaction, since Django announces no manual commit."""
+    """Shadows the methods of one connection object that end its transaction, since Django announces no manual commit.
+
+    The public methods call these. A site may have bound a public one before its first write.
+    """
 
     def __init__(self, connection: Any) -> None:
         self.invalidations: dict[Invalidate, _ManualInvalidation] = {}
         self._connection = connection
         self._attributes: dict[str, object] = {
             name: partial(self._call, name, getattr(connection, name))
-            for name in ("commit", "rollback", "close", "set_autocommit")
+            for name in ("_commit", "_rollback", "_close", "_set_autocommit")
         }
         self._attributes["keyspace_transaction"] = self
         self._replaced = {name: value for name, value in vars(connection).items() if name in self._attributes}
         vars(connection).update(self._attributes)
 
-    def _call(self, name: str, method: Callable[..., object], /, *arguments: object, **keywords: object) -> object:
-        connection, has_ended = self._connection, False
-        try:
-            result = method(*arguments, **keywords)
-            has_ended = name in ("commit", "rollback")
-            return result
-        finally:
-            if has_ended or connection.autocommit or connection.connection is None or connection.closed_in_transaction:
-                self._end(was_committed=connection.autocommit or (has_ended and name == "commit"))
+    def _call(self, name: str, method: Callable[..., object], *arguments: object) -> object:
+        if name == "_close":  # it may fail, and commits nothing
+            self._end(was_committed=False)
+        result = method(*arguments)
+        if arguments != (False,):  # turning autocommit on commits on SQLite and MySQL
+            self._end(was_committed=name != "_rollback")
+        return result
 
     def _end(self, *, was_committed: bool) -> None:
         attributes = vars(self._connection)

@@ -283,15 +283,26 @@ def test_a_computation_that_saw_a_manual_transaction_needs_its_commit(sql: Any, 
     assert (cache.get("k") == 3) is is_stored
 
 
+def test_a_commit_that_was_bound_before_the_write_invalidates(sql: Any) -> None:
+    with contextlib.ExitStack() as stack:
+        stack.callback(connection.commit)
+        sql("UPDATE by_hand SET price = 4")
+        tags.invalidate("price")
+        visitor_caches_the_price()
+    assert "_commit" not in vars(connections["default"]) and cache.get("k") is None
+    STORES["set"]()
+    assert cache.get("k") == 3
+
+
 def test_invalidations_outlast_a_failed_commit_and_keep_the_sites_patch(sql: Any) -> None:
     sql("UPDATE by_hand SET price = 4")
-    with mock.patch.object(connections["default"], "commit", side_effect=[DatabaseError, None]) as commit:
+    with mock.patch.object(connections["default"], "_commit", side_effect=[DatabaseError, None]) as commit:
         tags.invalidate("price")
         with pytest.raises(DatabaseError):
             transaction.commit()
         visitor_caches_the_price()
         transaction.commit()
-        assert (cache.get("k"), connection.commit) == (None, commit)
+        assert (cache.get("k"), connection._commit) == (None, commit)
 
 
 def test_a_manual_commit_succeeds_in_an_outage(sql: Any, caplog: Any) -> None:
