@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from django import template
@@ -28,7 +29,7 @@ def depends_on(context: template.Context, *tags: Any) -> str:
     return ""
 
 
-_compile_simple_tag = register.tags["depends_on"]
+_compile_simple_tag: Callable[[Parser, Token], template.Node] = register.tags["depends_on"]
 
 
 @register.tag("depends_on")
