@@ -44,19 +44,19 @@ class InvalidKey(InvalidArgument):
 
 
 class KeyTooLong(InvalidKey):
-    """A key is longer than the store's limit (1,024 bytes)."""
+    """A key is longer than 1,024 bytes (500 on Windows), with prefix and version."""
 
     code = "key-too-long"
 
 
 class ValueTooLarge(InvalidArgument):
-    """A value is larger than the configured limit (64 MiB by default)."""
+    """A value exceeds ``value_bytes_max``, or a call exceeds a node's limits on size or work."""
 
     code = "value-too-large"
 
 
 class UnknownOperation(LocalError, ValueError):
-    """The operation is unknown: the other side runs a newer release, or the frame is corrupt."""
+    """The node does not know the operation: its release is older than the client's, or the frame is corrupt."""
 
     code = "unknown-operation"
 
@@ -122,7 +122,7 @@ class LockLost(LocalError):
 
 
 class NotSupported(LocalError):
-    """The alias's configuration does not support the call."""
+    """The call needs an option, an extra, another platform or newer nodes, or cannot be part of a block."""
 
     code = "not-supported"
 
@@ -182,7 +182,7 @@ class StorageError(KeyspaceError):
 
 
 class NoSpace(StorageError):
-    """The store is full and has no evictable records. Reads and deletes still work."""
+    """The store or its disk is full, and eviction cannot make room. Reads and deletes still work."""
 
     code = "no-space"
 
@@ -236,14 +236,11 @@ class UnsafeFork(StorageError):
 
 
 class TransportError(KeyspaceError):
-    """The node could not be reached, or the connection broke before the operation was sent.
-
-    Attributes:
-        reached: True if a node had been reached before it stopped answering.
-    """
+    """The node could not be reached, or the connection broke before the operation was sent."""
 
     code = "transport"
     reached: bool = False
+    """True if a node had been reached before it stopped answering."""
 
 
 class NoConnection(TransportError, ConnectionError):
@@ -283,14 +280,11 @@ class NodeRemoved(PeerRefused):
 
 
 class NoLeader(TransportError):
-    """No node accepted the call within the leader timeout. Nothing was done.
-
-    Attributes:
-        took_all: True if the call's whole timeout has elapsed, not only its leader timeout.
-    """
+    """No node accepted the call within the leader timeout. Nothing was done."""
 
     code = "no-leader"
     took_all: bool = False
+    """True if the call's whole timeout has elapsed, not only its leader timeout."""
 
 
 class NotLeader(TransportError):

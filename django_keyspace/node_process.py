@@ -174,7 +174,7 @@ class RunningNode(NodeProcess):
         address: its host and port.
         options: ``OPTIONS`` that a client of it needs: its secret, if it has one.
         facts: the values that the node printed at startup, by name: ``tls``, ``http`` and so on.
-        root: the folder from which the node imports this package. Upgrade tests point it at another release.
+        root: the folder from which the node imports this package. Change it to run another release.
         within: a prefix for the node's command, for example to start it in a network namespace.
     """
 

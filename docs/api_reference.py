@@ -12,6 +12,7 @@ import re
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from django.core.management.base import BaseCommand
 import django_keyspace
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.collections.methods import CollectionMethods
+from django_keyspace.status_codes import Status
 
 PACKAGE = django_keyspace.__name__
 MARKER = re.compile(r"<!-- generated -->\n.*", flags=re.DOTALL)
@@ -36,6 +38,9 @@ INTERNAL = {
     "RunningCluster": {"ask"},
 }
 """Members that have no underscore but are not for sites. Listing them would promise to keep them."""
+
+RETURNED = {"Atomic", "Batch", "Cursor", "Lock", "Reply", "Result", "RunningCluster", "RunningNode"}
+"""Classes whose objects a site gets from a call. Their constructors are internal."""
 
 
 @dataclass
@@ -157,7 +162,6 @@ def collections_page() -> Iterator[Part]:
 
 def models_page() -> Iterator[Part]:
     from django.contrib.admin import ModelAdmin
-    from django.forms import ModelForm
 
     yield "## Objects"
     yield entry("kv.Model")
@@ -165,7 +169,8 @@ def models_page() -> Iterator[Part]:
     yield (query_set := entry("kv.QuerySet"))
     yield entry("kv.Manager", beyond=query_set.value)
     yield "## Forms and the admin"
-    yield entry("kv.ModelForm", beyond=ModelForm)
+    form = entry("kv.ModelForm")
+    yield Entry(form.path, form.value, members=members_of(form.path, form.value, ["save", "on_top_of_stored"]))
     yield entry("kv.modelform_factory")
     yield entry("kv.ModelAdmin", beyond=ModelAdmin)
     yield "## Expressions, errors and signals"
@@ -196,6 +201,8 @@ def fixtures() -> Iterator[Part]:
 def clients_page() -> Iterator[Part]:
     yield "## Keyspace"
     yield from map(entry, ["keyspace.Client", "keyspace.Result", "keyspace.str_status"])
+    statuses = (f"`KEYSPACE_{status.name}` ({status.value})" for status in Status)
+    yield f"The statuses are {', '.join(statuses)}."
     yield "## Kyoto Tycoon and Tokyo Tyrant"
     yield from exports("kyoto")
 
@@ -334,11 +341,19 @@ def directive(path: str, value: Any, options: Iterable[str] = ()) -> list[str]:
         options += [":async:"] * (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function))
         options += [":classmethod:"] * isinstance(value, classmethod)
     elif kind == "class" and inspect.isfunction(value.__init__) and value.__init__.__module__.startswith(PACKAGE):
-        signature = signature_of(value.__init__, is_method=True).removesuffix(" -> None")
+        if value.__name__ not in RETURNED:
+            signature = signature_of(value.__init__, is_method=True).removesuffix(" -> None")
     elif isinstance(value, int | str):
         options.append(f":value: {value!r}")
     options.append(f":module: {'.'.join([PACKAGE, *parts[:split]])}")
     return [f".. py:{kind}:: {'.'.join(parts[split:])}{signature}", *(f"   {option}" for option in options), ""]
+
+
+@cache
+def constants() -> dict[str, str]:
+    """Return the docstrings of the package's constants, which only the source has."""
+    sources = "".join(path.read_text(encoding="utf-8") for path in Path(django_keyspace.__file__).parent.rglob("*.py"))
+    return dict(re.findall(r'^(\w+): Final = .+\n"""(.+)"""$', sources, flags=re.MULTILINE))
 
 
 def description(item: Entry, convert: Callable[[str], str]) -> str:
@@ -346,8 +361,12 @@ def description(item: Entry, convert: Callable[[str], str]) -> str:
     value = getattr(item.value, "__func__", item.value)
     if item.twin is not None and f":meth:`{item.twin.__name__}`" in (value.__doc__ or ""):
         value = item.twin  # a fast path that is written by hand leaves the description to its twin
+    name = item.path.rpartition(".")[2]
     has_docstring = isinstance(value, type | property) or inspect.isfunction(value)
-    paragraphs = [convert(inspect.getdoc(value) or "") if has_docstring else "", item.note]
+    docstring = (inspect.getdoc(value) or "") if has_docstring else constants()[name]
+    if name in RETURNED:
+        docstring = re.sub(r"^Arguments:\n(?: .*\n?)+", "", docstring, flags=re.MULTILINE)
+    paragraphs = [convert(docstring), item.note]
     if kind_of(value) == "exception":
         bases = ", ".join(f":exc:`~{public_name(base)}`" for base in value.__bases__)
         paragraphs.append(f"Bases: {bases}." + (f" Code: ``{value.code}``." if hasattr(value, "code") else ""))

@@ -92,6 +92,16 @@ def test_every_error_is_listed_with_its_code() -> None:
     assert dict(listed) == {name: error.code for name, error in errors}
 
 
+def test_every_entry_has_a_description() -> None:
+    entries = [part for parts in api_reference.PAGES.values() for part in parts() if not isinstance(part, str)]
+    entries += [member for each in entries for member in each.members]
+    assert [each.path for each in entries if not api_reference.description(each, str)] == []
+
+
+def test_internals_are_not_shown(text: str) -> None:
+    assert re.findall(r"CacheCore|Steps\[|Statuses|of_batch|docs/[\w-]+\.md|:mod:", text) == []
+
+
 def test_fixtures_are_listed() -> None:
     assert re.findall(r"^- `(\w+)`", page("testing"), flags=re.MULTILINE) == ["keyspace_caches", "keyspace_node"]
 

@@ -89,8 +89,8 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     Raises:
         ConfigurationError: the settings are invalid.
 
-    Objects are thin and hold no per-call state; any number of them may be made. Subclasses may override what ``BaseCache`` lets
-    them override.
+    Objects are cheap to create, because those in one process share their stores and connections. Subclasses may override the
+    same methods as those of ``BaseCache``.
     """
 
     _limits_timeouts: ClassVar[bool] = False
@@ -414,7 +414,10 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _set_many(
         self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None, *, tags: object = None
     ) -> Steps[list[Any]]:
-        """Store many values, all or none of them. Returns the keys that were not stored: an empty list."""
+        """Store many values, all or none of them. Returns an empty list, or all keys during an ignored outage.
+
+        A call that exceeds a node's limits for one request is split, and only each part is atomic.
+        """
         if not data:
             return []
         full = self._key_list(list(data), version)
@@ -917,7 +920,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
         Arguments:
             atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
-                may see some of them. By default, up to 100,000 keys are deleted atomically.
+                may see some of them. By default, up to 100,000 keys are deleted atomically, unless the disk is full.
         """
         if atomic is not None and type(atomic) is not bool:
             raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
@@ -1030,7 +1033,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
                 without a stable text, such as a request or a queryset.
             tags: as for :meth:`get_or_set`, or a function of the same arguments that returns them.
         Returns:
-            A decorator; :mod:`django_keyspace.backend.memoize` says what it adds to the function.
+            A decorator. The decorated function has the methods of :class:`~django_keyspace.backend.memoize.Memoized`.
         """
         if inspect.isroutine(timeout):
             raise InvalidArgument("Write @cache.memoize() with parentheses.")
@@ -1079,7 +1082,6 @@ class KeyspaceCache(FormerBases, CollectionMethods):
             The function's result: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
         Raises:
             ScriptError: it failed, or was stopped. Nothing was changed.
-        Source: Kyoto Tycoon's ``script``; docs/scripts.md.
         """
         if not isinstance(function, str) or not function:
             raise InvalidArgument(
@@ -1108,7 +1110,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     # ------------------------------------------------------------------------------------------- additions: status
 
     def _status(self) -> Steps[dict[str, Any]]:
-        """Return the store's statistics, and this process's ``counters``, ``outages`` and ``replica``."""
+        """Return the store's statistics, and this process's ``counters`` and ``outages``; with local reads, ``replica`` too."""
         figures = yield from ops.status()
         replica = self._alias_state.replica
         return {
@@ -1141,7 +1143,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
 
     @property
     def last_read(self) -> LastRead | None:
-        """Return which node answered the last dirty read of this alias in this thread or task, and how old the data was.
+        """Which node answered the last dirty read of this alias in this thread or task, and how old the data was.
 
         With the option ``consistency``: the last read of that level. None before the first."""
         note = self._alias_state.last_read.get()
@@ -1178,7 +1180,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     pexpire_at, apexpire_at = twins(_pexpire_at)
 
     def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Return the time until a key expires, in milliseconds. Prefer :meth:`ttl`."""
+        """Return the whole milliseconds left: None without expiry, 0 for a missing key. Prefer :meth:`ttl`."""
         left_ms = yield from ops.ttl(self._database, self._key(key, version))
         return 0 if left_ms is None else None if left_ms < 0 else left_ms
 
@@ -1206,7 +1208,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         """Set an expiry on the key itself, for present and future values. Returns True.
 
         It stays when the value is overwritten, deleted or renamed, until :meth:`remove_expiry`. If the value has a timeout
-        too, the earlier one counts. Source: Keyspace's set_expiry.
+        too, the earlier one counts.
 
         Prefer :meth:`touch`.
         """
@@ -1220,7 +1222,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
         """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0.
 
-        Prefer :meth:`touch`.
+        Prefer :meth:`touch` to ``set_expiry``; it does not remove such an expiry.
         """
         return (yield from ops.remove_expiry(self._database, self._key(key, version)))
 
@@ -1229,7 +1231,7 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     def _clear_expiries(self) -> Steps[int]:
         """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number.
 
-        Prefer :meth:`touch`.
+        Prefer :meth:`touch` to ``set_expiry``; it does not remove such an expiry.
         """
         return (yield from ops.clear_expiries(self._database))
 
@@ -1345,7 +1347,10 @@ class KeyspaceCache(FormerBases, CollectionMethods):
     replace, areplace = twins(_replace)
 
     def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all for None. Prefer :meth:`list_keys`."""
+        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all if that is None or negative.
+
+        Prefer :meth:`list_keys`.
+        """
         limit = checked_limit(max_keys)
         if limit == 0:
             self._prefix_key(prefix, version)

@@ -51,7 +51,7 @@ _MISSING: Final = object()
 
 
 class Memoized(Protocol[P, R_co]):
-    """The type of a function that :meth:`KeyspaceCache.memoize` has wrapped.
+    """The type of a function that ``cache.memoize()`` has wrapped.
 
     The helpers take the arguments of the function itself. For a method that includes the instance, because they are found on the
     function and not on the bound method: ``Report.total.invalidate(report, 2024)``.

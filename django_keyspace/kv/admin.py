@@ -34,7 +34,7 @@ class _RowForm(PartialSaveForm):
 
 
 class ModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Refuses to save a form if one of its fields has changed since the form was shown."""
+    """The admin of a key-value model. It refuses to save a form if one of its fields has changed since it was shown."""
 
     def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
         """Return the form class, with the guard of ``kv.ModelForm``."""

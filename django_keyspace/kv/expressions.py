@@ -116,7 +116,7 @@ class F(Expression):
 
 
 class Value(Expression):
-    """A value that is an expression, for symmetry: ``Value(1) + F("visits")``. Plain values work too."""
+    """A constant in an expression: ``Value(1) + F("visits")``. Plain values work too."""
 
     def __init__(self, value: Any) -> None:
         self.value = value

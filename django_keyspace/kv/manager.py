@@ -137,7 +137,7 @@ else:
 
 
 class Manager(_FromQuerySet[T]):
-    """A manager with all methods of :class:`~django_keyspace.kv.queryset.QuerySet` but ``delete``.
+    """A manager with all methods of :class:`QuerySet` but ``delete``.
 
     A model gets ``objects = Manager()`` by default. Subclasses may override :meth:`get_queryset` and add methods.
     """

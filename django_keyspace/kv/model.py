@@ -36,7 +36,7 @@ class Model(ModelHooks, metaclass=ModelBase):
     """Base of key-value models: an object is one record of an alias.
 
     Fields are Django's own (``django.db.models.CharField`` and so on). ``class Meta`` says what the key is, which indexes there
-    are and where the objects live; its options are in ``docs/models.md``.
+    are and where the objects live.
 
     Arguments:
         *ordered: values in the order of the fields.

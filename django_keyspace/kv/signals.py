@@ -32,9 +32,13 @@ def _model_of(sender: object) -> object:
 
 
 pre_save: Final = ModelSignal()
+"""Sent before an object is saved, with the arguments of Django's signal."""
 post_save: Final = ModelSignal()
+"""Sent after an object is saved, with the arguments of Django's signal."""
 pre_delete: Final = ModelSignal()
+"""Sent before an object is deleted, with the arguments of Django's signal."""
 post_delete: Final = ModelSignal()
+"""Sent after an object is deleted, with the arguments of Django's signal."""
 
 BY_NAME: Final = {"pre_save": pre_save, "post_save": post_save, "pre_delete": pre_delete, "post_delete": post_delete}
 UNSENT_ID: Final = "keyspace.W112"

@@ -455,7 +455,7 @@ class TokyoTyrant(Client):
         """Run a command of Tokyo Tyrant's "misc" interface.
 
         Arguments:
-            cmd: see docs/kyoto-api.md for the commands.
+            cmd: its name, such as ``"getlist"`` or ``"putkeep"``.
             keys: its arguments, in order.
             data: keys and values, which follow the arguments.
             update_log: ignored.
