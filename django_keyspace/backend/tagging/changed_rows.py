@@ -5,6 +5,7 @@ Models are known by their class tags, which a migration's versions of them share
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
@@ -12,8 +13,9 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from django.core.exceptions import ObjectDoesNotExist
-from django.db import connections, models, router
+from django.db import OperationalError, ProgrammingError, models, transaction
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging.names import (
     class_names,
     instance_name,
@@ -25,6 +27,8 @@ from django_keyspace.backend.tagging.names import (
 
 _KEYS_PER_QUERY: Final = 500
 _QUERIES_BEFORE_BULK: Final = 10
+
+_log = RateLimitedLog(logging.getLogger("django_keyspace.backend"))
 
 
 def row_names(model: Any, pks: Collection[object]) -> set[str]:
@@ -140,7 +144,7 @@ class Relations:
         if is_silent and (has_tags or (removes and source[0] in self.watched)):
             roles = [self.watched, self._upstream, *([self.moving] if is_through and not removes else [])]
         else:
-            roles = [self._upstream] if removes and source[0] in self._upstream else []
+            roles = [self._upstream] if removes and not self._upstream.isdisjoint(source) else []
         missing = [role for role in roles if target not in role]
         for role in missing:
             role.add(target)
@@ -156,7 +160,7 @@ class Relations:
 
     def is_upstream(self, model: Any) -> bool:
         """Return whether a deletion of a model's rows can reach a watched model."""
-        return _tag(model) in self._upstream
+        return not self._upstream.isdisjoint(class_names(model))
 
     def end_fields(self, through: Any) -> list[Any]:
         """Return the foreign keys of a through model that point to the ends of its relation."""
@@ -168,29 +172,32 @@ class Relations:
 
     def end_names(self, row: Any, using: str) -> set[str]:
         """Return the tags of the objects that an instance of a through model joins."""
-        return self._end_names(type(row), partial(getattr, row), using)
+        return self._end_names(type(row), [partial(getattr, row)], using)
 
     def stored_end_names(self, through: Any, lookup: str, values: Iterable[object], using: str) -> set[str]:
         """Return the tags of the objects that the matching rows of a through model join in the database."""
         columns = [field.attname for field in self.end_fields(through)]
         columns += [column for key in _generic_keys(through) for column in _generic_columns(key)]
         rows = _select(through, lookup, values, using, columns) if columns else ()
-        return {name for row in rows for name in self._end_names(through, row.__getitem__, using)}
+        return self._end_names(through, [row.__getitem__ for row in rows], using)
 
-    def _end_names(self, through: Any, value_of: Callable[[str], Any], using: str) -> set[str]:
+    def _end_names(self, through: Any, rows: Collection[Callable[[str], Any]], using: str) -> set[str]:
+        fields = self.end_fields(through)
+        is_wanted = any(map(is_registered, [through, *(field.related_model for field in fields)]))
         names: set[str] = set()
-        ends = [through]
-        for field in self.end_fields(through):
-            ends.append(field.related_model)
-            if (value := value_of(field.attname)) is not None:
-                names |= target_names(field, [value], using)
+        wanted = list(rows) if is_wanted else []
         for key in _generic_keys(through):  # as in django-taggit, whose models share one through model
-            type_id, pk = map(value_of, _generic_columns(key))
-            with suppress(ObjectDoesNotExist):
-                if type_id is not None and (model := key.get_content_type(id=type_id, using=using).model_class()):
-                    ends.append(model)
-                    names |= row_names(model, [pk])
-        return names if any(map(is_registered, ends)) else set()
+            columns = _generic_columns(key)
+            for row in rows:
+                type_id, pk = map(row, columns)
+                with suppress(ObjectDoesNotExist):
+                    model = type_id is not None and key.get_content_type(id=type_id, using=using).model_class()
+                    if model and (is_wanted or is_registered(model)):
+                        wanted.append(row)
+                        names |= row_names(model, [pk])
+        for field in fields:
+            names |= target_names(field, {row(field.attname) for row in wanted} - {None}, using)
+        return names
 
 
 def _generic_keys(model: Any) -> list[Any]:
@@ -221,20 +228,24 @@ class Deletion:
         """Return the tags of the other objects that change with an object's deletion."""
         names: set[str] = set()
         model = type(instance)
-        if self._relations.is_through(model):
-            if instance is self.origin:  # the others were loaded just now
-                names = self._relations.stored_end_names(model, "pk", [instance.pk], self._using)
-            else:
-                names = self._relations.end_names(instance, self._using)
+        if instance.pk in self._seen[_tag(model)]:
+            return names
         if self._queries >= _QUERIES_BEFORE_BULK and not self._is_bulk:
             # Fast path: saves the queries for each object of a large deletion.
             self._is_bulk = True
+            self._seen.clear()  # their cascades were not followed
             if isinstance(self.origin, models.Model):
-                names |= self._follow(type(self.origin), [self.origin.pk])
+                names |= self._follow(type(self.origin), [self.origin.pk], is_origin=True)
             elif isinstance(self.origin, models.QuerySet):
                 rows = self.origin.using(self._using).order_by().values_list("pk", flat=True)
                 rows.query.select_for_update = False  # as in delete(): not every query can lock its rows
-                names |= self._follow(self.origin.model, rows)
+                names |= self._follow(self.origin.model, rows, is_origin=True)
+        if self._relations.is_through(model) and instance.pk not in self._seen[_tag(model)]:
+            self._queries += 1
+            if instance is self.origin:  # the others were loaded just now
+                names |= self._relations.stored_end_names(model, "pk", [instance.pk], self._using)
+            else:
+                names |= self._relations.end_names(instance, self._using)
         return names | self._follow(model, [instance.pk])
 
     def after(self, model: Any) -> set[str]:
@@ -244,7 +255,7 @@ class Deletion:
             name for through, pks in moved for name in self._relations.stored_end_names(through, "pk", pks, self._using)
         }
 
-    def _follow(self, first: Any, first_pks: Iterable[object]) -> set[str]:
+    def _follow(self, first: Any, first_pks: Iterable[object], *, is_origin: bool = False) -> set[str]:
         names: set[str] = set()
         waiting = [(first._meta.concrete_model, first_pks)]
         while waiting:
@@ -255,13 +266,16 @@ class Deletion:
             self._seen[_tag(model)] |= pks
             if self._is_bulk and model._meta.pk in model._meta.parents.values():
                 waiting.append((model._meta.pk.related_model._meta.concrete_model, pks))
+            is_loaded = found is first_pks and not is_origin
+            if self._is_bulk and not is_loaded and self._relations.is_through(model):
+                names |= self._relations.stored_end_names(model, "pk", pks, self._using)
             for field in self._foreign_keys_to(model):
                 self._queries += 1
-                source, lookup = field.model, f"{field.name}__pk"
+                source = field.model
                 if source._meta.auto_created and not is_registered(source):
-                    names |= self._relations.stored_end_names(source, lookup, pks, self._using)
+                    names |= self._relations.stored_end_names(source, f"{field.name}__pk", pks, self._using)
                     continue
-                reached = list(_select(source, lookup, pks, self._using))
+                reached = self._referring(field, pks)
                 if _is_silent(field) and is_registered(source):
                     names |= row_names(source, reached)
                 if _is_silent(field) and self._relations.is_through(source):
@@ -276,14 +290,18 @@ class Deletion:
             if relation.auto_created and not relation.concrete and (relation.one_to_many or relation.one_to_one):
                 field, is_silent = relation.field, _is_silent(relation.field)
                 leads_on = _removes(field) and (is_silent or self._is_bulk) and self._relations.is_upstream(field.model)
-                if (leads_on or (is_silent and self._relations.has_tags(field.model))) and self._has_table(field):
+                if leads_on or (is_silent and self._relations.has_tags(field.model)):
                     yield field
 
-    def _has_table(self, field: Any) -> bool:
-        """Django reads no table whose rows it leaves to the database, so a site may do without that table."""
-        on_delete, meta = field.remote_field.on_delete, field.model._meta
+    def _referring(self, field: Any, pks: Iterable[object]) -> list[object]:
+        """Return the keys of the rows whose foreign key points to some objects."""
+        rows, on_delete = _select(field.model, f"{field.name}__pk", pks, self._using), field.remote_field.on_delete
         if on_delete is not models.DO_NOTHING and not hasattr(on_delete, "operation"):
-            return True
-        if meta.managed and router.allow_migrate_model(self._using, field.model):
-            return True
-        return meta.db_table in connections[self._using].introspection.table_names(include_views=True)
+            return list(rows)
+        try:  # Django reads no rows that it leaves to the database, so their table or column may be missing
+            with transaction.atomic(self._using):
+                return list(rows)
+        except (OperationalError, ProgrammingError) as error:
+            label = f"{field.model._meta.label}.{field.name}"
+            _log.log(logging.WARNING, (label,), f"A deletion invalidates no objects through {label}: {error}")
+            return []

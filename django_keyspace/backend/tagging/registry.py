@@ -28,13 +28,17 @@ def is_key_value_model(model: type) -> bool:
 
 
 def connect_first(signal: Signal, receiver: Callable[..., None], sender: type) -> None:
-    """Connect a receiver ahead of the others. One that raises skips the rest, although the change may be committed."""
-    signal.connect(receiver, sender)
-    key = (id(receiver.__self__), id(receiver.__func__)), id(sender)  # type: ignore[attr-defined]
-    with signal.lock:
-        if signal.receivers[-1][0] == key:
-            signal.receivers.insert(0, signal.receivers.pop())
+    """Connect a receiver, and if others precede it, also ahead of them.
+
+    One of those may raise, which skips the rest although the change is committed. It may also change the row again.
+    """
+    name = f"{__name__}.{id(receiver.__self__)}"  # type: ignore[attr-defined]
+    if signal.has_listeners(sender) and all(entry[0] != (name, id(sender)) for entry in signal.receivers):
+        signal.connect(receiver, sender, dispatch_uid=(first := f"{name}.first"))
+        with signal.lock:
+            signal.receivers.sort(key=lambda entry: entry[0][0] != first)
             signal.sender_receivers_cache.clear()
+    signal.connect(receiver, sender, dispatch_uid=name)
 
 
 class Registry:
@@ -110,7 +114,7 @@ class Registry:
             return
         receivers.roles = roles
         if is_through:
-            connect_first(signals.m2m_changed, receivers.relation_changed, model)
+            signals.m2m_changed.connect(receivers.relation_changed, model)
         if model._meta.auto_created:  # it sends no other signals
             return
         if is_through:
@@ -154,12 +158,15 @@ class _Receivers:
     ) -> None:
         if not any(map(is_registered, (sender, instance.__class__, model))):
             return
-        ends = self._relations.end_fields(sender)
         if action == "pre_clear" and sender._meta.auto_created:  # the rows of other through models send signals
-            own = ends[bool(details.get("reverse"))]
-            names = self._relations.stored_end_names(sender, f"{own.name}__pk", [instance.pk], using)
+            is_reverse = details["reverse"]
+            fields = (model if is_reverse else instance)._meta.many_to_many
+            field = next(field for field in fields if field.remote_field.through is sender)
+            own = field.m2m_reverse_field_name() if is_reverse else field.m2m_field_name()
+            names = self._relations.stored_end_names(sender, own, [instance], using)
         elif action in ("post_add", "post_remove") and pk_set:
             names = names_of([instance, instance.__class__])
+            ends = self._relations.end_fields(sender)
             others = [end for end in ends if end.related_model._meta.label_lower == model._meta.label_lower]
             names.update(*[target_names(end, pk_set, using) for end in others] or [row_names(model, pk_set)])
         else:

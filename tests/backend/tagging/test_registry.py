@@ -322,3 +322,95 @@ def test_a_through_model_with_a_generic_key_is_shared_by_several_models(create_t
         for each in (label, labelled, post, note):
             del each._meta.apps.all_models[APP][each._meta.model_name]
         label._meta.apps.clear_cache()
+
+
+def test_a_save_invalidates_again_after_the_receivers_that_were_connected_before(create_tables: Any) -> None:
+    with isolate_apps(APP):
+        page = model("Slugged", slug=models.CharField(max_length=9))
+    create_tables(page)
+
+    def slug() -> str:
+        return cache.get_or_set("slug", lambda: page.objects.get().slug, tags=[page])
+
+    def complete(**details: object) -> None:
+        slug()  # as another request may
+        page.objects.update(slug="complete")
+
+    signals.post_save.connect(complete, page)
+    tags.register(page)
+    page.objects.create()
+    assert slug() == "complete"
+
+
+def test_clear_finds_the_ends_of_a_through_model_that_poses_as_automatic(create_tables: Any) -> None:
+    """Sites set ``auto_created`` to get the admin's widget. The foreign keys may then come in any order."""
+    with isolate_apps(APP):
+        band = tags.register(model("Band", players=models.ManyToManyField("Player", through="Gig")))
+        player = model("Player")
+        keys = {"player": key(player, models.CASCADE), "band": key(band, models.CASCADE)}
+        gig = model("Gig", models.Model, {"auto_created": band}, **keys)
+    create_tables(player, band)
+    ours, other, ann = band.objects.create(pk=1), band.objects.create(pk=2), player.objects.create(pk=3)
+    for clear in (ours.players.clear, ann.band_set.clear):
+        gig.objects.create(band=ours, player=ann)
+        check(clear, drops=[ours, ann], keeps=[other])
+
+
+@pytest.mark.parametrize("missing", ["table", "column"])
+def test_a_deletion_does_without_what_django_would_not_read(create_tables: Any, caplog: Any, missing: str) -> None:
+    with isolate_apps(APP):
+        shelf = model("Shelf")
+        options = {"managed": missing == "table"}
+        later = tags.register(model(f"Without{missing}", models.Model, options, shelf=key(shelf, models.DO_NOTHING)))
+        earlier = model("Earlier", models.Model, {"db_table": later._meta.db_table})
+    create_tables(shelf, *[earlier] * (missing == "column"))
+    for _ in range(2):
+        shelf.objects.create().delete()
+    assert not shelf.objects.exists()
+    (message,) = caplog.messages
+    assert later._meta.label in message
+
+
+@pytest.mark.parametrize("shape", ["announced first", "inherited", "to_field"])
+def test_no_shape_of_a_large_deletion_needs_a_query_for_each_object(create_tables: Any, shape: str) -> None:
+    with isolate_apps(APP):
+        owner, topic = model("Owner"), model("Topic", name=models.CharField(unique=True, max_length=9))
+        item = model("Item", topics=models.ManyToManyField(topic), owner=key(owner, models.CASCADE))
+        special = model("Special", item, patron=key(model("Patron"), models.CASCADE))
+        reader = model("Reader", topics=models.ManyToManyField(topic, through="Interest"))
+        interest = model(
+            "Interest", reader=key(reader, models.CASCADE), topic=key(topic, models.CASCADE, to_field="name")
+        )
+        board = model("Board", owner=key(owner, models.SET_NULL))
+    tags.register(topic, board)
+    patron = special.patron.field.related_model
+    create_tables(owner, topic, patron, item, special, reader, interest, board)
+    origin = {"announced first": owner, "inherited": patron, "to_field": reader}[shape].objects.create()
+    with transaction.atomic():
+        for number in range(60):
+            last = topic.objects.create(name=str(number))
+            if shape == "to_field":
+                origin.topics.add(last)
+            elif shape == "inherited":
+                special.objects.create(patron=origin).topics.add(last)
+            else:
+                item.objects.create(owner=origin).topics.add(last)
+    with CaptureQueriesContext(connection) as queries:
+        check(origin.delete, drops=[last, topic.objects.first()], keeps=[topic.objects.create(name="other")])
+    assert len(queries) < 40
+
+
+def test_relations_between_models_with_composite_keys_and_raw_saves(create_tables: Any) -> None:
+    with isolate_apps(APP):
+        order = tags.register(model("Order", goods=models.ManyToManyField("Good", through="Line")))
+        good = model("Good")
+        keys = {"order": models.ForeignKey(order, models.CASCADE), "good": models.ForeignKey(good, models.CASCADE)}
+        line = model("Line", pk=models.CompositePrimaryKey("order", "good"), **keys)
+    create_tables(order, good, line)
+    ours, other = order.objects.create(), order.objects.create()
+    goods = good.objects.bulk_create(good() for _ in range(600))
+    row = line(order=ours, good=goods[0])
+    for change in (row.save, row.delete, partial(line(order=ours, good=goods[0]).save_base, raw=True)):
+        check(change, drops=[ours], keeps=[other])
+    ours.goods.add(*goods)
+    check(good.objects.all().delete, drops=[ours], keeps=[other])
