@@ -71,6 +71,8 @@ _INTEGER = int(ValueType.INTEGER)
 _DECIMAL = int(Flag.DECIMAL)
 _PLAIN: Final = (0, bytes(12))
 """``flags_and_deadline`` of a record that is not evictable and never expires."""
+_READS_WITH_OLD_RULES: Final = frozenset({"collection_read", "list", "count", "match_regex", "match_similar"})
+"""Their last argument makes them give the results of earlier releases."""
 
 
 def apply(context: WriteContext, call: Call) -> Any:
@@ -91,7 +93,7 @@ def apply(context: WriteContext, call: Call) -> Any:
         if context.environment.changes.is_wanted:
             context.environment.changes.note(context.revision, call)
         return write(context, *call[1:])
-    arguments = (*call[1:], True) if context.has_old_limits and call[0] == "collection_read" else call[1:]
+    arguments = (*call[1:], True) if context.has_old_limits and call[0] in _READS_WITH_OLD_RULES else call[1:]
     try:
         return READS[call[0]](context.txn, context.environment, context.log_time_ms, *arguments)
     except ValueTooLarge:

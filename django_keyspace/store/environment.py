@@ -35,7 +35,7 @@ from django_keyspace.store.files.file_ownership import give_to_owner, occupy_sta
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
 from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
-from django_keyspace.store.key_walk import count_reserved
+from django_keyspace.store.key_walk import VisibleCounts
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.recent_changes import RecentChanges
 from django_keyspace.store.record import META_KEY as META_KEY
@@ -182,6 +182,7 @@ class Environment:
             raise
         self.begin_unchecked: Any = self.begin_read if self.recovery.is_pending else self.begin
         self.changes = RecentChanges()
+        self._visible_counts = VisibleCounts()
         self.history = RevisionHistory(self.opening_meta.log_ms, self.opening_meta.revision)
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
@@ -553,7 +554,8 @@ class Environment:
         entries = {number: int(txn.stat(handle)["entries"]) for number, handle in self.databases.items()}
         numbers = range(self.options.databases)
         raw = txn.raw if isinstance(txn, MaskedTransaction) else txn
-        records = [entries[n] and entries[n] - count_reserved(raw.cursor(db=self.databases[n])) for n in numbers]
+        count = self._visible_counts.count
+        records = [entries[n] and count(raw.cursor(db=self.databases[n]), n, entries[n], now_ms) for n in numbers]
         return {
             "path": self.folder.path,
             "durability": self.options.durability,

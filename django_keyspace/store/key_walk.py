@@ -1,6 +1,7 @@
 """Walks over a database's keys in order. Every listing, search and count of keys comes here, and so leaves out the reserved ones.
 
-Only a prefix that begins with ``RESERVED_PREFIX`` reaches those.
+Only a prefix that begins with ``RESERVED_PREFIX`` reaches those, or a read ``with_reserved``. The results of a logged
+write are replicated state, so the reads in an entry that earlier releases apply must still list them.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ def end_of_prefix(prefix: bytes) -> bytes | None:
 _RESERVED_END: Final = end_of_prefix(RESERVED_PREFIX) or b""
 RESERVED_COUNTED_MAX: Final = 100_000
 """Counting this many keys takes some milliseconds, for which a node's ``status`` may hold up its event loop."""
+RESERVED_EXACT_MAX: Final = 10_000
+_REUSE_MS: Final = 5_000
 
 
 def spans_reserved(prefix: bytes) -> bool:
@@ -28,9 +31,11 @@ def spans_reserved(prefix: bytes) -> bool:
     return RESERVED_PREFIX.startswith(prefix) and prefix != RESERVED_PREFIX
 
 
-def walk(cursor: Any, prefix: bytes, start_key: bytes, forward: bool, values: bool = True) -> Iterator[Any]:
+def walk(
+    cursor: Any, prefix: bytes, start_key: bytes, forward: bool, with_reserved: bool, values: bool = True
+) -> Iterator[Any]:
     """Return the keys, or keys and records, from ``start_key`` on. They continue past the end of the prefix."""
-    if not spans_reserved(prefix):
+    if with_reserved or not spans_reserved(prefix):
         return _walk(cursor, prefix, start_key, forward, values)
 
     def parts() -> Iterator[Iterator[Any]]:
@@ -79,6 +84,19 @@ def count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
     return number, last
 
 
-def count_reserved(cursor: Any) -> int:
-    """Return the number of reserved keys, up to ``RESERVED_COUNTED_MAX``."""
-    return count_keys(cursor, _RESERVED_END, RESERVED_COUNTED_MAX)[0] if cursor.set_range(RESERVED_PREFIX) else 0
+class VisibleCounts:
+    """Counts each database's keys without the reserved ones. Above ``RESERVED_EXACT_MAX`` of those, it estimates."""
+
+    def __init__(self) -> None:
+        self._latest: dict[int, tuple[int, int, int]] = {}
+
+    def count(self, cursor: Any, database: int, entries: int, now_ms: int) -> int:
+        """Return how many of a database's entries are not reserved."""
+        then_ms, then_entries, reserved = self._latest.get(database, (0, 0, 0))
+        # Fast path: every client of a node asks for its status every few seconds.
+        is_recent = abs(now_ms - then_ms) < _REUSE_MS and abs(entries - then_entries) < reserved // 100
+        if reserved <= RESERVED_EXACT_MAX or not is_recent:
+            is_any = cursor.set_range(RESERVED_PREFIX)
+            reserved = count_keys(cursor, _RESERVED_END, RESERVED_COUNTED_MAX)[0] if is_any else 0
+            self._latest[database] = now_ms, entries, reserved
+        return max(entries - reserved, 0)

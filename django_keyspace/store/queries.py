@@ -154,6 +154,7 @@ def list_page(
     forward: bool,
     rows: int,
     with_values: bool,
+    with_reserved: bool = False,
 ) -> tuple[list[Any], bool]:
     """Return one page of an ordered listing. See "List commands" in Keyspace's Python API, and docs/internals/store.md.
 
@@ -162,7 +163,7 @@ def list_page(
     """
     page: list[Any] = []
     page_bytes = 0
-    for row in walk(txn.cursor(db=store.databases[database]), prefix, start_key, forward):
+    for row in walk(txn.cursor(db=store.databases[database]), prefix, start_key, forward, with_reserved):
         key, record = row
         if not key.startswith(prefix):
             break
@@ -189,6 +190,7 @@ def count(
     skip: bool | str,
     forward: bool,
     limit: int,
+    with_reserved: bool = False,
 ) -> tuple[int, bytes | None]:
     """Count one slice of the keys, so that counting millions of keys needs no long transaction.
 
@@ -200,7 +202,7 @@ def count(
     if (
         forward
         and end
-        and not spans_reserved(prefix)
+        and (with_reserved or not spans_reserved(prefix))
         and isinstance(cursor, lmdb.Cursor)
         and _all_live(txn, store, now_ms, database)
     ):
@@ -211,7 +213,9 @@ def count(
         number, last = count_keys(cursor, end, slice_rows) if found else (0, None)
     else:
         slice_rows = min(limit or COUNT_SLICE_ROWS, COUNT_SLICE_ROWS)
-        keys, _ = list_page(txn, store, now_ms, database, prefix, start_key, skip, forward, slice_rows, False)
+        keys, _ = list_page(
+            txn, store, now_ms, database, prefix, start_key, skip, forward, slice_rows, False, with_reserved
+        )
         number, last = len(keys), keys[-1] if keys else None
     return number, last if number == slice_rows != limit else None
 

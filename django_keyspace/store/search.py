@@ -69,6 +69,7 @@ def match_regex(
     pattern: bytes,
     start_key: bytes,
     rows: int,
+    with_reserved: bool = False,
 ) -> Slice[bytes]:
     """One slice of the keys in which a pattern is found, in byte order. Source: Kyoto Tycoon's match_regex.
 
@@ -82,7 +83,7 @@ def match_regex(
     keys: list[bytes] = []
     walk = _Walk(txn, store.databases[database], prefix, compiled.head, start_key, compiled.instructions)
     value_bytes = 0
-    for chunk in walk.chunks():
+    for chunk in walk.chunks(with_reserved):
         for key in _matching(compiled, chunk, prefix):
             record = walk.txn.get(key, None, walk.handle)
             if record is None or _is_expired(record, now_ms):
@@ -103,6 +104,7 @@ def match_similar(
     origin: bytes,
     distance: int,
     start_key: bytes,
+    with_reserved: bool = False,
 ) -> Slice[tuple[bytes, int]]:
     """Return one slice of the keys within an edit distance of a word.
 
@@ -117,7 +119,7 @@ def match_similar(
     pairs: list[tuple[bytes, int]] = []
     walk = _Walk(txn, store.databases[database], prefix, b"", start_key, len(origin) // _WORD_BITS + 1)
     value_bytes = 0
-    for chunk in walk.chunks():
+    for chunk in walk.chunks(with_reserved):
         for index, found in extract(word, _texts(chunk, prefix), distance):
             record = walk.txn.get(chunk[index], None, walk.handle)
             if record is None or _is_expired(record, now_ms):
@@ -151,11 +153,12 @@ class _Walk:
         # Assume that all keys have the maximum length, because a chunk cannot be cut short.
         self._chunk_rows = max(1, min(_CHUNK_ROWS, SLICE_WORK // (factor * KEY_BYTES_MAX)))
 
-    def chunks(self) -> Iterator[list[bytes]]:
+    def chunks(self, with_reserved: bool) -> Iterator[list[bytes]]:
         """Yield lists of keys. :attr:`last` is valid after the last list."""
         cursor = self.txn.cursor(db=self.handle)
         keys = dropwhile(
-            self._start_key.__eq__, key_walk.walk(cursor, self._range, self._start_key, True, values=False)
+            self._start_key.__eq__,
+            key_walk.walk(cursor, self._range, self._start_key, True, with_reserved, values=False),
         )
         examined = work = 0
         while chunk := list(islice(keys, self._chunk_rows)):

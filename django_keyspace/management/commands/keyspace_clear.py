@@ -32,9 +32,9 @@ class Command(KeyspaceCommand):
         do, database = keys.target.engine.execute, keys.database
         figures = do("status")
         kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
-        number = figures["records_by_database"][database] - kept
+        number = max(figures["records_by_database"][database] - kept, 0)
         deleted = 0
-        if number > 0:
+        if number or keys.count_stored(RESERVED_PREFIX):
             aliases = [alias for alias, used in keys.target.aliases().items() if used == database]
             users = f" These aliases use it: {', '.join(aliases)}." if aliases else ""
             stay = f" {counted(kept, 'record')} that cannot be evicted will stay." if kept else ""
@@ -42,8 +42,6 @@ class Command(KeyspaceCommand):
             confirm(what, yes=options["yes"])
             reserved = keys.count_stored(RESERVED_PREFIX)
             deleted = max(do("clear", database, options["everything"]) - reserved, 0)
-        else:
-            do("prune", database, RESERVED_PREFIX)
         self.stdout.write(
             json.dumps({"deleted": deleted}) if options["json"] else f"{counted(deleted, 'record')} deleted."
         )

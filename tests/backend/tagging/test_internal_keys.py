@@ -14,6 +14,7 @@ from django_keyspace import keyspace
 from django_keyspace.kyoto import KT_NONE, KyotoTycoon, TokyoTyrant
 from django_keyspace.operations import AFTER
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
+from django_keyspace.store import key_walk
 from django_keyspace.store.stats.slow_calls import note_in_folder
 from django_keyspace.store.tag_records import LOG_KEY, RESERVED_PREFIX
 
@@ -100,3 +101,17 @@ def test_a_folders_slow_log_names_none(location: str) -> None:
     note_in_folder(location, [("get_many", 0, [b"slow", LOG_KEY])], 1.0)
     shown = command("keyspace_slowlog")
     assert " slow " in shown and "tags" not in shown and "more" not in shown
+
+
+@pytest.mark.parametrize("location", ["embedded"], indirect=True)
+def test_status_reuses_a_long_count_until_the_database_has_changed_much(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_walk, "RESERVED_EXACT_MAX", 100)
+    monkeypatch.setattr(key_walk, "_REUSE_MS", 600_000)
+    cache.set("many", 1, tags=map(str, range(500)))
+    assert cache.status()["records"] == 3
+    with monkeypatch.context() as patched:
+        patched.delattr(key_walk, "count_keys")
+        cache.set("more", 1)
+        assert cache.status()["records"] == 4
+    cache.invalidate_tags(*map(str, range(50)))
+    assert cache.status()["records"] == 4
