@@ -225,7 +225,7 @@ def test_the_databases_own_cascades_are_followed(create_tables: Any, action: str
     deep = file.objects.create(folder=folder.objects.create(parent=folder.objects.create(parent=top)))
     copy, other = file.objects.create(copy_of=deep), file.objects.create()
     check(disk.objects.all().delete, drops=[deep, copy, file], keeps=[other])
-    assert list(file.objects.values_list("pk", "copy_of")) == [(copy.pk, None), (other.pk, None)]
+    assert sorted(file.objects.values_list("pk", "copy_of")) == [(copy.pk, None), (other.pk, None)]
 
 
 def test_the_models_of_a_data_migration_invalidate_and_leave_no_receivers(site: Any) -> None:
