@@ -15,8 +15,13 @@ tracked_tags: Final[set[str]] = set()
 
 _QUOTED: Final = r'"[^"]*"|`[^`]*`'
 _NAME: Final = rf"(?:{_QUOTED}|[\w$]+)"
-_TARGET: Final = rf"(?:only\s+)?(?:{_NAME}\s*\.\s*)*(?P<table>(?>{_NAME}))"
-_NOT_CODE: Final = re.compile(rf"({_QUOTED})|(')[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_TARGET: Final = rf"(?:only\s+)?(?:{_NAME}\s*\.\s*)*(?P<table>(?>{_NAME}))(?<!\bonly)(?!\s*[.&])"
+_LITERAL: Final = r"'[^']*'|\be'(?:[^'\\]|\\.|'')*'|(?<![\w$])(?P<dollars>\$\w*\$).*?(?P=dollars)"
+_NOT_CODE: Final = re.compile(
+    rf"{_QUOTED}|(?P<literal>{_LITERAL})|(?P<comment>--[^\n]*|/\*.*?\*/)|(?P<unpaired>')", re.DOTALL
+)
+# An unpaired quote shows that the text was misread. It becomes an unknown statement, which may write anything.
+_STAND_INS: Final[Mapping[str | None, str]] = {"literal": "?", "comment": " ", "unpaired": ";?;"}
 _WORD: Final = re.compile(r"(?:order|group)\s+by\b|\w+")  # tables are often named "order" and "group"
 _INSERT: Final = re.compile(rf"insert\s+(?:ignore\s+|or\s+ignore\s+)?into\s*{_TARGET}")
 _UPDATE: Final = re.compile(rf"update\s*(?!ignore\b|low_priority\b){_TARGET}\s*(?:(?:as\s+)?{_NAME}\s+)?set\b")
@@ -75,7 +80,7 @@ class Scanner:
         if not named:
             return Access(frozenset())
         tags = _union(table.tags for table in named)
-        code = _NOT_CODE.sub(r"\1\2 ", text) if re.search(r"'|--|/\*", text) else text
+        code = _NOT_CODE.sub(_stand_in, text) if re.search(r"['$]|--|/\*", text) else text
         statements = [part.strip() for part in code.split(";") if part.strip()]
         if all(map(_only_reads, statements)):
             return Access(tags)
@@ -93,6 +98,10 @@ class Scanner:
         if found.re is _UPDATE and table.excluded_columns and _sets_only(code[found.end() :], table.excluded_columns):
             return frozenset()
         return table.tags | table.cascades if found.re is _DELETE else table.tags
+
+
+def _stand_in(found: re.Match[str]) -> str:
+    return _STAND_INS.get(found.lastgroup, found[0])
 
 
 def _only_reads(code: str) -> bool:
