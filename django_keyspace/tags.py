@@ -10,6 +10,7 @@ from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_asy
 from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponseBase
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.aliases import keyspace_aliases, keyspace_cache
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.fallbacks import OUTAGES
@@ -26,7 +27,8 @@ from django_keyspace.store.tag_records import TAGS_MAX
 
 __all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register", "track"]
 
-logger = logging.getLogger("django_keyspace.backend")
+# Every database write may fail to invalidate, also that of a log handler.
+_log: Final = RateLimitedLog(logging.getLogger("django_keyspace.backend"))
 
 _PATHS_MAX: Final = 10_000
 _ALIAS_ERRORS: Final = (KeyspaceError, ImproperlyConfigured, ImportError)
@@ -198,9 +200,9 @@ def _invalidate_or_log(names: Collection[str]) -> None:
     try:
         _invalidate(names)
     except OUTAGES as error:
-        logger.error("Tags could not be invalidated. This process keeps retrying: %s", error)
+        _log.log(logging.ERROR, (type(error),), f"Tags could not be invalidated. This process keeps retrying: {error}")
     except _ALIAS_ERRORS as error:
-        logger.error("Tags could not be invalidated in an alias: %s", error)
+        _log.log(logging.ERROR, (type(error),), f"Tags could not be invalidated in an alias: {error}")
 
 
 def _invalidate(names: Collection[str]) -> bool:

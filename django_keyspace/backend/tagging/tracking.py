@@ -17,6 +17,7 @@ from django.db.models import DO_NOTHING, Field, Model
 from django.db.models.signals import class_prepared
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging import computations
 from django_keyspace.backend.tagging.names import lineage
 from django_keyspace.backend.tagging.registry import is_key_value_model
@@ -41,6 +42,7 @@ class Tracker:
 
     def __init__(self, changed: Callable[[Collection[str], Any], None]) -> None:
         self._changed = changed
+        self._log = RateLimitedLog(logger)  # a log handler may itself write a tracked table
         self._tracks_all = False
         self._included: set[Any] = set()
         self._excluded: set[Any] = set()
@@ -85,7 +87,8 @@ class Tracker:
             return result
         finally:  # a failed statement may have written some rows
             if logger.isEnabledFor(logging.DEBUG):
-                logger.debug("A write invalidates %s: %.300s", ", ".join(sorted(writes)), text)
+                message = f"A write invalidates {', '.join(sorted(writes))}: {text:.300}"
+                self._log.log(logging.DEBUG, (message,), message)
             self._changed(writes, connection)
 
     def _install(self, connection: Any, **details: object) -> None:
@@ -197,6 +200,8 @@ class _FetchedCursor:
 
 def _resolved(given: Any) -> Any:
     """Return the app label, model or field that an argument of ``track()`` names."""
+    if _has_table(given):  # first, because a model may have a field named "field"
+        return given
     found = given.label if isinstance(given, AppConfig) else getattr(given, "field", given)
     if isinstance(found, str):
         label, *names = found.split(".", 2)

@@ -379,6 +379,7 @@ def test_a_misconfigured_alias_fails_only_its_users(settings: Any, tmp_path: Pat
         tags.invalidate("t")
     assert cache.get("k") is None
     cache.set("k", 1, tags="t")
+    tags._log.forget()
     tags._changed(["t"], None)
     assert cache.get("k") is None and "could not be invalidated" in caplog.text
 

@@ -54,7 +54,7 @@ def shop(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
         return type(name, (base,), {"__module__": __name__, "Meta": meta, **fields})
 
     with isolate_apps("django_keyspace"):
-        label, rack = model("Label"), model("Rack")
+        label, rack = model("Label"), model("Rack", field=models.IntegerField(default=0))
         ware = model(
             "Ware",
             price=models.IntegerField(default=3),
@@ -104,6 +104,7 @@ def test_apps_and_models_are_named_in_several_ways(name: object) -> None:
         ("Tool", "", "tool ware ware_labels"),
         ("Deal", "", "ware ware_labels"),
         ("Label", "", "label ware_labels"),
+        ("Rack", "", "rack"),
         ("Label Tool", "Deal", "label tool"),
         ("Tool", "Tool Label", "ware ware_labels"),
     ],
@@ -248,6 +249,26 @@ def test_the_log_names_the_table_and_the_statement_but_no_values(shop: Any, capl
     assert caplog.messages == [
         'A write invalidates django_keyspace.ware: UPDATE "django_keyspace_ware" SET "price" = %s'
     ]
+
+
+@pytest.mark.parametrize("level", [logging.ERROR, logging.DEBUG])
+def test_a_log_handler_may_write_a_tracked_table_in_an_outage(
+    shop: Any,
+    settings: Any,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    level: int,
+) -> None:
+    (tmp_path / "file").touch()
+    settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": tmp_path / "file" / "cache"}}
+    tags.track(shop.Label, shop.Rack)
+    count = shop.Rack.objects.count()
+    tags._log.forget()
+    with monkeypatch.context() as patch, caplog.at_level(level, "django_keyspace"):
+        patch.setattr(caplog.handler, "emit", lambda record: shop.Rack.objects.create())
+        shop.Label.objects.create()
+    assert 1 <= shop.Rack.objects.count() - count <= 4
 
 
 def test_checks_find_what_would_leave_pages_stale(settings: Any, tmp_path: Path) -> None:
