@@ -263,6 +263,11 @@ def _number_at(
             pass
     if value_type in COLLECTION_TYPES:
         raise WrongType("The key holds a collection, which cannot be incremented. Nothing was changed.")
+    if tag_records.is_tagged(live):
+        raise NotANumber(
+            "The value under the key has tags, perhaps of a tracked table, so it cannot be incremented. "
+            "Nothing was changed. Start counters with add(), without tags."
+        )
     wanted = "an integer" if len(accepted) == 1 else "a number"
     raise NotANumber(f"The value under the key is not {wanted}. Nothing was changed. Store a number there first.")
 

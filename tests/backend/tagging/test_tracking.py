@@ -27,7 +27,7 @@ from django_keyspace import kv, tags
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.checks.tags import check_tag_middleware, check_tracked_aliases
-from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.exceptions import InvalidArgument, NotANumber
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -228,6 +228,13 @@ def test_sqlite_has_committed_a_write_with_returning_before_the_invalidation(sho
         assert (cursor.fetchall(), cursor.fetchone(), cursor.rowcount) == ([], None, 4)
         cursor.execute("SELECT 7")
         assert cursor.fetchall() == [(7,)]
+
+
+def test_incr_says_why_it_refuses_a_number_that_a_query_has_tagged() -> None:
+    tags.track(ContentType)
+    cache.get_or_set("count", ContentType.objects.count)
+    with pytest.raises(NotANumber, match=r"has tags.*tracked table.*with add"):
+        cache.incr("count")
 
 
 def test_an_alias_that_is_not_evictable_still_stores_values_that_query(
