@@ -33,6 +33,7 @@ assert "ada: authors" in client.get("/staff/").text
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_list_follows_changes_and_survives_a_login(tmp_path: Path) -> None:
     command = [sys.executable, PROJECT / "manage.py", "shell", "--settings=docsite.with_admin", "-c", VISIT]
     environment = os.environ | {"DEMO_CACHE": str(tmp_path / "cache")}

@@ -1,6 +1,7 @@
 """Compares a shop's cached pages, fragments and values with uncached ones, after each of many random writes.
 
-    python -m tests.backend.tagging.random_writes {track,register} [--seed N] [--rounds N] [--postgresql PORT] [--location URL]
+    python -m tests.backend.tagging.random_writes {track,register} [--seed N] [--rounds N] [--quick]
+                                                  [--postgresql PORT] [--location URL]
 
 A round commits every kind of write once, and rolls some back.
 Nothing may be stale, and what a write cannot have touched must stay cached.
@@ -260,9 +261,11 @@ def silent_writes(s: Shop) -> list[Write]:
 class Site:
     """Serves each read in each kind of cache entry, and notes what it had to render."""
 
-    def __init__(self, reads: list[Read]) -> None:
+    def __init__(self, reads: list[Read], is_quick: bool) -> None:
         self.reads = reads
         self.places = [(kind, at) for at in range(len(reads)) for kind in range(len(KINDS))]
+        if is_quick:
+            self.places = [(kind, at) for kind, at in self.places if kind == at % len(KINDS)]
         self.rendered: list[tuple[int, int]] = []
         engine = Engine(libraries={"cache": "django.templatetags.cache"})
         self.template = engine.from_string("{% load cache %}{% cache 600 part place %}{{ text|safe }}{% endcache %}")
@@ -315,13 +318,13 @@ def ended_by(ending: str) -> Iterator[None]:
             transaction.set_rollback(ending != "commit")
 
 
-def run(way: str, seed: int, rounds: int, other_thread: ThreadPoolExecutor) -> Counter[str]:
+def run(way: str, seed: int, rounds: int, is_quick: bool, other_thread: ThreadPoolExecutor) -> Counter[str]:
     shop, draw, counts = Shop(), random.Random(seed), Counter[str]()
     if way == "track":
         tags.track()
     else:
         tags.register(*(each for each in shop.models if each is not shop.Stock))
-    site = Site((tracked_reads if way == "track" else registered_reads)(shop))
+    site = Site((tracked_reads if way == "track" else registered_reads)(shop), is_quick)
     writes = object_writes(shop) + relation_writes(shop) + silent_writes(shop)
     shop.fill()
     site.compare(site.places)
@@ -361,6 +364,7 @@ def main() -> None:
     parser.add_argument("way", choices=["track", "register"])
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=8)
+    parser.add_argument("--quick", action="store_true", help="cache each read in only one kind of entry")
     parser.add_argument(
         "--postgresql", type=int, metavar="PORT", help="a server on 127.0.0.1 without the shop's tables"
     )
@@ -382,7 +386,7 @@ def main() -> None:
         )
         django.setup()
         try:
-            counts = run(options.way, options.seed, options.rounds, other_thread)
+            counts = run(options.way, options.seed, options.rounds, options.quick, other_thread)
         finally:
             other_thread.submit(connections.close_all).result()
             connections.close_all()

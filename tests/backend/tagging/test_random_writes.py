@@ -32,7 +32,7 @@ def postgresql_port() -> Iterator[int]:
 
 
 def test_on_sqlite(way: str) -> None:
-    run(way, "--rounds=1")
+    run(way, "--rounds=1", "--quick")
 
 
 @pytest.mark.exhaustive
