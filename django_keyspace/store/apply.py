@@ -263,7 +263,7 @@ def _number_at(
             pass
     if value_type in COLLECTION_TYPES:
         raise WrongType("The key holds a collection, which cannot be incremented. Nothing was changed.")
-    if tag_records.is_tagged(live):
+    if tag_records.is_tagged(live) and not context.has_old_limits:  # messages are stored for retries
         raise NotANumber(
             "The value under the key has tags, perhaps of a tracked table, so it cannot be incremented. "
             "Nothing was changed. Start counters with add(), without tags."
