@@ -44,8 +44,8 @@ _CAS_ATTEMPTS_MAX: Final = 100
 _UNUSED_KEY: Final = b"\xff"
 """Not UTF-8, so no cache has this key."""
 _OLD_NODE_RETRY_S: Final = 60
-_refused_at_s: Final[WeakKeyDictionary[Codec, float]] = WeakKeyDictionary()
-"""When the nodes of an alias last refused ``set_tagged``, by the alias's codec."""
+_ask_from_s: Final[WeakKeyDictionary[Codec, float]] = WeakKeyDictionary()
+"""When an alias may try ``set_tagged`` again after a refusal, by the alias's codec."""
 
 _Expansion = tuple[list[Call], Callable[[list[Any]], Any]]
 """The operations for one call of a block, and the function that makes the call's answer from theirs."""
@@ -116,14 +116,15 @@ class Planner:
 
     def _tagged_write(self, call: Call) -> Steps[Any]:
         codec = self._codec
-        is_refused = codec in _refused_at_s and monotonic() < _refused_at_s[codec] + _OLD_NODE_RETRY_S
         # With MAX_ENTRIES, new tag records must exist before the cull counts.
-        if call[0] == "set" and not (is_refused or self._entry_limit):
+        if call[0] == "set" and not self._entry_limit and monotonic() >= _ask_from_s.get(codec, 0):
             if operation := tag_store.as_one_operation(call, codec.limit_bytes):
                 try:
+                    if presence_of(operation) == "always":  # Fast path: there is nothing more to plan.
+                        return (yield operation)
                     return (yield from self.steps(operation))
                 except (UnknownOperation, NotSupported):  # a node or a member of an earlier release
-                    _refused_at_s[codec] = monotonic()
+                    _ask_from_s[codec] = monotonic() + _OLD_NODE_RETRY_S
         return (yield from self.steps((yield from self._with_tags(call))))
 
     def _with_tags(self, call: Call) -> Steps[Call]:

@@ -125,10 +125,10 @@ def set_tagged(
     tag_record: bytes,
 ) -> bool:
     keys, records = tag_records.keys_in(value), []
-    new = tag_records.tag_record_of(tag_record)
     for tag_key in keys:
         if (record := _unnoted(context, database, tag_key)) is None:
             if len(tag_key) <= key_limit.STORED_KEY_BYTES_MAX:
+                new = tag_records.tag_record_of(tag_record)
                 apply(context, ("set", database, tag_key, new, None, "always"))  # reported to clients as a change
             context.touched += 1
             record = _unnoted(context, database, tag_key)

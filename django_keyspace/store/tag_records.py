@@ -55,6 +55,8 @@ _KEYS_FROM: Final = HEADER_BYTES + _HEAD.size
 _KEY_SEPARATOR: Final = b"\xfe"
 _NAME_SEPARATOR: Final = b"\xfd"
 _LEASE: Final = int(Flag.LEASE)
+_EVICTABLE: Final = int(Flag.EVICTABLE)
+_BYTES: Final = int(ValueType.BYTES)
 
 
 class Current(bytes):
@@ -73,7 +75,7 @@ def tag_key(key_prefix: str, name: str) -> bytes:
 
 def tag_record_of(payload: bytes) -> Value:
     """Return the tag record with a payload."""
-    return int(ValueType.BYTES), int(Flag.EVICTABLE), payload[: TAG_RECORD_BYTES - HEADER_BYTES]
+    return _BYTES, _EVICTABLE, payload[: TAG_RECORD_BYTES - HEADER_BYTES]
 
 
 def value_bytes_of(tag_record: bytes) -> int:
@@ -96,10 +98,10 @@ def is_placeholder(record: bytes) -> bool:
     return record[TYPE_AT] == PLACEHOLDER and bool(record[FLAGS_AT] & _LEASE)
 
 
-def tag_keys(record: bytes) -> list[bytes]:
+def tag_keys(record: bytes, payload_at: int = HEADER_BYTES) -> list[bytes]:
     """Return the keys of a tagged value's tag records. An ``OUTDATED`` or malformed value has none."""
-    length = _HEAD.unpack_from(record, HEADER_BYTES)[2]
-    keys = record[_KEYS_FROM : _KEYS_FROM + length].split(_KEY_SEPARATOR, TAGS_MAX)
+    start, length = payload_at + _HEAD.size, _HEAD.unpack_from(record, payload_at)[2]
+    keys = record[start : start + length].split(_KEY_SEPARATOR, TAGS_MAX)
     # Any client can write such a record, and LMDB raises for an illegal key.
     return [] if b"" in keys or (length > KEY_BYTES_MAX and max(map(len, keys)) > KEY_BYTES_MAX) else keys
 
@@ -124,23 +126,21 @@ def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[byte
     value_type, flags, payload = value
     joined = _KEY_SEPARATOR.join(keys)
     head = _HEAD.pack(_FORMAT, _digest(tag_records) if tag_records else b"", len(joined))
-    return (
-        TAGGED,
-        int(Flag.EVICTABLE),
-        head + joined + pack_header(value_type, flags, crc32(payload), 0, 0, 0) + payload,
-    )
+    return TAGGED, _EVICTABLE, head + joined + pack_header(value_type, flags, crc32(payload), 0, 0, 0) + payload
 
 
 def keys_in(value: Value) -> list[bytes]:
     """Like :func:`tag_keys`, for any value that is about to be stored."""
-    record = pack_header(value[0], value[1], 0, 0, 0, 0) + value[2]
-    return tag_keys(record) if is_tagged(record) else []
+    value_type, flags, payload = value
+    if value_type != TAGGED or flags & _LEASE or len(payload) < _HEAD.size or payload[0] != _FORMAT:
+        return []
+    return tag_keys(payload, 0)
 
 
 def with_digest(value: Value, tag_records: Sequence[bytes]) -> Value:
     """Return a tagged value that is current while its tags have these records."""
     digest = _digest(tag_records)
-    return TAGGED, int(Flag.EVICTABLE), b"".join((value[2][:1], digest, memoryview(value[2])[1 + len(digest) :]))
+    return TAGGED, _EVICTABLE, b"".join((value[2][:1], digest, memoryview(value[2])[1 + len(digest) :]))
 
 
 def logged_hash(key: bytes) -> bytes:
@@ -173,5 +173,5 @@ def _digest(tag_records: Sequence[bytes]) -> bytes:
     return blake2b(b"".join(tag_records), digest_size=16).digest()
 
 
-OUTDATED: Final = with_digest(tagged_value((int(ValueType.BYTES), 0, b""), (), ()), ())
+OUTDATED: Final = with_digest(tagged_value((_BYTES, 0, b""), (), ()), ())
 """Replaces a value whose tags were invalidated while it was computed. It is never current."""

@@ -484,7 +484,7 @@ class Codec:
                 continue
             try:
                 # Fast paths for plain text and for verified pickles: they save a call for each record.
-                if (value_type := record[0]) == _TEXT:
+                if (value_type := record[TYPE_AT]) == _TEXT:
                     _, flags, checksum = unpack(record)
                     if not flags & _ENCLOSED and checksum_of(payload := record[HEADER_BYTES:]) == checksum:
                         values[key] = payload.decode()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -30,7 +31,7 @@ def spy(cache: KeyspaceCache, refusal: type[Exception] | None = None) -> list[st
 
 @pytest.fixture(autouse=True)
 def _no_refusal_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planner, "_refused_at_s", {})
+    monkeypatch.setattr(planner, "_ask_from_s", {})
 
 
 @pytest.fixture(params=["one operation", "several"])
@@ -59,7 +60,7 @@ def test_an_earlier_release_is_asked_again_only_after_a_while(
     for number in range(3):
         assert cache.set("k", number, tags="t") and cache.get("k") == number
     assert names.count("set_tagged") == 1
-    monkeypatch.setattr(planner, "_OLD_NODE_RETRY_S", 0)
+    monkeypatch.setattr(planner, "monotonic", lambda: monotonic() + planner._OLD_NODE_RETRY_S)
     cache.set("k", 3, tags="t")
     assert names.count("set_tagged") == 2
 
