@@ -56,7 +56,7 @@ def blind_keys(call: Sequence[Any], *, is_unknown: bool = False) -> frozenset[mo
     name = call[0]
     if name == "once":
         return blind_keys(call[5], is_unknown=is_unknown)
-    if name == "set" and call[5] == "always" and call[4] != "keep":
+    if name in ("set", "set_tagged") and call[5] == "always" and call[4] != "keep":
         return frozenset({(call[1], call[2])})
     if name == "set_many" and call[3] != "keep":
         return frozenset((call[1], key) for key, _ in call[2])
@@ -69,7 +69,7 @@ _DERIVED: Final = {
     "incr_float": (model.FLOAT,),
     "collection_write": (model.LIST,),
 }
-_VALUE_AT: Final = {"set": 3, "append": 3, "cas": 3}
+_VALUE_AT: Final = {"set": 3, "set_tagged": 3, "append": 3, "cas": 3}
 
 
 def written(call: Sequence[Any]) -> Iterable[tuple[model.Value | None, Sequence[int]]]:

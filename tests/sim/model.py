@@ -7,6 +7,8 @@ with what becomes of the cells: mostly one. There are several where the history 
   record under a name with a deadline (``set_expiry``), and for evictable records of a store that evicts (``evicting``).
 - A condition on a revision, or on a range's digest, may hold or not, as long as the key is there: revisions are not modelled.
 
+Nor are the records of tags. So ``set_tagged`` must have no start, and the digest in its value reads as zero.
+
 Nothing of ``store/apply.py`` or ``store/queries.py`` is used: a mistake there must not hide here.
 """
 
@@ -23,7 +25,7 @@ Address = tuple[int, bytes]
 Value = tuple[int, int, bytes]
 """``(tag, flags, payload)``."""
 
-BYTES, TEXT, INTEGER, FLOAT, RAW, LIST = 1, 2, 3, 4, 19, 51
+BYTES, TEXT, INTEGER, FLOAT, RAW, TAGGED, LIST = 1, 2, 3, 4, 19, 32, 51
 _EVICTABLE, OVERLAID, _DECIMAL = 4, 8, 16
 _INT64: Final = 1 << 63
 _HEADER: Final = struct.Struct("<BBIQQI")
@@ -83,7 +85,8 @@ class Outcome(NamedTuple):
 def record_value(record: bytes) -> Value:
     """Tag, flags and payload of a record's bytes."""
     tag, flags, *_ = _HEADER.unpack_from(record)
-    return tag, flags & ~OVERLAID, record[_HEADER.size :]
+    payload = record[_HEADER.size :]
+    return tag, flags & ~OVERLAID, payload[:1] + bytes(16) + payload[17:] if tag == TAGGED else payload
 
 
 def record_revision(record: bytes) -> int:
@@ -520,6 +523,7 @@ OPERATIONS: Final[dict[str, Callable[..., Any]]] = {
     "remove": _remove, "rename": _rename, "prune": _prune, "clear": _clear, "evict": _evict,
     "set_expiry": _set_expiry, "remove_expiry": _remove_expiry, "clear_expiries": _clear_expiries,
     "batch": _batch, "atomic": _atomic, "once": _once, "collection_read": _collection, "collection_write": _collection,
+    "set_tagged": lambda run, *arguments: _set(run, *arguments[:5]),
 }  # fmt: skip
 
 READS: Final = frozenset({"get", "get_many", "exists", "length", "ttl", "list", "count", "collection_read"})

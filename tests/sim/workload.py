@@ -14,6 +14,7 @@ from random import Random
 from django_keyspace.operations import Call
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store.record import Flag, ValueType
+from django_keyspace.store.tag_records import tag_key, tagged_value
 from tests.sim.profiles import Plan
 
 PLAIN = (b"k0", b"k1", b"k2", b"p0", b"p1")
@@ -81,7 +82,11 @@ class Workload:
 
     def _presence(self) -> Wish:
         presence = self._random.choice(("absent", "present"))
-        return Wish("write", ("set", 0, self._key(), self.value(), None, presence))
+        key, value, number = self._key(), self.value(), self._number
+        if number % 2:
+            return Wish("write", ("set", 0, key, value, None, presence))
+        value = tagged_value(value, [tag_key("", "known"), tag_key("", str(number))], ())
+        return Wish("write", ("set_tagged", 0, key, value, None, presence, b"", number.to_bytes(8)))
 
     def _incr(self) -> Wish:
         key = self._random.choice(COUNTERS)
