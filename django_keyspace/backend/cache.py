@@ -348,16 +348,13 @@ class KeyspaceCache(FormerBases, CollectionMethods):
         Returns:
             True if it was stored. For a ``TemplateResponse``, None unless ``nx`` or ``xx`` is given.
         """
-        if (
-            nx
-            or xx
-            or tags is not None
-            or self._sets_slowly
-            or (current_computation() and computations.inherits_tags(key))
-        ):
+        if nx or xx or self._sets_slowly:
             return set_result(self._set_slowly(key, value, timeout, version, nx, xx, tags=tags), value, nx or xx)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
         full, encoded = self._key(key, version), self._encode(value)
+        if tags is not None or (current_computation() and computations.inherits_tags(key)):
+            call = ("set", self._database, full, encoded, expire, "always")
+            return set_result(self._execute(with_dependencies(self, call, key, tags)), value)
         try:
             stored: bool = self._write("set", self._database, full, encoded, expire, "always")
         except KeyspaceError as error:
