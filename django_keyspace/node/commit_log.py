@@ -82,6 +82,9 @@ class Reads(Protocol):
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
         """Return a view if the read need not wait. Otherwise return None, and the caller must use :meth:`read`."""
 
+    def in_thread(self, read: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        """Run a long read on a background thread, so that heartbeats continue. ``done`` gets its result or exception."""
+
     def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
         """Call ``ready`` as soon as a read may be answered.
 

@@ -15,15 +15,17 @@ from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from time import thread_time_ns
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from django_keyspace.exceptions import KeyspaceError, ValueTooLarge
-from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap_once
+from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap, unwrap_once
 from django_keyspace.operations import collections as commands
 from django_keyspace.store import collections
 from django_keyspace.store.apply import is_culling_write
+from django_keyspace.store.collections.tree import PAGE_BYTES
 from django_keyspace.store.collections.words import span_of
 from django_keyspace.store.plain_values import plain_bytes
 from django_keyspace.store.queries import READS, range_digest
@@ -34,6 +36,7 @@ from django_keyspace.store.retention import expiry_by_name
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.retention.eviction import Address
+    from django_keyspace.store.store import Store
     from django_keyspace.store.write_transaction import WriteContext
 
 T = TypeVar("T")
@@ -48,6 +51,7 @@ _BYTES_PER_US: Final = 1_000
 _RECORD_BYTES_PER_US: Final = 2_000
 _MEMBERS_READ_PER_US: Final = 10
 _MEMBER_US_MAX: Final = 10
+_SCORED_MEMBER_US: Final = 6
 _BYTES_PER_US_MIN: Final = 100
 _SHORT_READ_US: Final = 2_000
 _SLICE_US: Final = 1_000
@@ -348,9 +352,12 @@ class Estimate:
         part = _part_of(sizes[0], 1) if moves else _part_read(call, total)
         bound_us = 0 if removes else _reading_us(part)
         rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
-        if rehearsal is collections.TOO_LONG:
-            reply_bytes = min(part[1], commands.REPLY_BYTES_MAX) if command.returns == "members" else 0
-            written_bytes, time_us = total[1] * command.writes, _most_us(part)
+        if isinstance(rehearsal, collections.TooLong):
+            handled = part if rehearsal.members is None else _part_of(total, rehearsal.members)
+            reply_bytes = min(part[1] + _RESULT_BYTES * part[2], commands.REPLY_BYTES_MAX)
+            reply_bytes *= command.returns == "members"
+            written_bytes = min(total[1], handled[1] + PAGE_BYTES * handled[2]) * command.writes
+            time_us = _most_us(handled) if removes or rehearsal.members else max(time_us, _reading_us(part))
         elif rehearsal is not None:
             reply_bytes, written_bytes, _ = rehearsal
             stored = _sum([self._stored_size(address, txn, store) for address in addresses])
@@ -362,6 +369,9 @@ class Estimate:
                 written_bytes = min(totals.written_bytes // totals.count, total[1])
             else:
                 reply_bytes, written_bytes = part[1] if command.returns == "members" else 0, part[1]
+        if rehearsal is not None:
+            self._rehearsed[command.name].reply_bytes += reply_bytes
+            self._rehearsed[command.name].written_bytes += written_bytes
         time_us = min(time_us, _most_us(part))
         if removes:  # each rehearsal finds the same members, but they are removed only once
             spent_us = self._removal_us.get(addresses[0], 0)
@@ -387,8 +397,8 @@ class Estimate:
         rehearsal, time_us = None, bound_us
         if not self._has_deleted_range and not any(each in self.written or each in self._pending for each in sources):
             rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
-        if rehearsal is collections.TOO_LONG:
-            rehearsal, time_us = None, max(bound_us, _most_us(result))
+        if isinstance(rehearsal, collections.TooLong) or (rehearsal is None and members > commands.MEMBERS_VISITED_MAX):
+            rehearsal, time_us = None, bound_us + (command.type == "zset") * members * _SCORED_MEMBER_US
         self._work(min(time_us, _most_us(total)))
         if rehearsal is not None:
             if rehearsal.length is None:
@@ -404,19 +414,14 @@ class Estimate:
 
     def _rehearse_command(
         self, call: Call, bound_us: int, txn: Any, store: Environment
-    ) -> tuple[collections.Rehearsal | None, int]:
-        rehearsal, time_us = self._rehearse(
+    ) -> tuple[collections.Rehearsal | collections.TooLong | None, int]:
+        return self._rehearse(
             call[2],
             bound_us,
             lambda now_ms: collections.rehearse(txn, store, now_ms, call, is_brief=self._rehearsal_us != inf),
             txn,
             store,
         )
-        if rehearsal is not None:
-            totals = self._rehearsed[call[2]]
-            totals.reply_bytes += rehearsal.reply_bytes
-            totals.written_bytes += rehearsal.written_bytes
-        return rehearsal, time_us
 
     def _write_pages(self, address: Address, size_bytes: int) -> None:
         """Note that this many bytes of a collection's pages are now in memory."""
@@ -486,11 +491,23 @@ def _most_us(size: _Size) -> int:
     return (size[0] + size[1]) // _BYTES_PER_US_MIN + size[2] * _MEMBER_US_MAX
 
 
-def is_short_read(call: Call, txn: Any, store: Environment) -> bool:
+def is_short_read(call: Call, txn: Any, store: Environment, time_us: int = _SHORT_READ_US) -> bool:
     """Return whether a ``collection_read`` reads so little that an event loop may wait for it."""
     keys, database = commands.command_of(call).keys_of(call[3]), store.databases[call[1]]
     size = _sum([_size_of(txn.get(key, b"", database)) for key in keys])
-    return _most_us(_part_read(call, size)) <= _SHORT_READ_US
+    return _most_us(_part_read(call, size)) <= time_us
+
+
+def is_long_combination(call: Call, store: Store) -> bool:
+    """Return whether a read, or a batch of reads, combines so many members that it could delay a node's heartbeats."""
+    call = unwrap(call)
+    if call[0] == "batch":
+        return any(is_long_combination(inner, store) for inner in call[1])
+    if call[0] != "collection_read" or commands.command_of(call).keys[1] == 1:
+        return False
+    with suppress(KeyspaceError):  # the read itself will report it
+        return not store.read_transaction("estimate", partial(is_short_read, call, time_us=REHEARSAL_US))
+    return False
 
 
 def estimate_of(calls: Sequence[Call], context: WriteContext, rehearsal_us: float = REHEARSAL_US) -> Estimate:

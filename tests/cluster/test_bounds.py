@@ -6,6 +6,7 @@ import contextlib
 import resource
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -13,7 +14,14 @@ from typing import Any
 import pytest
 
 from django_keyspace import node_process
-from django_keyspace.exceptions import KeyspaceError, LocalError, NoSpace, UnknownOutcome, ValueTooLarge
+from django_keyspace.exceptions import (
+    InvalidArgument,
+    KeyspaceError,
+    LocalError,
+    NoSpace,
+    UnknownOutcome,
+    ValueTooLarge,
+)
 from django_keyspace.operations import CHANGES, OPERATIONS, Call, safe_read
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.testing import RunningCluster, running_cluster
@@ -116,6 +124,33 @@ def test_pipelined_unions_stop_at_max_bytes() -> None:
                 pipeline.sunionstore(f"feed:{number}", "set")
             pipeline.execute(raise_on_error=False)
         assert ask(cluster, "status")["used_bytes"] <= 1.25 * MAX_BYTES
+
+
+def test_a_leader_answers_others_while_a_read_combines_many_members() -> None:
+    redis = pytest.importorskip("redis")
+    with running_cluster(2, redis="127.0.0.1:0", **FLAGS) as cluster, ThreadPoolExecutor() as pool:
+        for call in samples.fill("zset", 5_000, 10):
+            ask(cluster, *call)
+        leader, words = cluster.leader(), [b"100", *[b"zset"] * 100]
+        call = collection_call(0, "zinter", words)
+
+        def begun() -> int:
+            return int(cluster.ask(leader.node_id, "node_status")["requests"]["reads"])
+
+        with redis.Redis.from_url(leader.facts["redis"], socket_timeout=120, retry=None) as client:
+            for read in (
+                lambda: client.execute_command("ZINTER", *words),
+                lambda: ask(cluster, *call),
+                lambda: ask(cluster, *safe_read(("batch", [call])))[0][0][1],
+            ):
+                ended, earlier = ask(cluster, "status")["hits"], begun()
+                members = pool.submit(read)
+                await_found(lambda earlier=earlier: begun() > earlier or None)
+                assert ask(cluster, "status")["hits"] == ended
+                assert len(members.result()) == 5_000
+                assert ask(cluster, "status")["hits"] == ended + 1
+        with pytest.raises(InvalidArgument, match="would combine"):
+            ask(cluster, *collection_call(0, "zunion", [b"500", *[b"zset"] * 500]))
 
 
 def test_expiries_of_many_large_values_are_cleared_in_slices() -> None:

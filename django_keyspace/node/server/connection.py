@@ -22,7 +22,7 @@ from django_keyspace.exceptions import (
     ValueTooLarge,
 )
 from django_keyspace.node.cluster.handshake import is_peer_hello
-from django_keyspace.node.commit_log import View
+from django_keyspace.node.commit_log import Reads, Ready, View
 from django_keyspace.node.server.base_connection import (
     HANDSHAKE_TIMEOUT_S,
     BaseConnection,
@@ -34,7 +34,7 @@ from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.scripts import SLICED
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
 from django_keyspace.operations import CONTROLS, RUNS, WRITES, changes_data, check_call, unwrap_once
-from django_keyspace.operations.collections import is_brief
+from django_keyspace.operations.collections import REPLY_BYTES_MAX, is_brief
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.protocol.frames import (
     CONNECTION_ID,
@@ -47,6 +47,7 @@ from django_keyspace.protocol.frames import (
     Encoder,
     FrameReader,
 )
+from django_keyspace.store.costs import is_long_combination
 from django_keyspace.store.replies import dropped_reply, reply_too_large
 
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
@@ -165,7 +166,8 @@ class ClientConnection(BaseConnection):
             if self._reads is None:
                 return self._answer_read(pending, self._read(*call), self._took if name != "get" else self._took_get)
             self._in_flight += 1
-            self._reads.read("safe", partial(self._readable, pending))
+            is_long = name == "collection_read" and is_long_combination(call, self._service.store)
+            self._reads.read("safe", self._long_read(pending) if is_long else partial(self._readable, pending))
             return None
         except KeyspaceError as error:
             return self._refuse(request_id, error)
@@ -197,11 +199,13 @@ class ClientConnection(BaseConnection):
         if call[0] == "at":
             if self._reads is None:
                 return self._answer_read(pending, (*self._read(*call)[:3], service.hello.node), self._took)
-            view = self._reads.at_once(*call[1:4])
+            is_long = call[4][0] != "get" and is_long_combination(call, service.store)
+            view = None if is_long else self._reads.at_once(*call[1:4])
             if view is not None:
                 return self._answer_read(pending, view.answer(call[4]), self._took)
             self._in_flight += 1
-            self._reads.read(call[1], partial(self._readable, pending), call[2], call[3])
+            ready = self._long_read(pending) if is_long else partial(self._readable, pending)
+            self._reads.read(call[1], ready, call[2], call[3])
             return None
         if call[0] in CONTROLS:
             service.control.answer(call, partial(self._ran, pending))
@@ -215,6 +219,32 @@ class ClientConnection(BaseConnection):
 
     def _readable(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
         self.answer_when_writable(partial(self._answer_from, pending, view))
+
+    def _long_read(self, pending: PendingRequest) -> Ready:
+        """Return the callback that runs a read on a thread. Until then, its reply's size holds back further requests."""
+        call, reads = pending[2], cast(Reads, self._reads)
+
+        def done(result: Any) -> None:
+            self.reserve(-REPLY_BYTES_MAX)
+            self._in_flight -= 1
+            self._took(call, perf_counter() - pending[3], self)
+            if isinstance(result, KeyspaceError):
+                self._put(self._refuse(pending[0], result))
+            elif isinstance(result, Exception):
+                self._put(self._answer_fault(pending[0], str(call[0]), result))
+            else:
+                self._put(self._answer(pending[0], OK, result))
+            self.group_done()
+
+        def ready(view: View | KeyspaceError) -> None:
+            if isinstance(view, KeyspaceError):
+                self.reserve(-REPLY_BYTES_MAX)
+                self._readable(pending, view)
+            else:
+                reads.in_thread(partial(view.answer, call[4]) if call[0] == "at" else partial(view.read, *call), done)
+
+        self.reserve(REPLY_BYTES_MAX)
+        return ready
 
     def _answer_from(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
         """Answer a read that had to wait, or send its error."""

@@ -14,13 +14,14 @@ from time import perf_counter
 from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported
-from django_keyspace.node.commit_log import View
+from django_keyspace.node.commit_log import Reads, View
 from django_keyspace.node.server.interfaces import Client, Service
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
 from django_keyspace.operations import RUNS, WRITES, Call, check_call
+from django_keyspace.operations.collections import REPLY_BYTES_MAX
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.costs import Estimate
+from django_keyspace.store.costs import Estimate, is_long_combination
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -103,6 +104,11 @@ class StepRunner:
                 if name in ("get", "get_many"):
                     # Reads that wait for an election may all be forwarded at once, and the leader's replies cannot be held back.
                     self._reserve(job)
+                elif is_long_combination(call, service.store):
+                    job.reserved_bytes = REPLY_BYTES_MAX
+                    self._client.reserve(job.reserved_bytes)
+                    service.log.reads.read("safe", partial(self._read_in_thread, job, service.log.reads))
+                    return
                 service.log.reads.read("safe", partial(self._read, job))
                 return
             result = service.store.read(*call)
@@ -127,6 +133,12 @@ class StepRunner:
 
     def _read(self, job: _Job, view: View | KeyspaceError) -> None:
         self._client.answer_when_writable(partial(self._read_from, job, view))
+
+    def _read_in_thread(self, job: _Job, reads: Reads, view: View | KeyspaceError) -> None:
+        if isinstance(view, KeyspaceError):
+            self._read(job, view)
+        else:
+            reads.in_thread(partial(view.read, *job.call), lambda result: self._finish_alone(job, [result]))
 
     def _read_from(self, job: _Job, view: View | KeyspaceError) -> None:
         try:

@@ -16,13 +16,13 @@ from django_keyspace.exceptions import KeyspaceError, LocalError, WrongType
 from django_keyspace.operations import Call, Expire
 from django_keyspace.store import replies
 from django_keyspace.store.collections import hashes, lists, pages, scans, sets, sorted_sets
-from django_keyspace.store.collections.collection import Scope, length_of, size_of
+from django_keyspace.store.collections.collection import BriefScope, Scope, TooLong, length_of, size_of
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.write_transaction import WriteContext
 
-__all__ = ["FUNCTIONS", "TOO_LONG", "Rehearsal", "incoming_bytes", "length_of", "read", "rehearse", "size_of", "write"]
+__all__ = ["FUNCTIONS", "Rehearsal", "TooLong", "incoming_bytes", "length_of", "read", "rehearse", "size_of", "write"]
 
 _BYTES_PER_WORD: Final = 4
 
@@ -99,24 +99,22 @@ class Rehearsal(NamedTuple):
     length: int | None
 
 
-TOO_LONG: Final = Rehearsal(0, 0, None)
-"""The result of a rehearsal that was given up. Compare it by identity."""
-
-
-def rehearse(txn: Any, store: Environment, now_ms: int, call: Call, *, is_brief: bool) -> Rehearsal:
+def rehearse(txn: Any, store: Environment, now_ms: int, call: Call, *, is_brief: bool) -> Rehearsal | TooLong:
     """Run a collection read or write, and discard its changes.
 
     Arguments:
-        is_brief: give up at the old limits, which bound the time, and return :data:`TOO_LONG`.
+        is_brief: give up a long command, and return :class:`TooLong`.
     """
     _, database, name, words, seed = call[:5]
-    scope = Scope(txn, store, now_ms, database, seed, is_brief)
+    scope = (BriefScope if is_brief else Scope)(txn, store, now_ms, database, seed)
     try:
         reply_bytes, first = replies.size_of(_run(scope, name, words)), scope.opened.get(words[0])
         written_bytes = sum(each.unsaved_bytes for each in scope.opened.values() if each.is_changed)
         return Rehearsal(reply_bytes, written_bytes, 0 if first is None else first.length)
     except LocalError:
-        return TOO_LONG if is_brief and scope.is_over_a_limit else Rehearsal(0, 0, None)
+        return Rehearsal(0, 0, None)
+    except TooLong as error:
+        return TooLong(error.members)  # without the traceback, which holds the pages
     finally:
         scope.close()
 

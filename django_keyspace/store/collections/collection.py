@@ -12,10 +12,12 @@ collection has only roots, and so is an ordinary record.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
+from time import thread_time_ns
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.checksum import crc32
@@ -59,6 +61,9 @@ _ITEM_BYTES: Final = 16
 """Counted for each item of a reply besides its length."""
 _PAGES_ALWAYS_READ: Final = 16
 """A command on one member never needs more pages than this, so it works with values of any size."""
+_BRIEF_READING_NS: Final = 50_000_000
+_BRIEF_MEMBERS: Final = 10_000
+_BRIEF_COMBINED: Final = 200_000
 
 
 def length_of(record: bytes) -> int:
@@ -120,13 +125,6 @@ class Scope:
         self.txn, self.store, self.now_ms, self.database = txn, store, now_ms, database
         self.opened: dict[bytes, Collection] = {}
         self._seed, self._has_old_limits = seed, has_old_limits
-
-    @property
-    def is_over_a_limit(self) -> bool:
-        """Whether the command has exceeded one of the old limits that the present ones may allow."""
-        return (
-            self._visited > MEMBERS_VISITED_MAX or self._pages > PAGES_READ_MAX or self._reply_bytes > REPLY_BYTES_MAX
-        )
 
     def close(self) -> None:
         """Release the transaction, so that it can be aborted without waiting: see ``apply._abort_child``.
@@ -194,10 +192,13 @@ class Scope:
                 "Read them in parts, with a scan or a range."
             )
 
-    def read_source(self, collection: Collection) -> list[bytes]:
-        """Return all members of a collection that the command combines with others."""
+    def read_source(self, collection: Collection) -> Iterable[bytes]:
+        """Return all members of a collection that the command combines with others.
+
+        A function in C that consumes a generator lets other threads run, so a node's heartbeats continue.
+        """
         chunks = collection.tree.chunks(0, collection.length)
-        return self.collect(chunks)[0] if self._has_old_limits else [key for keys, _ in chunks for key in keys]
+        return self.collect(chunks)[0] if self._has_old_limits else (key for keys, _ in chunks for key in keys)
 
     def count_result(self, members: list[bytes]) -> list[bytes]:
         """Count a combination of what :meth:`read_source` returned towards the reply, and return it."""
@@ -214,9 +215,9 @@ class Scope:
                 "Combine fewer keys at a time, or scan them."
             )
 
-    def visit_each(self, positions: Iterable[int]) -> list[int]:
+    def visit_each(self, positions: Iterable[int]) -> Sequence[int]:
         """Return the positions that a search finds, and :meth:`visit` them."""
-        found = list(islice(positions, MEMBERS_VISITED_MAX + 1 if self._has_old_limits else None))
+        found = array("q", islice(positions, MEMBERS_VISITED_MAX + 1 if self._has_old_limits else None))
         self.visit(len(found))
         return found
 
@@ -273,6 +274,47 @@ class Scope:
                 at = turn + number % (size - turn)
                 yield moved.get(at, at)
                 moved[at] = moved.get(turn, turn)
+
+
+class TooLong(Exception):
+    """A :class:`BriefScope` has given up its command.
+
+    Arguments:
+        members: how many members the command handles one by one; None if it did not get far enough to tell.
+    """
+
+    def __init__(self, members: int | None = None) -> None:
+        self.members = members
+
+
+class BriefScope(Scope):
+    """A scope for rehearsals on a leader's event loop. Raises :class:`TooLong` before a command would delay heartbeats."""
+
+    def __init__(self, txn: Any, store: Environment, now_ms: int, database: int, seed: int) -> None:
+        super().__init__(txn, store, now_ms, database, seed)
+        self._ends_ns = thread_time_ns() + _BRIEF_READING_NS
+
+    def visit(self, members: int) -> None:
+        """See :meth:`Scope.visit`."""
+        super().visit(members)
+        if self._visited > _BRIEF_MEMBERS:
+            raise TooLong(self._visited)
+
+    def count_combined(self, sources: Iterable[Collection], most: int | None = None) -> None:
+        """See :meth:`Scope.count_combined`."""
+        super().count_combined(sources, most)
+        if self._combined > _BRIEF_COMBINED:
+            raise TooLong
+
+    def read_page(self, collection_id: bytes, number: int, is_counted: bool) -> bytes:
+        """See :meth:`Scope.read_page`."""
+        if (
+            is_counted
+            and self._pages % _PAGES_ALWAYS_READ == _PAGES_ALWAYS_READ - 1
+            and thread_time_ns() > self._ends_ns
+        ):
+            raise TooLong
+        return super().read_page(collection_id, number, is_counted)
 
 
 _NAMES: Final = {HASH: "hash", SET: "set", ZSET: "sorted set", LIST: "list"}

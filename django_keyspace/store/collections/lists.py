@@ -130,8 +130,10 @@ def ltrim(scope: Scope, words: Words) -> bool:
 def lrem(scope: Scope, words: Words) -> int:
     count, items = integer_of(words[1]), scope.open(words[0], LIST)
     most = min(abs(count), items.length + 1) or None
-    positions = sorted(scope.visit_each(islice(_positions(items, words[2], count < 0), most)), reverse=True)
-    for _, group in groupby(enumerate(positions), sum):  # delete adjacent items together
+    positions = scope.visit_each(islice(_positions(items, words[2], count < 0), most))
+    for _, group in groupby(
+        enumerate(positions if count < 0 else reversed(positions)), sum
+    ):  # delete adjacent items together
         run = [position for _, position in group]
         _cut(items, run[-1], run[0] + 1)
     return len(positions)
@@ -165,7 +167,7 @@ def lpos(scope: Scope, words: Words) -> list[int] | int | None:
     found = scope.visit_each(islice(_positions(items, words[1], rank < 0, options.get(b"maxlen", 0)), stop))
     found = found[abs(rank) - 1 :]
     scope.count_reply(len(found), 0)
-    return found if b"count" in options else next(iter(found), None)
+    return list(found) if b"count" in options else next(iter(found), None)
 
 
 FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {

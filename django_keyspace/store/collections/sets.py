@@ -64,12 +64,12 @@ def _filtered(scope: Scope, sources: Sequence[Collection], is_wanted: bool) -> l
     members = dict.fromkeys(scope.read_source(sources[0]))
     for other in sources[1:]:
         if other.length < _LOOKUP_COST * len(members):
-            common = [member for member in scope.read_source(other) if member in members]
+            common = dict.fromkeys(member for member in scope.read_source(other) if member in members)
         else:
             scope.visit(len(members))
-            common = [member for member in members if other.tree.get(member) is not None]
+            common = dict.fromkeys(member for member in members if other.tree.get(member) is not None)
         if is_wanted:
-            members = dict.fromkeys(common)
+            members = common
         else:
             for member in common:
                 del members[member]
@@ -106,7 +106,7 @@ def sunion(scope: Scope, words: Words) -> list[bytes]:
     members: dict[bytes, None] = {}  # unlike a set, it keeps the sorted runs, which makes sorting quick
     for key in words:
         scope.count_combined([source := scope.open(key, SET)])
-        members.update(dict.fromkeys(scope.read_source(source)))
+        members.update((member, None) for member in scope.read_source(source))
     return sorted(scope.count_result(list(members)))
 
 

@@ -39,6 +39,7 @@ _Aggregate = Callable[[float, float], float]
 _AGGREGATES: Final[dict[bytes, _Aggregate]] = {b"sum": add, b"min": min, b"max": max}
 _REBUILD_RATIO: Final = 2
 """Removing this many members takes longer than indexing one again."""
+_RUN_ITEMS: Final = 50_000
 
 Span = tuple[int, int]
 """Ranks, as the bounds of a slice."""
@@ -283,7 +284,7 @@ def _combine(name: str, scope: Scope, words: Words) -> int | list[Any]:
     scope.count_reply(len(scores), sum(map(len, scores)))
     if stores:
         return _store(scope, words[0], scores)
-    pairs = sorted(sorted(scores.items()), key=itemgetter(1))
+    pairs = _sorted([(member, scores[member]) for member in sorted(scores)], itemgetter(1))
     return pairs if with_scores else [member for member, _ in pairs]
 
 
@@ -332,8 +333,15 @@ def _combining_options(name: str, words: Words, number: int) -> tuple[list[float
 def _store(scope: Scope, key: bytes, scores: dict[bytes, float]) -> int:
     target = scope.overwrite(key, ZSET, len(scores))
     _fill(target, scores)
-    target.by_score.insert(0, sorted(sort_key(score) + member for member, score in scores.items()))
+    target.by_score.insert(0, _sorted([sort_key(score) + member for member, score in scores.items()]))
     return len(scores)
+
+
+def _sorted(items: list[Any], key: Callable[[Any], float] | None = None) -> list[Any]:
+    """Sort in runs first. One long sort would hold the GIL, and so stop a node's heartbeats."""
+    for start in range(0, len(items), _RUN_ITEMS):
+        items[start : start + _RUN_ITEMS] = sorted(items[start : start + _RUN_ITEMS], key=key)
+    return sorted(items, key=key)
 
 
 def _fill(members: Collection, scores: dict[bytes, float]) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -101,11 +104,40 @@ def test_combined_members_are_counted_as_documented(
 
 
 @pytest.mark.parametrize("text", ["sunionstore new s", "zrangestore new z 0 -1", "zdiffstore new 1 z"])
-def test_a_command_that_is_too_long_to_rehearse_counts_at_its_bound(store: Store, text: str) -> None:
+def test_a_command_that_is_too_long_to_rehearse_counts_at_its_bound(
+    store: Store, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store.write("batch", FILL)
-    estimate = Estimate()
-    store.read_transaction("test", lambda txn, environment: estimate.add(call_of(text), txn, environment))
-    assert estimate.added_bytes >= sum(map(len, NAMES)) and estimate.work_us > len(NAMES)
+    monkeypatch.setattr(collection, "_BRIEF_MEMBERS", 100)
+    estimate = estimated(store, text)
+    assert estimate.added_bytes >= sum(map(len, NAMES)) and estimate.work_us > len(NAMES) // 2
+
+
+def estimated(store: Store, *texts: str) -> Estimate:
+    estimate, block = Estimate(), ("atomic", (), list(map(call_of, texts)))
+    store.read_transaction("test", lambda txn, environment: estimate.add(block, txn, environment))
+    return estimate
+
+
+def test_a_trim_that_is_too_long_to_rehearse_counts_only_its_members(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.write("batch", FILL)
+    monkeypatch.setattr(collection, "_BRIEF_MEMBERS", 100)
+    few, most = (estimated(store, f"zremrangebyscore z -{n} -1").work_us for n in (200, 1800))
+    assert 0 < few < most / 5
+
+
+@pytest.mark.usefixtures("tiny_pages")
+@pytest.mark.parametrize("text", ["sinterstore new s s", "zdiffstore new 1 z", "zpopmin z 1999", "lrem l 0 c"])
+def test_a_rehearsal_stops_reading_when_its_time_is_up(
+    store: Store, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.write("batch", FILL)
+    monkeypatch.setattr(collection, "thread_time_ns", partial(next, count(step=10**9)))
+    monkeypatch.setattr(collection, "checked_page", read := Mock(wraps=collection.checked_page))
+    assert estimated(store, text).work_us > 0
+    assert 0 < read.call_count < 20
 
 
 def test_the_manual_lists_every_limit() -> None:

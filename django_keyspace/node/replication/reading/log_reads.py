@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final, Protocol
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.node.commit_log import UNKNOWN_AGE_MS, Ready, View
@@ -125,6 +126,10 @@ class LogReads(ABC):
             )
         else:
             self._wait_for(min_index, ready)
+
+    def in_thread(self, read: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        """See :meth:`Reads.in_thread`."""
+        self._scheduler.in_thread("reader", read, done)
 
     def _gather(self, is_lease: bool, ready: Ready) -> None:
         """Queue a read for confirmation, together with the other reads of this loop iteration."""
