@@ -15,13 +15,12 @@ from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from time import thread_time_ns
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from django_keyspace.exceptions import KeyspaceError, ValueTooLarge
-from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap, unwrap_once
+from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap_once
 from django_keyspace.operations import collections as commands
 from django_keyspace.store import collections
 from django_keyspace.store.apply import is_culling_write
@@ -36,7 +35,6 @@ from django_keyspace.store.retention import expiry_by_name
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.retention.eviction import Address
-    from django_keyspace.store.store import Store
     from django_keyspace.store.write_transaction import WriteContext
 
 T = TypeVar("T")
@@ -496,18 +494,6 @@ def is_short_read(call: Call, txn: Any, store: Environment, time_us: int = _SHOR
     keys, database = commands.command_of(call).keys_of(call[3]), store.databases[call[1]]
     size = _sum([_size_of(txn.get(key, b"", database)) for key in keys])
     return _most_us(_part_read(call, size)) <= time_us
-
-
-def is_long_combination(call: Call, store: Store) -> bool:
-    """Return whether a read, or a batch of reads, combines so many members that it could delay a node's heartbeats."""
-    call = unwrap(call)
-    if call[0] == "batch":
-        return any(is_long_combination(inner, store) for inner in call[1])
-    if call[0] != "collection_read" or commands.command_of(call).keys[1] == 1:
-        return False
-    with suppress(KeyspaceError):  # the read itself will report it
-        return not store.read_transaction("estimate", partial(is_short_read, call, time_us=REHEARSAL_US))
-    return False
 
 
 def estimate_of(calls: Sequence[Call], context: WriteContext, rehearsal_us: float = REHEARSAL_US) -> Estimate:

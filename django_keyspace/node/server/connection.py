@@ -29,6 +29,7 @@ from django_keyspace.node.server.base_connection import (
 )
 from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
+from django_keyspace.node.server.long_reads import is_long_combination
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.scripts import SLICED
@@ -47,7 +48,6 @@ from django_keyspace.protocol.frames import (
     Encoder,
     FrameReader,
 )
-from django_keyspace.store.costs import is_long_combination
 from django_keyspace.store.replies import dropped_reply, reply_too_large
 
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1

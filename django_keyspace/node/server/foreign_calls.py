@@ -16,12 +16,13 @@ from typing import Any
 from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported
 from django_keyspace.node.commit_log import Reads, View
 from django_keyspace.node.server.interfaces import Client, Service
+from django_keyspace.node.server.long_reads import is_long_combination
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
 from django_keyspace.operations import RUNS, WRITES, Call, check_call
 from django_keyspace.operations.collections import REPLY_BYTES_MAX
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.costs import Estimate, is_long_combination
+from django_keyspace.store.costs import Estimate
 
 logger = logging.getLogger("django_keyspace.node")
 

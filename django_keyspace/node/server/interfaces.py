@@ -70,7 +70,7 @@ class ReadStore(Protocol):
     def read(self, name: str, *arguments: Any) -> Any:
         """Run a read operation in the calling thread."""
 
-    def read_transaction(self, what: str, do: Callable[[Any, Environment], None]) -> None:
+    def read_transaction(self, what: str, do: Callable[[Any, Environment], Any]) -> Any:
         """Run a function in a read transaction."""
 
     def log_time_ms(self) -> int:

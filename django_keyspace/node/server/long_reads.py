@@ -1,0 +1,24 @@
+"""Finds the reads that a member of a cluster runs on a thread, instead of its event loop."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node.server.interfaces import ReadStore
+from django_keyspace.operations import Call, unwrap
+from django_keyspace.operations.collections import command_of
+from django_keyspace.store.costs import REHEARSAL_US, is_short_read
+
+
+def is_long_combination(call: Call, store: ReadStore) -> bool:
+    """Return whether a read, or a batch of reads, combines so many members that it could delay a node's heartbeats."""
+    call = unwrap(call)
+    if call[0] == "batch":
+        return any(is_long_combination(inner, store) for inner in call[1])
+    if call[0] != "collection_read" or command_of(call).keys[1] == 1:
+        return False
+    with suppress(KeyspaceError):  # the read itself will report it
+        return not store.read_transaction("estimate", partial(is_short_read, call, time_us=REHEARSAL_US))
+    return False
