@@ -1,4 +1,4 @@
-"""The pages about models document every flag of the commands and every kind of drift."""
+"""The pages about models describe every command and every kind of drift. The API reference lists the flags."""
 
 from __future__ import annotations
 
@@ -21,13 +21,12 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_and_flag_is_documented(name: str) -> None:
+def test_every_command_has_its_flags_and_a_section(name: str) -> None:
     parser = load_command_class("django_keyspace", name).create_parser("manage.py", name)
     django_flags = BaseCommand().create_parser("manage.py", "x")._option_string_actions
     own = {flag for flag in parser._option_string_actions if flag not in django_flags} - {"--alias"}  # is --using
     assert own == COMMANDS[name]
-    assert f"`{name}`" in PAGE
-    assert [flag for flag in own if f"`{flag}" not in PAGE] == []
+    assert any(name in line.split() for line in PAGE.splitlines() if line.startswith("### "))
 
 
 def test_every_kind_of_drift_is_documented() -> None:
