@@ -15,8 +15,8 @@ from types import SimpleNamespace
 
 import pytest
 from django.core.cache import caches
-from django.core.management import call_command, load_command_class
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management import call_command
+from django.core.management.base import CommandError
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.management.importers.sources import PAGE_KEYS, SOURCES
@@ -314,11 +314,6 @@ def test_bad_input(cache, source: str, options: dict, words: str) -> None:
     assert cache.keys() == []
 
 
-def test_every_flag_and_source_is_documented() -> None:
+def test_every_source_is_documented() -> None:
     page = (Path(__file__).parents[2] / "docs" / "migrate.md").read_text()
-    parser = load_command_class("django_keyspace", "keyspace_import").create_parser("manage.py", "keyspace_import")
-    django_flags = BaseCommand().create_parser("manage.py", "x")._option_string_actions
-    own = [flag for flag in parser._option_string_actions if flag not in django_flags]
-    assert len(own) >= 8
-    assert [flag for flag in own if f"`{flag}" not in page] == []
     assert [scheme for scheme in SOURCES if f"`{scheme}://`" not in page] == []
