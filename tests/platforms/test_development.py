@@ -23,7 +23,12 @@ from tests.waiting import await_condition
 
 pytestmark = [pytest.mark.slow, pytest.mark.node]
 
-URLS = "from django.urls import path\nfrom shop.models import home\nurlpatterns = [path({!r}, home)]\n"
+URLS = """
+from django.core.cache import cache
+from django.http import JsonResponse
+from django.urls import path
+urlpatterns = [path({!r}, lambda request: JsonResponse(dict(visits=cache.incr("visits", default=0))))]
+"""
 PARENT = """
 import sys, time
 from django_keyspace.testing import running_node

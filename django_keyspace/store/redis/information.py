@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import platform
 import sys
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from django_keyspace import __version__
+from django_keyspace._platform.system_name import system_name
 from django_keyspace.exceptions import AuthenticationFailed
 from django_keyspace.operations import ops
 from django_keyspace.operations.results import StoreStatus
@@ -237,7 +237,7 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
             "redis_version": REDIS_VERSION,
             "redis_mode": "standalone",
             "keyspace_version": __version__,
-            "os": platform.system(),
+            "os": system_name(),
             "arch_bits": sys.maxsize.bit_length() + 1,
             "process_id": os.getpid(),
             "uptime_in_seconds": uptime_s,
