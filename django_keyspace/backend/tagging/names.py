@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
+from types import NoneType
 from typing import Any, Final
 
 from django.utils.functional import Promise
@@ -49,7 +50,7 @@ def template_tags(arguments: Iterable[object]) -> Iterator[object]:
     An empty relation is None or "" there, and no tag. An unsaved object stands for its class, because a template calls a class.
     """
     for tag in _each_tag(arguments):
-        if tag is None or (isinstance(tag, str) and not tag):
+        if isinstance(tag, NoneType | str) and not tag:  # a lazy object may wrap None
             continue
         if not isinstance(tag, type) and _is_model(tag.__class__):
             parts = tag.pk if isinstance(tag.pk, tuple) else [tag.pk]
@@ -95,7 +96,7 @@ def _each_tag(tags: Any, levels: int = 2) -> Iterator[Any]:
     """Yield the items of nested iterables, or the argument itself. Items are not checked."""
     if (
         levels
-        and isinstance(tags, Iterable)
+        and issubclass(tags.__class__, Iterable)  # not isinstance(): every lazy object has __iter__
         and not (isinstance(tags, str | bytes | Promise) or _is_model(tags.__class__))
     ):
         for each in tags:

@@ -18,6 +18,7 @@ from django_keyspace import kv, tags
 from django_keyspace.backend.tagging.computations import Computation
 from django_keyspace.backend.tagging.names import dependency_names, names_of
 from django_keyspace.backend.tagging.tables import tracked_tags
+from django_keyspace.exceptions import InvalidArgument
 
 KEY = uuid.UUID(int=0xABC)
 NOON = datetime.datetime(2024, 5, 1, 12, tzinfo=datetime.UTC)
@@ -25,6 +26,12 @@ NOON = datetime.datetime(2024, 5, 1, 12, tzinfo=datetime.UTC)
 
 class Size(models.IntegerChoices):
     LARGE = 7
+
+
+class AnonymousUser:
+    """Django's own cannot be imported without its app."""
+
+    is_anonymous = True
 
 
 def model(name: str, base: type = models.Model, **fields: Any) -> Any:
@@ -101,5 +108,15 @@ def test_a_template_may_depend_on_nothing_an_unsaved_object_or_a_class() -> None
         return {name.removeprefix("django_keyspace.") for name in computation.names}
 
     assert tags_of("pear pear.brand pear.brand.item None some 'prices'") == {"item:1", "item:2", "prices"}
+    context |= {"nothing": SimpleLazyObject(lambda: None), "user": SimpleLazyObject(AnonymousUser)}
+    assert tags_of("nothing user pear") == {"item:1"}
     assert tags_of("draft") == tags_of("Item") == {"item"}
     assert tags_of("Brand Country Score score") >= {"brand", "country", "shownscore", "shownscore:3"}
+
+
+def test_a_lazy_object_stands_for_what_it_wraps() -> None:
+    user = SimpleLazyObject(AnonymousUser)  # request.user of a visitor
+    assert names_of(user) == dependency_names([user]) == set()
+    assert names_of([user, SimpleLazyObject(lambda: ["prices"])]) == {"prices"}
+    with pytest.raises(InvalidArgument, match="must be text"):
+        names_of(SimpleLazyObject(lambda: 7))
