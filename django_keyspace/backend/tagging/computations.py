@@ -186,6 +186,8 @@ def add(names: Collection[str]) -> None:
     for computation in enclosing():
         if len(computation.names) <= TAGS_MAX:
             computation.names.update(names)
+        else:  # its own result is not cached, but later fragments take their tables from it
+            computation.names.update(tracked_tags.intersection(names))
 
 
 def accept_hit(record: bytes) -> bool:

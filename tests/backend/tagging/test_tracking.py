@@ -177,6 +177,19 @@ def test_a_fragment_depends_on_a_cached_value_that_its_view_has_read(shop: Any) 
     assert render() == str(count + 1)
 
 
+def test_a_fragment_depends_on_the_tables_of_a_view_with_too_many_tags(shop: Any) -> None:
+    def render() -> str:
+        with tags.computation():
+            tags.depends_on(map(str, range(tags.TAGS_MAX + 1)))
+            context = Context({"count": shop.Label.objects.count()})
+            return Template("{% load cache %}{% cache 600 labels %}{{ count }}{% endcache %}").render(context)
+
+    tags.track(shop.Label)
+    count = int(render())
+    shop.Label.objects.create()
+    assert render() == str(count + 1)
+
+
 @pytest.mark.parametrize("options", [{}, {"lock": True}, {"stale_timeout": 60}], ids=str)
 def test_a_queryset_that_runs_only_when_it_is_pickled_is_tracked(options: dict[str, Any]) -> None:
     tags.track(ContentType)
