@@ -209,7 +209,9 @@ class _Script:
         self.is_builtin = self.function in self._host.builtins
         self.needs_worker = not self.is_builtin or self.function in self._host.lua_builtins
         self.order = b"" if self.is_builtin else encode([all_sources, library, self.function]) + self.arguments
-        if (library, self.function) == ("redis", "_redis_eval") and own_sources and not needs_lua54(own_sources[-1][1]):
+        is_eval = (library, self.function) == ("redis", "_redis_eval")
+        self.is_redis_command = is_eval or (library == "redis" and self.is_builtin)
+        if is_eval and own_sources and not needs_lua54(own_sources[-1][1]):
             self.order = LUA51 + self.order
 
     def wait_until_s(self) -> float:
@@ -266,10 +268,10 @@ def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsData
     try:
         result = run(script)
     except ScriptTimeout:
-        raise ScriptTimeout(
-            f"Function {script.function} timed out after {script.time_ms:,} ms. Nothing was changed. Raise the "
-            "time limit, or split the work."
-        ) from None
+        what = f"timed out after {script.time_ms:,} ms. Nothing was changed."
+        if script.is_redis_command:  # its client chooses neither the function nor the time limit
+            raise ScriptTimeout(f"The command {what} Do less at a time.") from None
+        raise ScriptTimeout(f"Function {script.function} {what} Raise the time limit, or split the work.") from None
     except WorkerEnded as error:
         raise ScriptLimit(
             f"The Lua worker exited: function {script.function} exceeded the memory or processor limit. Nothing "

@@ -125,6 +125,18 @@ def test_scripts_written_for_lua_5_4_still_run(ours: Client, source: str) -> Non
     assert ours.send(["EVAL", source, "0"]) == [3]
 
 
+def test_a_script_can_probe_the_limit_of_unpack(ours: Client) -> None:
+    """Dramatiq does so before its first command."""
+    source = "local n = 1000 while pcall(function() unpack({}, 1, 2 * n) end) do n = 2 * n end return n"
+    assert ours.send(["EVAL", source, "0"]) == [64_000]
+
+
+@pytest.mark.slow
+def test_a_timeout_names_a_remedy_that_the_client_has(ours: Client) -> None:
+    (error,) = ours.send(["EVAL", "while true do end", "0"])
+    assert error == "-ERR The command timed out after 2,000 ms. Nothing was changed. Do less at a time."
+
+
 def test_a_result_that_is_refused_changes_nothing(ours: Client) -> None:
     source = "redis.call('SET', 'a', 1) local t = {} for i = 1, 40 do t = {t} end return t"
     *_, error, found = ours.send(*START, ["EVAL", source, "0"], ["EXISTS", "a"])

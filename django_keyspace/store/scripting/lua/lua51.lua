@@ -93,11 +93,12 @@ local null_metatable = getmetatable(server.null)
 null_metatable.__tostring, null_metatable.__metatable = function() return "userdata: (nil)" end, false
 
 -- The C function returns fewer than 8,000 values, and can crash if the length of the range overflows.
+-- Longer ranges take quadratic time here. They need a limit too, because scripts probe for one.
 local spread
 
 function environment.unpack(list, first, last)
   first, last = (first or 1) + 0, (last or #list) + 0
-  if not (abs(first) < 2^30 and abs(last) < 2^30) then
+  if not (abs(first) < 2^30 and abs(last) < 2^30 and last - first < 100000) then
     error("too many results to unpack", 2)
   elseif last - first < 7000 then
     return unpack(list, first, last)
