@@ -9,6 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
+from socket import create_connection
 from typing import Any
 
 import pytest
@@ -19,16 +20,19 @@ from django_keyspace.exceptions import (
     KeyspaceError,
     LocalError,
     NoSpace,
+    TooStale,
     UnknownOutcome,
     ValueTooLarge,
 )
 from django_keyspace.operations import CHANGES, OPERATIONS, Call, safe_read
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.testing import RunningCluster, running_cluster
-from django_keyspace.testing.cluster import await_found
+from django_keyspace.testing import RunningCluster, running_cluster, running_node
+from django_keyspace.testing.cluster import ask_node, await_found
 from tests.cluster.releases import OURS
 from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart
 from tests.earlier_releases import release_source
+from tests.node.redis.helpers import address_of
+from tests.node.redis.test_differential import Client
 from tests.operations import samples
 from tests.store.logged import set_call
 
@@ -126,6 +130,23 @@ def test_pipelined_unions_stop_at_max_bytes() -> None:
         assert ask(cluster, "status")["used_bytes"] <= 1.25 * MAX_BYTES
 
 
+def test_copies_and_sorts_stop_at_max_bytes() -> None:
+    members = [Random(number).randbytes(30_000).decode("latin-1") for number in range(30)]
+    with (
+        running_node(redis="127.0.0.1:0", max_bytes=8 * MIB) as node,
+        contextlib.closing(Client(create_connection(address_of(node)))) as client,
+    ):
+        resource.prlimit(node.pid, resource.RLIMIT_DATA, (2 * DATA_BYTES_MAX, 2 * DATA_BYTES_MAX))
+        for command in ("COPY set {}", "SORT set ALPHA STORE {}", "SORT list GET v* GET v* STORE {}"):
+            client.send(["FLUSHDB"], ["SADD", "set", *members], ["SET", "v0", members[0]], ["RPUSH", "list", *"0" * 15])
+            copies = [command.format(number).split() for number in range(1_000)]
+            assert "The script writes more" in client.send(["MULTI"], *copies, ["EXEC"])[-1]
+            assert client.send(["MULTI"], *copies[:20], ["EXEC"])[-1].startswith("-OOM")
+            assert client.send(["DBSIZE"]) == [3]
+            assert client.send(*copies[:15])[0] in (1, 30)
+            assert ask_node(node, "status")["used_bytes"] <= 10 * MIB
+
+
 def test_a_leader_answers_others_while_a_read_combines_many_members() -> None:
     redis = pytest.importorskip("redis")
     with running_cluster(2, redis="127.0.0.1:0", **FLAGS) as cluster, ThreadPoolExecutor() as pool:
@@ -151,6 +172,32 @@ def test_a_leader_answers_others_while_a_read_combines_many_members() -> None:
                 assert ask(cluster, "status")["hits"] == ended + 1
         with pytest.raises(InvalidArgument, match="would combine"):
             ask(cluster, *collection_call(0, "zunion", [b"500", *[b"zset"] * 500]))
+
+
+@pytest.mark.parametrize("port", ["native", pytest.param("redis", marks=pytest.mark.exhaustive)])
+def test_a_stopping_member_refuses_the_long_reads_that_have_not_begun(port: str) -> None:
+    with running_cluster(2, redis="127.0.0.1:0", **FLAGS) as cluster, ThreadPoolExecutor(30) as pool:
+        for call in samples.fill("zset", 5_000, 10):
+            ask(cluster, *call)
+        leader, words = cluster.leader(), ["100", *["zset"] * 100]
+
+        def begun() -> int:
+            return int(ask_node(leader, "node_status")["requests"]["reads"])
+
+        def read() -> object:
+            if port == "redis":
+                with contextlib.closing(Client(create_connection(address_of(leader)))) as client:
+                    return client.send(["ZINTERCARD", *words])
+            try:
+                return ask_node(leader, *collection_call(0, "zintercard", [*map(str.encode, words)]), timeout_s=120)
+            except TooStale as error:
+                return error
+
+        earlier = begun()
+        replies = [pool.submit(read) for _ in range(30)]
+        assert await_found(lambda: begun() >= earlier + len(replies) or None)
+        assert leader.stop() == 0
+        assert any("shutting down. Ask another node" in str(reply.result()) for reply in replies)
 
 
 def test_expiries_of_many_large_values_are_cleared_in_slices() -> None:

@@ -29,7 +29,7 @@ from django_keyspace.node.server.base_connection import (
 )
 from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
-from django_keyspace.node.server.long_reads import is_long_combination
+from django_keyspace.node.server.long_reads import is_long_combination, unless_stopping
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.scripts import SLICED
@@ -241,7 +241,8 @@ class ClientConnection(BaseConnection):
                 self.reserve(-REPLY_BYTES_MAX)
                 self._readable(pending, view)
             else:
-                reads.in_thread(partial(view.answer, call[4]) if call[0] == "at" else partial(view.read, *call), done)
+                read = partial(view.answer, call[4]) if call[0] == "at" else partial(view.read, *call)
+                reads.in_thread(partial(unless_stopping, self._service, read), done)
 
         self.reserve(REPLY_BYTES_MAX)
         return ready

@@ -16,7 +16,7 @@ from typing import Any
 from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported
 from django_keyspace.node.commit_log import Reads, View
 from django_keyspace.node.server.interfaces import Client, Service
-from django_keyspace.node.server.long_reads import is_long_combination
+from django_keyspace.node.server.long_reads import is_long_combination, unless_stopping
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
 from django_keyspace.operations import RUNS, WRITES, Call, check_call
 from django_keyspace.operations.collections import REPLY_BYTES_MAX
@@ -139,7 +139,8 @@ class StepRunner:
         if isinstance(view, KeyspaceError):
             self._read(job, view)
         else:
-            reads.in_thread(partial(view.read, *job.call), lambda result: self._finish_alone(job, [result]))
+            read = partial(unless_stopping, self._service, partial(view.read, *job.call))
+            reads.in_thread(read, lambda result: self._finish_alone(job, [result]))
 
     def _read_from(self, job: _Job, view: View | KeyspaceError) -> None:
         try:

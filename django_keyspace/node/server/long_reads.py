@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
-from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.node.server.interfaces import ReadStore
+from django_keyspace.exceptions import KeyspaceError, TooStale
+from django_keyspace.node.server.interfaces import ReadStore, Service
 from django_keyspace.operations import Call, unwrap
 from django_keyspace.operations.collections import command_of
 from django_keyspace.store.costs import REHEARSAL_US, is_short_read
@@ -22,3 +24,10 @@ def is_long_combination(call: Call, store: ReadStore) -> bool:
     with suppress(KeyspaceError):  # the read itself will report it
         return not store.read_transaction("estimate", partial(is_short_read, call, time_us=REHEARSAL_US))
     return False
+
+
+def unless_stopping(service: Service, read: Callable[[], Any]) -> Any:
+    """Run a long read whose turn has come. A stopping node refuses it, since the queue could delay its exit for minutes."""
+    if service.draining:
+        raise TooStale(f"Node {service.hello.node} is shutting down. Ask another node.")
+    return read()
