@@ -93,7 +93,7 @@ def apply(context: WriteContext, call: Call) -> Any:
         if context.environment.changes.is_wanted:
             context.environment.changes.note(context.revision, call)
         return write(context, *call[1:])
-    arguments = (*call[1:], True) if context.has_old_limits and call[0] in _READS_WITH_OLD_RULES else call[1:]
+    arguments = (*call[1:], True) if context.is_old_entry and call[0] in _READS_WITH_OLD_RULES else call[1:]
     try:
         return READS[call[0]](context.txn, context.environment, context.log_time_ms, *arguments)
     except ValueTooLarge:
@@ -263,7 +263,7 @@ def _number_at(
             pass
     if value_type in COLLECTION_TYPES:
         raise WrongType("The key holds a collection, which cannot be incremented. Nothing was changed.")
-    if tag_records.is_tagged(live) and not context.has_old_limits:  # messages are stored for retries
+    if tag_records.is_tagged(live) and not context.is_old_entry:  # messages are stored for retries
         raise NotANumber(
             "The value under the key has tags, perhaps of a tracked table, so it cannot be incremented. "
             "Nothing was changed. Start counters with add(), without tags."

@@ -67,7 +67,7 @@ class LogEntry(Protocol):
 
     @property
     def version(self) -> int:
-        """The version of its format, which selects the limits of commands on collections."""
+        """The version of its format, which selects the rules of that release."""
 
 
 def _outcome(context: WriteContext, call: Call) -> Any:
@@ -210,7 +210,7 @@ class ReplicatedStore(Store):
                 f"Entry {entry.index} was to be applied to {self.path}, which has applied {context.revision}. Nothing was "
                 "changed. The node's journal and its store do not fit together: start the node again."
             )
-        context.revision, context.has_old_limits = entry.index, entry.version < LIMITS_SINCE
+        context.revision, context.is_old_entry = entry.index, entry.version < LIMITS_SINCE
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)
         context.environment.history.note(context.log_time_ms, entry.index)
         results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)

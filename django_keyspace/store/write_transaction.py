@@ -36,7 +36,7 @@ class WriteContext:
         needs_checkpoint: a power cut must not undo this transaction: see ``sequences.py``.
         kept: change of the number of non-evictable records, for each database in which one was written or deleted.
         has_overlay: whether keys may have expiries of their own; otherwise the overlay is skipped.
-        has_old_limits: whether the entry is of a version with the old limits: see ``operations/collections.py``.
+        is_old_entry: whether earlier releases apply the entry too, so that limits, listings and messages must be theirs.
         sessions: the current state of the client sessions that were read.
         used_sessions: the sessions whose records must be written before the commit.
         evictor: chooses what a ``cull`` deletes, in a store without a log.
@@ -46,16 +46,16 @@ class WriteContext:
     __slots__ = (
         "changed",
         "databases",
+        "environment",
         "evictor",
-        "has_old_limits",
         "has_overlay",
+        "is_old_entry",
         "kept",
         "log_time_ms",
         "needs_checkpoint",
         "pieces",
         "revision",
         "sessions",
-        "environment",
         "touched",
         "txn",
         "used_sessions",
@@ -70,7 +70,7 @@ class WriteContext:
         self.databases = environment.databases
         self.log_time_ms = log_time_ms
         self.revision = revision
-        self.changed = self.needs_checkpoint = self.has_old_limits = False
+        self.changed = self.needs_checkpoint = self.is_old_entry = False
         self.written_bytes = self.touched = 0
         self.kept: dict[int, int] = {}
         self.has_overlay = has_overlay

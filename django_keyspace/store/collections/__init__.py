@@ -69,7 +69,7 @@ def write(
         ):
             pages.free(context, database, words[1])
         return int(is_lost)
-    scope = Scope(context.txn, context.environment, context.log_time_ms, database, seed, context.has_old_limits)
+    scope = Scope(context.txn, context.environment, context.log_time_ms, database, seed, context.is_old_entry)
     try:
         result = _run(scope, name, words)
         for collection in scope.opened.values():

@@ -131,9 +131,8 @@ def lrem(scope: Scope, words: Words) -> int:
     count, items = integer_of(words[1]), scope.open(words[0], LIST)
     most = min(abs(count), items.length + 1) or None
     positions = scope.visit_each(islice(_positions(items, words[2], count < 0), most))
-    for _, group in groupby(
-        enumerate(positions if count < 0 else reversed(positions)), sum
-    ):  # delete adjacent items together
+    descending = positions if count < 0 else reversed(positions)
+    for _, group in groupby(enumerate(descending), sum):  # delete adjacent items together
         run = [position for _, position in group]
         _cut(items, run[-1], run[0] + 1)
     return len(positions)
