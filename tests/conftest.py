@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Generator, Iterator
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -93,7 +92,6 @@ def no_pending_deletes() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def no_tags_yet(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that has used tags keeps a log record in its caches, which would show in other tests' counts."""
-    import_module("django_keyspace.tags")  # counts as a use, but only in the first test that imports it
     monkeypatch.setattr("django_keyspace.backend.tagging.computations._is_in_use", False)
 
 

@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 from django.test import Client
 
-from django_keyspace.backend.tagging import computations
-
 PROJECT = Path(__file__).resolve().parents[2] / "example_project"
 COPIED = (
     "INSTALLED_APPS",
@@ -39,7 +37,6 @@ def site(settings, tmp_path):
     """
     import docsite.settings as ours
 
-    computations.note_use()  # as importing the site's views does, but only the first time
     for name in COPIED:
         setattr(settings, name, getattr(ours, name))
     settings.CACHES = {

@@ -80,7 +80,7 @@ def test_a_folder_shows_its_figures(browser):
     cache.set("a", 1)
     page, data = browser.get("/status/"), data_of(browser)
     assert (data["kind"], data["state"], data["rows"]) == ("folder", "good", [])
-    assert data["tiles"]["Records"] == "2"  # with the log of invalidated tags
+    assert data["tiles"]["Records"] == "1"  # without the log of invalidated tags
     assert data["headline"] in text_of(page)
     assert "<form" not in page.content.decode()
     assert "<table" not in page.content.decode()
