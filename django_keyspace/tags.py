@@ -86,7 +86,8 @@ class _Request(computation):
         self._usage, self._failing = usage, failing
 
     def note_response(self, request: HttpRequest, response: object) -> None:
-        self._usage.was_shown |= request.method in ("GET", "HEAD") and getattr(response, "status_code", 200) < 300
+        is_read = getattr(request, "method", None) in ("GET", "HEAD")
+        self._usage.was_shown |= is_read and getattr(response, "status_code", 200) < 300
 
     def _begin(self, usage: Usage | None = None) -> Iterator[KeyspaceCache]:
         usage = self._usage
@@ -131,7 +132,8 @@ class TagMiddleware:
     def _computation_of(self, request: HttpRequest) -> _Request:
         if len(self._paths) >= _PATHS_MAX:
             self._paths.clear()
-        return _Request(self._paths.setdefault(hash((request.method, request.path)), Usage()), self._failing)
+        path = getattr(request, "method", None), getattr(request, "path", None)  # a site's unit test may pass None
+        return _Request(self._paths.setdefault(hash(path), Usage()), self._failing)
 
 
 def invalidate(*tags: object) -> bool:

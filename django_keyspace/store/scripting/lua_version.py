@@ -13,8 +13,8 @@ _TOKENS: Final = re.compile(
     | (?P<use> (?: [=~<>]= | [-+*/<>] | \band ) \s* math\.m(?:ax|in)integer\b | \):(?:un)?pack\b )
     | (?P<before> \bfunction\s+ | \btype\s*\(\s* )?
       \b (?P<name>
-        math\.(?:tointeger|type|ult|maxinteger|mininteger) | string\.(?:pack|packsize|unpack) | table\.(?:move|pack)
-        | utf8\.(?:char|code|len|off)\w* | coroutine\.(?:close|isyieldable) | rawlen(?=\s*\()
+        \w+\.tointeger | math\.(?:type|ult|maxinteger|mininteger) | string\.(?:pack|packsize|unpack)
+        | table\.(?:move|pack) | utf8\.(?:char|code|len|off)\w* | coroutine\.(?:close|isyieldable) | rawlen(?=\s*\()
       ) \b
       (?P<after> \s* (?: (?:and|or|then)\b | [=~]=\s*nil | =(?!=) ) )?
     """,

@@ -370,6 +370,10 @@ def test_an_invalidation_reaches_values_that_are_computed_meanwhile_through_thre
     assert {each.get("k") for each in (page, fragment, value)} <= {4, None}
 
 
+def test_the_middleware_needs_no_real_request() -> None:
+    assert tags.TagMiddleware(lambda request: cache.get_or_set("k", 1, tags="t"))(None) == 1 == cache.get("k")
+
+
 @pytest.mark.parametrize("entry", [{"OPTIONS": {"no_such_option": 1}}, {"KEY_FUNCTION": "no.such.function"}], ids=str)
 def test_a_misconfigured_alias_fails_only_its_users(settings: Any, tmp_path: Path, entry: Any, caplog: Any) -> None:
     settings.CACHES = {"broken": {"BACKEND": OURS, "LOCATION": tmp_path / "broken", **entry}, **settings.CACHES}

@@ -115,6 +115,11 @@ def test_each_call_draws_other_random_numbers(ours: Client) -> None:
     [
         *["return 7 // 2", "return math.tointeger(3.0)", "return table.unpack({3})", "return cjson.decode('3') | 0"],
         *["return ('\\x03'):byte()", "return #'\\u{20ac}'", "return #('i3'):pack(1)", "return string.packsize('i3')"],
+        *[
+            "local m = math return m.tointeger(3.0)",
+            "return #string.format('%s', nil)",
+            "return #('%s'):format(true) - 1",
+        ],
         "if tonumber('9223372036854775807') == math.maxinteger then return 3 end",
         *["return #('a'):rep(2, ',') + #('a'):rep(0, ',')", "return select(2, xpcall(math.abs, error, -3))"],
         "local t = {} for i = 1, 20000 do t[i] = i end return #{unpack(t)} - select(19997, unpack(t))",

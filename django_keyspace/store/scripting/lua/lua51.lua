@@ -113,8 +113,16 @@ function environment.unpack(list, first, last)
 end
 table.unpack = environment.unpack
 
--- Lua 5.1 would ignore these arguments of later versions.
-local rep, select, xpcall = string.rep, select, xpcall
+-- Lua 5.1 would ignore or refuse these arguments of later versions.
+local format, rep, select, tostring, xpcall = string.format, string.rep, select, tostring, xpcall
+
+function string.format(template, ...)
+  local values, count = {...}, select("#", ...)
+  for at = 1, count do
+    values[at] = type(values[at]) == "number" and values[at] or tostring(values[at])
+  end
+  return format(template, unpack(values, 1, count))
+end
 
 function string.rep(text, count, separator)
   return separator and count + 0 >= 1 and rep(text .. separator, count - 1) .. text or rep(text, count)
