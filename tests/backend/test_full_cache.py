@@ -17,7 +17,11 @@ PAGE = "x" * 3_000
 
 
 @pytest.fixture(
-    params=["embedded", pytest.param("node", marks=pytest.mark.node), pytest.param("cluster", marks=pytest.mark.node)]
+    params=[
+        "embedded",
+        pytest.param("node", marks=pytest.mark.node),
+        pytest.param("cluster", marks=[pytest.mark.node, pytest.mark.exhaustive]),
+    ]
 )
 def cache(request: pytest.FixtureRequest, store_folder: Path) -> Iterator[KeyspaceCache]:
     """A small cache."""

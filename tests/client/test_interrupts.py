@@ -101,6 +101,7 @@ def test_reentrant_call_at_any_line(name: str, cache: KeyspaceCache) -> None:
             break
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("act", [interrupt, None], ids=["interrupted", "called again"])
 def test_the_first_call_of_a_process(act: Callable[[], None] | None, location: str) -> None:

@@ -147,6 +147,7 @@ def test_copies_and_sorts_stop_at_max_bytes() -> None:
             assert ask_node(node, "status")["used_bytes"] <= 10 * MIB
 
 
+@pytest.mark.exhaustive
 def test_a_leader_answers_others_while_a_read_combines_many_members() -> None:
     redis = pytest.importorskip("redis")
     with running_cluster(2, redis="127.0.0.1:0", **FLAGS) as cluster, ThreadPoolExecutor() as pool:
@@ -200,6 +201,7 @@ def test_a_stopping_member_refuses_the_long_reads_that_have_not_begun(port: str)
         assert any("shutting down. Ask another node" in str(reply.result()) for reply in replies)
 
 
+@pytest.mark.exhaustive
 def test_expiries_of_many_large_values_are_cleared_in_slices() -> None:
     with running_cluster(3, **FLAGS) as cluster:
         for number in range(30):

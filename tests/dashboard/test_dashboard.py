@@ -12,6 +12,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 
+@pytest.mark.exhaustive
 @pytest.mark.node
 @pytest.mark.slow
 @pytest.mark.timeout(400)

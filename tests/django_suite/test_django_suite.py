@@ -82,7 +82,7 @@ def combinations() -> list[object]:
                 continue
             marks = [pytest.mark.slow] if suite in suites.MIXIN_SUITES else []
             marks += [] if engine in ("locmem", "embedded") else [pytest.mark.node]
-            marks += [] if engine in ("locmem", "embedded", "node") else [pytest.mark.exhaustive]
+            marks += [] if engine in ("embedded", "node") else [pytest.mark.exhaustive]
             package = engine.replace("-", "_") if engine in ("redis", "django-redis") else "django"
             marks += [] if find_spec(package) else [pytest.mark.skip(reason=f"{package} is not installed")]
             found.append(pytest.param(engine, suite, marks=marks, id=f"{engine}-{suite}"))

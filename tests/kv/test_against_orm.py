@@ -108,6 +108,7 @@ def outcome(model: Any, statement: str, is_async: bool = False) -> Any:
         return next(kind for kind in ERRORS if isinstance(error, kind)).__name__.replace("Validation", "Value")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:

@@ -110,6 +110,7 @@ def states(transactional_db: None, embedded_alias: None, only_models: Any, setti
     migrate(states[-1], None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_waiting_for_readers")
 @pytest.mark.parametrize("seed", SEEDS)

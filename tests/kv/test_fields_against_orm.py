@@ -153,6 +153,7 @@ def define(base: Any, field: Any, options: dict[str, Any], is_indexed: bool) -> 
     return type(base)("Item", (base,), {"__module__": __name__, "Meta": meta, **fields})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BASES)
 def test_every_combination_of_hooks(transactional_db: None, embedded_alias: None, only_models: Any, name: str) -> None:

@@ -102,6 +102,7 @@ def run(names: dict[str, Any], source: Any, seed: int) -> list[Any]:
     return trace
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_receivers(tables: None, seed: int) -> None:

@@ -34,11 +34,13 @@ def run(*arguments: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_site() -> None:
     assert "Ran 13 tests" in run("django", "test", "tests.kv.shop.cases", "--settings=tests.kv.shop.settings")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_types(tmp_path: Path) -> None:

@@ -154,6 +154,7 @@ def test_keys_that_memcached_has_just_served_are_imported(old: str) -> None:
         assert caches["new"].get_many(values) == values
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_large_values_and_many_keys(old: str) -> None:
     caches["old"].set_many({f"key{number}": number for number in range(3000)}, None)

@@ -50,6 +50,7 @@ def token(alias: str = "default") -> int:
         return lock.token
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_from_folder_to_node_to_cluster_to_backup_to_folder(settings: Any, tmp_path: Path) -> None:
     aliases, members = ("default", "sessions", "records"), member_model("records").objects

@@ -187,6 +187,7 @@ def test_second_run_completes_after_an_interruption_at_any_write(
     assert limit >= 6
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_indexes_stay_consistent_while_the_site_writes(place: Place, backup: Path, settings: Any) -> None:
     settings.CACHES = {"default": alias_at(place.location)}

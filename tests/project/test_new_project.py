@@ -73,6 +73,7 @@ def test_pytest(site: Site, flags: str, conftest: str) -> None:
     assert f"{18 if site.has_model else 3} passed in" in site.pytest(*flags.split())
 
 
+@exhaustive
 def test_mypy(site: Site, tmp_path_factory: pytest.TempPathFactory) -> None:
     pytest.importorskip("mypy_django_plugin")
     site.write(

@@ -79,6 +79,7 @@ def test_the_notice_follows_the_tests_if_the_backend_is_imported_late(tmp_path: 
     assert (NOTICE in site.pytest("-v", "test_late.py")) == is_isolated != (tmp_path / "cache").exists()
 
 
+@pytest.mark.exhaustive
 def test_a_kept_database_has_only_the_objects_of_migrations(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=True, settings=KEPT_DATABASE)
     site.write("test_show.py", SHOW_PLAYERS)
@@ -94,6 +95,7 @@ def test_a_kept_database_has_only_the_objects_of_migrations(tmp_path: Path) -> N
         run("one", "with the id of the migrated player")
 
 
+@pytest.mark.exhaustive
 def test_migrations_see_the_objects_of_an_early_fixture_but_do_not_keep_them(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=True, settings=KEPT_DATABASE)
     site.write("test_show.py", SHOW_PLAYERS)

@@ -41,7 +41,7 @@ def test_folder(seed: int) -> None:
 
 @pytest.mark.node
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (2, 3))])
 def test_node(seed: int) -> None:
     run(seed, on_node=True)
 

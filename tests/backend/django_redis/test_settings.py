@@ -137,6 +137,7 @@ async def view() -> None:
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_mypy_knows_the_methods(tmp_path):
