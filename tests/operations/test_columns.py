@@ -10,6 +10,7 @@ import pytest
 from django_keyspace import operations
 from django_keyspace.backend import fallbacks, planner
 from django_keyspace.backend.tagging import checking
+from django_keyspace.build_form import IS_COMPILED
 from django_keyspace.client import retries, retry_limits
 from django_keyspace.keyspace import batches
 from django_keyspace.node.server import write_admission
@@ -46,7 +47,7 @@ def test_a_new_operation_is_placed_in_or_out_of_each_list() -> None:
 @pytest.mark.parametrize("row", OPERATIONS.values(), ids=list(OPERATIONS))
 def test_an_operation_declares_its_bounds(row: operations.Operation) -> None:
     for column, kind in get_type_hints(Bounds).items():
-        assert getattr(row.bounds, column) in get_args(kind)
+        assert IS_COMPILED or getattr(row.bounds, column) in get_args(kind)  # mypyc erases Literal
     assert ("parts" in row.bounds) == row.takes("call", "calls", "command", "function")
     assert row.kind != "read" or row.bounds.stores in ("nothing", "parts")
     assert not row.grows or row.bounds.stores != "nothing"
