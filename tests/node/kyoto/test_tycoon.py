@@ -94,6 +94,7 @@ def test_records_by_the_binary_protocol(node: RunningNode) -> None:
 
 def test_noreply_write_is_visible_to_a_later_read_on_another_connection(node: RunningNode) -> None:
     with socket.create_connection(place(node), timeout=20) as writer:
+        writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or the kernel may send a write after the read
         for number in range(50):
             writer.sendall(set_frame((0, b"k", b"first", NEVER), flags=1))
             writer.sendall(set_frame((0, b"k", b"v%d" % number, NEVER), flags=1))
@@ -107,6 +108,7 @@ def test_noreply_write_is_visible_whichever_socket_is_polled_first(node: Running
         socket.create_connection(place(node), timeout=20) as reader,
         reader.makefile("rb") as answers,
     ):
+        writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or the kernel may send a write after the read
         for number in range(300):
             writer.sendall(set_frame((0, b"k", b"%03d" % number, NEVER), flags=1))
             reader.sendall(keys_frame(b"\xba", (0, b"k")))

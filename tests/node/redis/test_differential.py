@@ -150,7 +150,8 @@ def ours(request: pytest.FixtureRequest) -> Iterator[Client]:
         if request.param == "node":
             node = stack.enter_context(running_node(redis="127.0.0.1:0"))
         else:
-            cluster = stack.enter_context(running_cluster(2, redis="127.0.0.1:0"))
+            # On a busy machine, a write of thousands of members outlasts the default timeout, and the leader steps down.
+            cluster = stack.enter_context(running_cluster(2, redis="127.0.0.1:0", election_timeout_ms=3_000))
             node = next(one for name, one in cluster.nodes.items() if name != cluster.leader().node_id)
         yield stack.enter_context(contextlib.closing(Client(socket.create_connection(address_of(node)))))
 

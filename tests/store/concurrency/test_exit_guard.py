@@ -142,7 +142,7 @@ with fork.Pool(1) as pool: print(pool.apply(job))
 
 def test_wrapped_functions_can_be_pickled(tmp_path: Path) -> None:
     code = (
-        "before = os._exit; save_all()\n"
+        "import posix; before = posix._exit; save_all()\n"  # under coverage, os._exit is already a wrapper
         "print(os._exit is before, {pickle.loads(pickle.dumps(f)) is f for f in (before, os._exit, os.execv, os.execve)})"
     )
     assert run(tmp_path, code).stdout == "False {True}\n"
