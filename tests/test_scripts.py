@@ -161,12 +161,12 @@ def test_second_run_installs_nothing(installed: Machine) -> None:
     assert first.returncode == 0, first.stderr
     done = calls(installed)
     assert [line for line in done if "pip install" in line and line.endswith(f"--editable {ROOT}[test]")]
-    assert done[-1] == "-m pytest -n 3 --dist loadgroup tests/store -k one or two"
+    assert done[-1] == "-m pytest -n 3 --dist worksteal tests/store -k one or two"
 
     second = installed.run("scripts/test", "--all")
     assert second.returncode == 0, second.stderr
     assert "up to date" in second.stdout
-    assert calls(installed) == ["-m pytest -n 3 --dist loadgroup"]
+    assert calls(installed) == ["-m pytest -n 3 --dist worksteal"]
 
 
 def test_demo_is_served_from_what_the_tests_installed(installed: Machine) -> None:

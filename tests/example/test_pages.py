@@ -151,7 +151,7 @@ def test_unknown_page_is_a_clean_404(browser, path):
 def test_static_files_are_those_of_the_site_and_no_others(browser):
     style = browser.get("/static/reader.css")
     assert (style.status_code, style["Content-Type"]) == (200, "text/css")
-    style.close()
+    assert style.getvalue()  # also closes the file
     assert browser.get("/static/../views.py").status_code == 400
 
 
