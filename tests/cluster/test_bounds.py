@@ -197,6 +197,8 @@ def test_a_stopping_member_refuses_the_long_reads_that_have_not_begun(port: str)
         earlier = begun()
         replies = [pool.submit(read) for _ in range(30)]
         assert await_found(lambda: begun() >= earlier + len(replies) or None)
+        # This read is confirmed after the others. Until then, a stop would answer them with NotLeader.
+        ask_node(leader, "length", 0, b"none", timeout_s=120)
         assert leader.stop() == 0
         assert any("shutting down. Ask another node" in str(reply.result()) for reply in replies)
 
