@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import random
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -50,12 +49,6 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
             break
         error = error.__cause__
     return report
-
-
-def pytest_collection_finish() -> None:
-    """Keep the garbage collector from scanning the collected tests again and again."""
-    gc.collect()
-    gc.freeze()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -16,6 +16,7 @@ from django_keyspace._platform import count_open_files
 from django_keyspace.backend import KeyspaceCache, alias
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.status_codes import Status, status_of_error
+from tests.waiting import await_condition
 
 
 def descriptors() -> int:
@@ -31,8 +32,9 @@ def test_ten_thousand_cache_objects_use_no_descriptors_or_threads(store_folder: 
     before, threads = descriptors(), set(threading.enumerate())
     objects = [make(store_folder) for _ in range(10_000)]
     assert all(cache.get("k") == 1 for cache in objects[::100])
-    # The count may drop: threads of an earlier test can end now.
-    assert descriptors() <= before and set(threading.enumerate()) <= threads
+    # Background threads open files for a moment, and those of an earlier test can end now.
+    await_condition(lambda: descriptors() <= before, what="descriptors stay open")
+    assert set(threading.enumerate()) <= threads
     assert len({id(cache._alias_state) for cache in objects}) == 1
     assert len(alias._by_identity) <= 256
 
