@@ -11,7 +11,7 @@ from typing import Any
 
 WAIT_S = 60
 """Far longer than anything takes on a busy machine: only a test that fails waits for so long."""
-OTHERS_FILES_MAX = 50
+UNRELATED_FILES_MAX = 50
 """The threads of other tests' stores open files at any time. A leak would add at least 100 descriptors."""
 
 

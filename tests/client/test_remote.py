@@ -38,7 +38,7 @@ from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode, running_node
 from tests.node.conftest import engine_for
 from tests.node.helpers import put, until, value
-from tests.waiting import OTHERS_FILES_MAX
+from tests.waiting import UNRELATED_FILES_MAX
 
 pytestmark = pytest.mark.node
 
@@ -437,7 +437,7 @@ def test_a_thousand_loops_leak_no_descriptor(engine: RemoteEngine) -> None:
         warnings.simplefilter("error", ResourceWarning)
         for _ in range(1000):
             assert get("exists", 0, b"k") is False
-        assert open_descriptors() <= before + OTHERS_FILES_MAX
+        assert open_descriptors() <= before + UNRELATED_FILES_MAX
     assert len(engine._loops._connections) <= 1
 
 
@@ -451,7 +451,7 @@ def test_loops_that_are_only_closed_leak_no_descriptor(engine: RemoteEngine) -> 
         loop = asyncio.new_event_loop()
         assert loop.run_until_complete(engine.aexecute("exists", 0, b"k")) is False
         loop.close()
-    assert open_descriptors() <= before + OTHERS_FILES_MAX
+    assert open_descriptors() <= before + UNRELATED_FILES_MAX
 
 
 @pytest.mark.slow
