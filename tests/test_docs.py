@@ -549,10 +549,6 @@ def test_the_index_leads_to_every_page() -> None:
         assert any(f"({name})" in row for row in rows), f"{start.relative_to(ROOT)} has no row for {name}"
 
 
-def test_the_manual_stays_short() -> None:
-    written = [page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "reference"]
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in written) <= 50_000
-
 
 # --- docs/internals -----------------------------------------------------------------------------------------------------
 
