@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
+import _thread
 import contextlib
 import errno
 import fcntl
 import os
 import resource
+import signal
 import socket
 from collections.abc import Callable, Iterator
-from typing import Final
+from types import BuiltinFunctionType
+from typing import Final, TypeVar
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+
+_T = TypeVar("_T")
 
 IS_WINDOWS: Final[bool] = False
 """For features that Windows lacks altogether. Prefer a name that says what differs."""
@@ -229,6 +235,24 @@ def raise_open_files_limit(wanted: int) -> None:
             with contextlib.suppress(OSError, ValueError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
                 break
+
+
+_FAULTS: Final = ("SIGABRT", "SIGBUS", "SIGFPE", "SIGILL", "SIGSEGV", "SIGSYS", "SIGTRAP", "SIGXCPU")
+"""These report what the code itself has done. Fault handlers and the processor limit of Lua workers need them."""
+_HOST_SIGNALS: Final = frozenset(map(int, signal.valid_signals() - {signal.Signals[name] for name in _FAULTS}))
+
+
+def call_with_signals_blocked(start: Callable[[], _T]) -> _T:
+    """Call a function that starts a thread. The thread inherits a mask that blocks signals from its first moment on."""
+    if not isinstance(_thread.start_new_thread, BuiltinFunctionType):  # a greenlet shares the mask with the host
+        return start()
+    # signal.pthread_sigmask is written in Python, so a handler could raise in it before the mask is restored.
+    mask = _signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    try:
+        _signal.pthread_sigmask(signal.SIG_BLOCK, _HOST_SIGNALS)
+        return start()
+    finally:
+        _signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 # ---------------------------------------------------------------------------------------------------- LMDB

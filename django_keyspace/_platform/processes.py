@@ -90,6 +90,8 @@ else:
         loop.add_signal_handler(signal.SIGHUP, reload)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop)
+        # A child inherits the mask of the thread that started it, such as the one that restarts an embedded server.
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
     def on_stdin_closed(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
         """Call ``callback`` in the loop when standard input is closed, or at once if it is a file or /dev/null."""

@@ -21,6 +21,8 @@ from typing import Any, Final, TypeVar
 _T = TypeVar("_T")
 
 SYSTEM: Final[str] = "Windows"
+_T = TypeVar("_T")
+
 IS_WINDOWS: Final[bool] = True
 
 _kernel32: Final = ctypes.WinDLL("kernel32", use_last_error=True)
@@ -348,6 +350,10 @@ def process_space() -> str:
 
 def wiped_on_fork() -> memoryview | None:
     return None
+
+
+def call_with_signals_blocked(start: Callable[[], _T]) -> _T:
+    return start()
 
 
 def thread_exists(native_id: int | None) -> bool:

@@ -22,6 +22,7 @@ from weakref import ref
 from django_keyspace._utils.process_id import process_id
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace._utils.threads import DaemonThread
 from django_keyspace.backend.effects import EffectRunner, Sleep
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.waiting_steps import pauses_s
@@ -265,7 +266,7 @@ class InvalidatingEngine(EffectRunner):
 
     def _start_thread(self) -> None:
         if self._has_work() and (self._retrying is None or not self._retrying.is_alive()):
-            self._retrying = threading.Thread(target=_retry, args=(ref(self),), name="keyspace-deletes", daemon=True)
+            self._retrying = DaemonThread(target=_retry, args=(ref(self),), name="keyspace-deletes")
             with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
                 self._retrying.start()
 

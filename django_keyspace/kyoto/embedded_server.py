@@ -21,6 +21,7 @@ from time import monotonic
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from django_keyspace._utils.process_id import process_id
+from django_keyspace._utils.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kyoto.base_client import Client
 from django_keyspace.kyoto.errors import ImproperlyConfigured, KyotoTycoonError
@@ -89,7 +90,7 @@ def node_flags(server_args: Sequence[str]) -> tuple[list[str], list[str]]:
     return flags, databases
 
 
-class _Monitor(threading.Thread):
+class _Monitor(DaemonThread):
     """Waits until the process ends, and restarts it unless the server was stopped.
 
     Arguments:
@@ -98,7 +99,7 @@ class _Monitor(threading.Thread):
     """
 
     def __init__(self, node: RunningNode, lock: threading.Lock) -> None:
-        super().__init__(name="keyspace-embedded-server", daemon=True)
+        super().__init__(name="keyspace-embedded-server")
         self._node = node
         self._lock = lock
         self.stopping = False

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from django_keyspace._utils.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Fullness:
         if now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + _REFRESH_INTERVAL_S
             with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
-                threading.Thread(target=self.refresh, name="keyspace-fullness", daemon=True).start()
+                DaemonThread(target=self.refresh, name="keyspace-fullness").start()
         return self._is_filling
 
     def refresh(self) -> None:

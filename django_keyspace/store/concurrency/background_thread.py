@@ -12,6 +12,7 @@ import time
 from typing import Final
 
 from django_keyspace._platform import thread_exists
+from django_keyspace._utils.threads import DaemonThread
 from django_keyspace.store.clock import steady_s
 
 _EXIT_WAIT_S: Final = 1.0
@@ -48,7 +49,7 @@ class BackgroundThread:
     def start(self) -> bool:
         """Start the thread unless it is running. Returns False at the thread limit, and during interpreter shutdown."""
         if not self.is_running:
-            started = self._started = threading.Thread(target=self._run, name=self._name, daemon=True)
+            started = self._started = DaemonThread(target=self._run, name=self._name)
             try:
                 started.start()
             except RuntimeError:

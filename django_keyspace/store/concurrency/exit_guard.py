@@ -14,10 +14,10 @@ import logging
 import os
 import signal
 import sys
-import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._utils.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.redirects import sandboxes
 
@@ -54,7 +54,7 @@ class ExitGuard:
         """Take a checkpoint of each store that needs one, within a time limit. Other threads may write meanwhile."""
         if not self._own_stores():
             return
-        thread = threading.Thread(target=self._take_checkpoints, name="keyspace-exit", daemon=True)
+        thread = DaemonThread(target=self._take_checkpoints, name="keyspace-exit")
         try:
             thread.start()
         except RuntimeError:  # the interpreter is ending, or there are too many threads

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from django_keyspace._utils.threads import DaemonThread
+
 T = TypeVar("T")
 
 _PAUSE_S_MAX: Final = 0.005
@@ -44,7 +46,7 @@ def run_in_thread(work: Callable[[], T]) -> T:
             outcomes.append(outcome)
 
     try:
-        threading.Thread(target=run, name="keyspace-opening", daemon=True).start()
+        DaemonThread(target=run, name="keyspace-opening").start()
     except RuntimeError as error:
         if not str(error).startswith("can't "):
             raise

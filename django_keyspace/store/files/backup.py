@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from queue import SimpleQueue
-from threading import Thread
 from typing import TYPE_CHECKING, Any, Final
 
 import lmdb
 
 from django_keyspace._platform import Channel
+from django_keyspace._utils.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError, StorageError
 from django_keyspace.store.errors import explain
 
@@ -49,7 +49,7 @@ class StoreCopy:
         self._error: KeyspaceError | None = None
         self._channel = Channel()
         self._cancelled = False
-        self._thread = Thread(target=self._run, name="keyspace-copy", daemon=True)
+        self._thread = DaemonThread(target=self._run, name="keyspace-copy")
 
     def __enter__(self) -> StoreCopy:
         self._store._opened()

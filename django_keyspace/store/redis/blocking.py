@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from django_keyspace._platform import steady_s
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import is_float
@@ -38,13 +38,13 @@ class Waiter:
 
     def __init__(self, session: Session, kind: str, keys: Sequence[bytes], pop: Pop, timeout_s: float) -> None:
         self._session, self._kind, self._keys, self._pop = session, kind, tuple(keys), pop
-        self._ends_s = monotonic() + (timeout_s or inf)
+        self._ends_s = steady_s() + (timeout_s or inf)
         self._pause_s = 0.0
 
     def next_pause_s(self) -> float:
         """Return how long to pause before the next attempt."""
         self._pause_s = min(max(2 * self._pause_s, PAUSE_S_MIN), PAUSE_S_MAX)
-        return max(min(self._pause_s, self._ends_s - monotonic()), 0)
+        return max(min(self._pause_s, self._ends_s - steady_s()), 0)
 
     def attempt(self) -> Steps[object]:
         """Return the command's reply, or this waiter if it has to go on waiting."""
@@ -58,7 +58,7 @@ class Waiter:
                 if record is not None and (is_first or COLLECTION_TYPES.get(record[TYPE_AT]) == self._kind):
                     if (reply := (yield from self._pop(key))) is not None:
                         return reply
-        return self if monotonic() < self._ends_s else NULL_ARRAY
+        return self if steady_s() < self._ends_s else NULL_ARRAY
 
     def _has_key(self) -> Steps[bool]:
         """Return whether one of the keys exists. A listing, unlike other reads, does not count as a cache miss."""

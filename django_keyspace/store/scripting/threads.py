@@ -5,9 +5,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Final, TypeVar
 
-from django_keyspace._platform import register_at_fork
+from django_keyspace._platform import call_with_signals_blocked, register_at_fork
 from django_keyspace.exceptions import Overloaded
 from django_keyspace.store.scripting.pool import WORKERS_MAX
 
@@ -48,7 +49,7 @@ class ScriptThreads:
             if self._executor is None:
                 self._executor = ThreadPoolExecutor(self._threads_max, thread_name_prefix="keyspace-script")
             self._waiting += 1
-            future = self._executor.submit(work)
+            future = call_with_signals_blocked(partial(self._executor.submit, work))  # it may start a thread
         future.add_done_callback(self._one_less)
         return future
 

@@ -44,7 +44,7 @@ class Now:
 def now(monkeypatch: pytest.MonkeyPatch) -> Now:
     clock = Now()
     monkeypatch.setattr(compression_when_full, "monotonic", clock)
-    monkeypatch.setattr(compression_when_full.threading, "Thread", clock.thread)
+    monkeypatch.setattr(compression_when_full, "DaemonThread", clock.thread)
     return clock
 
 
