@@ -84,7 +84,7 @@ def location(place: str) -> Iterator[tuple[str, list[int]]]:
 def turn(place: str) -> tuple[str, dict[str, float]]:
     """The form that this process imports, and µs of processor time per call."""
     from benchmarks.django_setup import configure
-    from django_keyspace.build_form import BUILD_FORM
+    from django_keyspace._utils.build_form import BUILD_FORM
 
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     figures: dict[str, float] = {}

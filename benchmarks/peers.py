@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.servers import LOOPBACK, Host, Server, Workspace
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 from django_keyspace.testing.cluster import RunningCluster
 
 KEYSPACE = "django_keyspace.backend.KeyspaceCache"

@@ -18,8 +18,8 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
 from django_keyspace.kyoto import KyotoTycoon, Queue
+from django_keyspace.scripting import ScriptRunner, script_call
 from django_keyspace.store import open_store
-from django_keyspace.store.scripting import ScriptRunner, script_call
 
 DRAIN = "function f() while queue_pop({queue = 'q'})['0'] do end end"
 TRANSACTIONS = """

@@ -18,7 +18,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.targets import target_from
 from django_keyspace.node.server.monitoring.metrics import store_families

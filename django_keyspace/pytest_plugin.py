@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
-from django_keyspace.redirects import sandboxes
+from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.testing import hooks, rollback
 from django_keyspace.testing.sandbox import is_ours
 

@@ -11,8 +11,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponseBase
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace.aliases import keyspace_aliases, keyspace_cache
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.aliases import keyspace_aliases, keyspace_cache
+from django_keyspace.backend.conf import REQUEST
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations, transactions
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, StoreId, Usage, depends_on
@@ -21,7 +22,6 @@ from django_keyspace.backend.tagging.registry import Registry, connect_first, is
 from django_keyspace.backend.tagging.tagger import Aliases, Tagger
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.backend.waiting_steps import Waiting
-from django_keyspace.conf import REQUEST
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store.tag_records import TAGS_MAX
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.build_form import IS_COMPILED
+from django_keyspace._utils.build_form import IS_COMPILED
 
 source_only = pytest.mark.skipif(IS_COMPILED, reason="compiled code takes no stand-ins for its classes and constants")
 """For tests that replace something without ``monkeypatch``."""

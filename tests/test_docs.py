@@ -34,8 +34,8 @@ from django_keyspace import exceptions, operations
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache, batch
 from django_keyspace.backend.collections.methods import CollectionMethods
+from django_keyspace.backend.conf import OPTIONS, Config, make_config
 from django_keyspace.backend.fallbacks import MISS_ANSWERS
-from django_keyspace.conf import OPTIONS, Config, make_config
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.node.cli import add_arguments, config_from
 from django_keyspace.status_codes import Status
@@ -547,7 +547,6 @@ def test_the_index_leads_to_every_page() -> None:
         name = page.relative_to(start.parent).as_posix()
         rows = [line for line in start.read_text(encoding="utf-8").splitlines() if line.startswith("| [")]
         assert any(f"({name})" in row for row in rows), f"{start.relative_to(ROOT)} has no row for {name}"
-
 
 
 # --- docs/internals -----------------------------------------------------------------------------------------------------

@@ -13,8 +13,9 @@ from typing import Any, Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument, KeyspaceError
-from django_keyspace.operations import INT64_MAX, INT64_MIN
 
+INT64_MIN: Final = -(2**63)
+INT64_MAX: Final = 2**63 - 1
 _SIZE: Final = re.compile(r"(\d{1,30}|\d{0,30}\.\d{1,30}(?=\s*[KMGT]))\s*([KMGT]?)(?:I?B)?", re.IGNORECASE | re.ASCII)
 _SIZE_STEPS: Final = {"": 0, "K": 1, "M": 2, "G": 3, "T": 4}
 _DURATION: Final = re.compile(

@@ -10,13 +10,13 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from django_keyspace.backend.conf import REQUEST, Config, make_config
 from django_keyspace.backend.fallbacks import OutageLog
 from django_keyspace.backend.pending_deletes import InvalidatingEngine
 from django_keyspace.backend.values.codec import Codec
 from django_keyspace.backend.values.compression_when_full import Fullness
 from django_keyspace.client.consistency import LeveledEngine, ReadNote
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
-from django_keyspace.conf import REQUEST, Config, make_config
 from django_keyspace.status_codes import Status
 from django_keyspace.store import Counters, open_store
 
@@ -137,7 +137,7 @@ def get_alias_state(location: Any, options: Mapping[str, Any]) -> AliasState:
         location: the alias's ``LOCATION``.
         options: the alias's ``OPTIONS``; the same object means the same options, as in Django's settings.
     Raises:
-        ConfigurationError: see :func:`django_keyspace.conf.make_config`.
+        ConfigurationError: see :func:`django_keyspace.backend.conf.make_config`.
     """
     identity = (str(location), id(options))
     remembered = _by_identity.get(identity)

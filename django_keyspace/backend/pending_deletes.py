@@ -19,15 +19,15 @@ from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
-from django_keyspace._utils.process_id import process_id
+from django_keyspace._platform.process_id import process_id
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace.backend.conf import Config
 from django_keyspace.backend.effects import EffectRunner, Sleep
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import Engine
-from django_keyspace.conf import Config
 from django_keyspace.exceptions import (
     KeyspaceError,
     LocalError,

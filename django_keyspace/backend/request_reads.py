@@ -19,13 +19,13 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from django_keyspace._utils.process_id import process_id
+from django_keyspace._platform.process_id import process_id
 from django_keyspace.backend import running_requests
+from django_keyspace.backend.conf import REQUEST, Config
 from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
 from django_keyspace.client.own_writes import last_write, note_now
-from django_keyspace.conf import REQUEST, Config
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steppable, Steps

@@ -15,7 +15,7 @@ from django.core.signals import setting_changed
 
 from django_keyspace.backend.former_bases import ScriptMethods as ScriptMethods
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.store.scripting import Source, read_sources
+from django_keyspace.scripting import Source, read_sources
 
 
 @lru_cache(maxsize=1)

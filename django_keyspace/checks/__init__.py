@@ -18,7 +18,7 @@ from django.core.checks import CheckMessage, Error, Info, Tags, Warning, registe
 from django.core.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
-    from django_keyspace.conf import Config
+    from django_keyspace.backend.conf import Config
 
 NETWORK_FILESYSTEMS: Final = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "fuse.sshfs", "fuse.glusterfs", "lustre"}
@@ -37,11 +37,11 @@ _POWER_CUT: Final = {
 def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check every alias of ours."""
     from django_keyspace._utils.quoting import printable
-    from django_keyspace.aliases import keyspace_aliases
+    from django_keyspace.backend.aliases import keyspace_aliases
+    from django_keyspace.backend.conf import read_config
     from django_keyspace.backend.settings import native_options
     from django_keyspace.checks.nodes import check_databases, check_durability
     from django_keyspace.checks.settings import check_entry, check_names
-    from django_keyspace.conf import read_config
     from django_keyspace.exceptions import ConfigurationError
 
     messages: list[CheckMessage] = []
@@ -193,7 +193,7 @@ def _check_shared_folders(configs: dict[str, Config]) -> Iterator[CheckMessage]:
 @register(Tags.models)
 def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check every key-value model, or those of some apps."""
-    from django_keyspace.aliases import defined_models, entry_config, keyspace_aliases
+    from django_keyspace.backend.aliases import defined_models, entry_config, keyspace_aliases
 
     labels = None if app_configs is None else {config.label for config in app_configs}
     ours = {alias: entry_config(alias) for alias in keyspace_aliases()}
@@ -242,7 +242,7 @@ def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessag
 
 def _check_system() -> Iterator[CheckMessage]:
     from django_keyspace._platform import SYSTEM
-    from django_keyspace.aliases import keyspace_aliases
+    from django_keyspace.backend.aliases import keyspace_aliases
 
     if SYSTEM != "Linux" and keyspace_aliases():
         yield Warning(

@@ -9,7 +9,7 @@ from django.core.checks import CheckMessage, Warning
 from django.core.management.base import CommandError
 
 from django_keyspace._utils.units import parse_size
-from django_keyspace.aliases import entry_config, keyspace_aliases, keyspace_cache
+from django_keyspace.backend.aliases import entry_config, keyspace_aliases, keyspace_cache
 from django_keyspace.backend.settings import native_options
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.output.tables import counted

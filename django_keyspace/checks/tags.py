@@ -41,7 +41,7 @@ def check_tracked_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckM
     tables = sys.modules.get("django_keyspace.backend.tagging.tables")
     if tables is None or not tables.tracked_tags:
         return []
-    from django_keyspace.aliases import keyspace_aliases, valid_configs
+    from django_keyspace.backend.aliases import keyspace_aliases, valid_configs
 
     foreign = {alias for alias, entry in settings.CACHES.items() if entry.get("BACKEND") != _DUMMY_BACKEND}
     foreign.difference_update(keyspace_aliases())

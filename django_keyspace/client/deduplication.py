@@ -21,7 +21,7 @@ from time import monotonic
 from typing import Any, Final
 from weakref import ref
 
-from django_keyspace._utils.process_id import process_id
+from django_keyspace._platform.process_id import process_id
 from django_keyspace.client.retry_limits import Failure
 from django_keyspace.exceptions import (
     KeyspaceError,

@@ -8,7 +8,7 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from time import monotonic
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakKeyDictionary
 
 from django_keyspace.client import own_writes
@@ -17,9 +17,10 @@ from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long, unwra
 from django_keyspace.store import Store, StoreOptions, open_store
 from django_keyspace.store.costs import is_short_read
 from django_keyspace.store.retention.clearing import clear_evictable
-from django_keyspace.store.scripting import ScriptRunner
-from django_keyspace.store.scripting.threads import threads
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
+
+if TYPE_CHECKING:
+    from django_keyspace.scripting import ScriptRunner
 
 
 class Engine(Protocol):
@@ -92,8 +93,13 @@ class EmbeddedEngine:
         self._wait_s = (store.options.lock_wait_ms if timeout_ms is None else timeout_ms) / 1000
         if timeout_ms not in (None, store.options.lock_wait_ms):  # another alias opened the store with another timeout
             self.write = functools.partial(store.write, wait_s=self._wait_s)
-        self._scripts = ScriptRunner(store)
         self._pending: WeakKeyDictionary[asyncio.AbstractEventLoop, _Pending] = WeakKeyDictionary()
+
+    @functools.cached_property
+    def _scripts(self) -> ScriptRunner:
+        from django_keyspace.scripting import ScriptRunner  # most sites run no scripts
+
+        return ScriptRunner(self.store)
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation in the calling thread."""
@@ -122,6 +128,8 @@ class EmbeddedEngine:
         if name in CHANGES:
             try:
                 if name in RUNS:
+                    from django_keyspace.scripting.threads import threads
+
                     return await asyncio.wrap_future(threads.submit(lambda: self._scripts.run((name, *arguments))))
                 return await self._write(name, arguments)
             finally:

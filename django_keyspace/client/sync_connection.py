@@ -15,10 +15,10 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from django_keyspace._platform.features import require_unix_sockets
+from django_keyspace._platform.file_identity import identity_of_socket
+from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.sockets import enable_keepalive, readiness_check, set_kernel_timeout
-from django_keyspace._utils.file_identity import identity_of_socket
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.exceptions import (

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from time import monotonic, sleep
 from typing import Any, Final
 
+from django_keyspace._platform.process_id import process_id
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace._utils.process_id import process_id
 from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.retries import Ask, Pause, Steps
 from django_keyspace.client.retry_limits import Answer, Failure, Link

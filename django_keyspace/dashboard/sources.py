@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from django.core.management.base import CommandError
 from django.utils import timezone
 
-from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.dashboard.charts import Chart, fill, hit_ratio, polylines
 from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError

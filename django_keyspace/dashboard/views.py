@@ -16,7 +16,7 @@ from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext
 
-from django_keyspace.aliases import alias_config, keyspace_cache
+from django_keyspace.backend.aliases import alias_config, keyspace_cache
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.dashboard import sources
 from django_keyspace.dashboard.browsing import find_page, reference, resolve

@@ -14,10 +14,10 @@ from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_rec
 from django_keyspace.client.errors import time_is_over
 from django_keyspace.client.remote import RemoteEngine, check_timeout_ms, meet_node, remote_engine
 from django_keyspace.exceptions import ConfigurationError, NoLeader, TransportError
-from django_keyspace.locations import parse_store_location
 from django_keyspace.operations import safe_read
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.protocol.frames import NodeHello
+from django_keyspace.protocol.locations import parse_store_location
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.store import Store, StoreOptions
 

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.core.checks import WARNING, CheckMessage, Tags, Warning, register
 
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.aliases import valid_configs
+from django_keyspace.backend.aliases import valid_configs
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv import signals
 from django_keyspace.kv.django_internals import ModelHooks, check_own_fields

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from django_keyspace._utils.units import checked_integer
+from django_keyspace.dialects.kyoto.expiry import expire_of
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, NumberOverflow
 from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.operations import (
@@ -21,7 +22,6 @@ from django_keyspace.operations import (
     Expire,
     key_too_long,
 )
-from django_keyspace.store.kyoto.expiry import expire_of
 
 TRY: Final = "try"
 SET: Final = "set"

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Self
 
+from django_keyspace.dialects.kyoto.records import chunks, get_records, modify
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, WrongType
 from django_keyspace.kyoto.arguments import (
     EmptyKey,
@@ -25,7 +26,6 @@ from django_keyspace.operations import KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import R, Steppable, Steps
-from django_keyspace.store.kyoto.records import chunks, get_records, modify
 from django_keyspace.store.record import TYPE_AT, ValueType, unchanged, unpack_header
 from django_keyspace.store.tag_records import PLACEHOLDER
 

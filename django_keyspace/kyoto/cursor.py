@@ -1,13 +1,13 @@
-"""The cursor of a KyotoTycoon client. ``store/kyoto/cursor.py`` implements its moves."""
+"""The cursor of a KyotoTycoon client. ``dialects/kyoto/cursor.py`` implements its moves."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Self
 
+from django_keyspace.dialects.kyoto.cursor import CursorState
 from django_keyspace.kyoto.arguments import encode_key, expire_of_call
 from django_keyspace.operations.steps import R
-from django_keyspace.store.kyoto.cursor import CursorState
 
 if TYPE_CHECKING:
     from django_keyspace.kyoto.base_client import Client

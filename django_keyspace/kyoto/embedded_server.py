@@ -20,15 +20,15 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
-from django_keyspace._utils.process_id import process_id
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace._platform.process_id import process_id
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kyoto.base_client import Client
 from django_keyspace.kyoto.errors import ImproperlyConfigured, KyotoTycoonError
 from django_keyspace.kyoto.serializers import KT_BINARY, Secret, make_serializer
 from django_keyspace.kyoto.tycoon import KyotoTycoon
 from django_keyspace.kyoto.tyrant import TokyoTyrant
-from django_keyspace.node_process import NodeDidNotStart, RunningNode, is_free
+from django_keyspace.node.process import NodeDidNotStart, RunningNode, is_free
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
 
 logger = logging.getLogger("django_keyspace.kyoto")

@@ -12,13 +12,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.units import checked_integer
+from django_keyspace.dialects.kyoto.records import Row
 from django_keyspace.exceptions import KeyTooLong, NotANumber
 from django_keyspace.kyoto.arguments import check_positive, encode_key
 from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.kyoto.serializers import stored_form
 from django_keyspace.operations import KEY_BYTES_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
-from django_keyspace.store.kyoto.records import Row
 from django_keyspace.store.record import ValueType, unchanged, unpack_header
 
 if TYPE_CHECKING:

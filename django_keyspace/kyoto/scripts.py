@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from django_keyspace.dialects.kyoto.records import lua_text
 from django_keyspace.exceptions import CannotSerialize, InvalidArgument, KeyspaceError, WrongType
 from django_keyspace.kyoto.errors import ScriptError, as_kt_error
 from django_keyspace.kyoto.serializers import KT_JSON, KT_MSGPACK, KT_PICKLE, Serializer
-from django_keyspace.store.kyoto.records import lua_text
 
 if TYPE_CHECKING:
     from django_keyspace.kyoto.base_client import Client
@@ -77,7 +77,7 @@ def _not_an_answer(what: str) -> WrongType:
 
 
 def _called(client: Client, database: int, name: str, arguments: Any, library: str) -> Any:
-    from django_keyspace.store.scripting import script_call, script_result
+    from django_keyspace.scripting import script_call, script_result
 
     value_type = _type_of(client._serializer)
     call = script_call(

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NoReturn
 
+from django_keyspace.dialects.kyoto import records
+from django_keyspace.dialects.kyoto.expiry import expires_s
 from django_keyspace.exceptions import InvalidArgument, NotSupported
 from django_keyspace.kyoto.arguments import (
     SET,
@@ -24,8 +26,6 @@ from django_keyspace.kyoto.scripts import Lua, run_kyoto
 from django_keyspace.kyoto.serializers import KT_BINARY, Secret
 from django_keyspace.operations import Expire, Value
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.kyoto import records
-from django_keyspace.store.kyoto.expiry import expires_s
 from django_keyspace.store.record import ValueType, unchanged, unpack_header
 
 _PICKLE = int(ValueType.PICKLE)

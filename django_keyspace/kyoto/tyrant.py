@@ -6,6 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from django_keyspace._utils.units import checked_integer
+from django_keyspace.dialects.kyoto import records
+from django_keyspace.dialects.kyoto.misc import MiscCommands, pairs_of
+from django_keyspace.dialects.kyoto.records import Encoding, Refused
 from django_keyspace.exceptions import InvalidArgument, NotANumber, NumberOverflow, WrongType
 from django_keyspace.kyoto.arguments import (
     check_limit,
@@ -24,9 +27,6 @@ from django_keyspace.operations import KEEP, Expire, Value
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.kyoto import records
-from django_keyspace.store.kyoto.misc import MiscCommands, pairs_of
-from django_keyspace.store.kyoto.records import Encoding, Refused
 from django_keyspace.store.plain_values import text_type_of
 from django_keyspace.store.record import ValueType
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import keyspace_cache
+from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.persistence.ordered_encoding import read_ordered_all
 from django_keyspace.kv.persistence.storage import Storage, storage_of

@@ -14,11 +14,10 @@ from django.core.management.base import CommandError
 
 from django_keyspace._platform import free_disk_bytes
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS
-from django_keyspace.aliases import entry_config, keyspace_aliases
+from django_keyspace.backend.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError
-from django_keyspace.locations import is_path, parse_store_location
 from django_keyspace.management.cluster.node_client import (
     NodeGroup,
     add_security_arguments,
@@ -29,6 +28,7 @@ from django_keyspace.node.data_folder import STORE_FOLDER, running_address
 from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
+from django_keyspace.protocol.locations import is_path, parse_store_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import Environment, state_of_data
 from django_keyspace.store.files.folder import STATE_FILE, Folder

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from django_keyspace import __version__
-from django_keyspace.build_form import BUILD_FORM
+from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.app import run as run
 from django_keyspace.node.cli import add_arguments, command_of, config_from, log_format_of

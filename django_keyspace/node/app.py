@@ -16,7 +16,7 @@ from django_keyspace._platform.allocator import keep_freed_memory
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS, require_cluster_members
 from django_keyspace._platform.processes import handle_signals, on_stdin_closed
 from django_keyspace._platform.sockets import new_event_loop
-from django_keyspace.build_form import BUILD_FORM
+from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, StorageError
 from django_keyspace.node.cluster.node import is_clustered
 from django_keyspace.node.config import NodeConfig

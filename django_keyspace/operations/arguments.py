@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from django_keyspace._utils import units
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, KeyTooLong, ValueTooLarge
 
 Expire = int | str | Sequence[Any] | None
@@ -26,8 +27,8 @@ DATABASES_DEFAULT: Final = 16
 MODELS_BASE: Final = 1024
 """Number of the sub-store with the models of database 0; also the most databases that a store may have."""
 DEADLINE_MS_MAX: Final = 2**53
-INT64_MIN: Final = -(2**63)
-INT64_MAX: Final = 2**63 - 1
+INT64_MIN: Final = units.INT64_MIN
+INT64_MAX: Final = units.INT64_MAX
 PAGE_ROWS_MAX: Final = 1000
 """The maximum number of rows in one page of a listing."""
 BATCH_OPERATIONS_MAX: Final = 100_000
@@ -429,7 +430,7 @@ def check_function(name: str, function: Any, limits: Limits) -> None:
 
 def check_script_arguments(name: str, encoded: Any, limits: Limits) -> None:
     if type(encoded) is not bytes or encoded[:1] not in (b"A", b"M"):
-        raise _fail(name, encoded, "a list or table as store/scripting/values.py encodes it")
+        raise _fail(name, encoded, "a list or table as scripting/values.py encodes it")
     if len(encoded) > SCRIPT_ARGUMENTS_BYTES_MAX:
         raise ValueTooLarge(
             f"The arguments take {len(encoded):,} bytes. A script, or a Redis transaction that reads before it writes, has a "

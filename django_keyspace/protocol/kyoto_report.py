@@ -7,6 +7,8 @@ from typing import Any, Final
 
 from django_keyspace import __version__
 
+NEVER_S: Final = 2**40 - 1
+"""The expiration time that these servers report for a record that has none."""
 _TREE_TYPE: Final = 0x31
 """Kyoto Cabinet's type number for a B+ tree in a file."""
 _FORMAT: Final = 1

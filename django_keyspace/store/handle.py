@@ -13,7 +13,7 @@ from collections.abc import Callable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace._utils.process_id import process_id
+from django_keyspace._platform.process_id import process_id
 from django_keyspace.exceptions import StorageError, UnsafeFork
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.concurrency.signal_safe_thread import run_in_thread

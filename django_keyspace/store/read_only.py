@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn
 
 import lmdb
 
-from django_keyspace._utils.process_id import process_id
+from django_keyspace._platform.process_id import process_id
 from django_keyspace.exceptions import StorageError, TooStale
 from django_keyspace.operations import DATA_READS, Call
 from django_keyspace.store.concurrency.locking import WriterLock

@@ -28,7 +28,7 @@ from typing import Any, Final, TypeVar
 import lmdb
 
 from django_keyspace._platform import FILE_SPANS_MAP, REPLACES_OPEN_FILES
-from django_keyspace._utils.process_id import process_id
+from django_keyspace._platform.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import MODELS_BASE, OPERATIONS, WITH_VALUE, Call
 from django_keyspace.operations.collections import COMBINING

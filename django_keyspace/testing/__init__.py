@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Final
 __all__ = ["NodeDidNotStart", "RunningCluster", "RunningNode", "isolated_caches", "running_cluster", "running_node"]
 
 _MODULES: Final = {
-    **dict.fromkeys(("NodeDidNotStart", "RunningNode", "running_node"), "django_keyspace.node_process"),
+    **dict.fromkeys(("NodeDidNotStart", "RunningNode", "running_node"), "django_keyspace.node.process"),
     **dict.fromkeys(("RunningCluster", "running_cluster"), "django_keyspace.testing.cluster"),
     "isolated_caches": "django_keyspace.testing.isolation",
 }
 
 if TYPE_CHECKING:
-    from django_keyspace.node_process import NodeDidNotStart, RunningNode, running_node
+    from django_keyspace.node.process import NodeDidNotStart, RunningNode, running_node
     from django_keyspace.testing.cluster import RunningCluster, running_cluster
     from django_keyspace.testing.isolation import isolated_caches
 else:

@@ -15,8 +15,8 @@ from django_keyspace._platform.features import HAS_UNIX_SOCKETS, require_cluster
 from django_keyspace._platform.processes import KILL_SIGNAL
 from django_keyspace.client import remote
 from django_keyspace.exceptions import KeyspaceError, NoLeader
-from django_keyspace.node_process import NodeDidNotStart, RunningNode, option_flags, peer_flags
-from django_keyspace.node_process import free_ports as _free_ports
+from django_keyspace.node.process import NodeDidNotStart, RunningNode, option_flags, peer_flags
+from django_keyspace.node.process import free_ports as _free_ports
 from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint, parse_listen
 from django_keyspace.protocol.security import make_security
 

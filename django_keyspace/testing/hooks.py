@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FrameType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.redirects import sandboxes
+from django_keyspace._utils.redirects import sandboxes
 
 if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec

@@ -15,14 +15,14 @@ from typing import Any, Final
 from django.conf import settings
 from django.test import override_settings
 
-from django_keyspace.aliases import is_keyspace_entry, keyspace_cache
+from django_keyspace._utils.redirects import sandboxes
+from django_keyspace.backend.aliases import is_keyspace_entry, keyspace_cache
+from django_keyspace.backend.conf import Config, read_config
 from django_keyspace.backend.settings import native_options
-from django_keyspace.conf import Config, read_config
-from django_keyspace.locations import parse_store_location
-from django_keyspace.node_process import running_node
+from django_keyspace.node.process import running_node
 from django_keyspace.operations import DATABASES_DEFAULT
+from django_keyspace.protocol.locations import parse_store_location
 from django_keyspace.protocol.security import make_security
-from django_keyspace.redirects import sandboxes
 from django_keyspace.testing.rollback import temporary_aliases
 from django_keyspace.testing.sandbox import Sandbox, addresses, aliases_by_address, possible_stores, site_settings
 

@@ -8,11 +8,11 @@ import sys
 from collections.abc import Container, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from django_keyspace.redirects import sandboxes
-from django_keyspace.testing.sandbox import is_ours
+from django_keyspace._utils.redirects import sandboxes
+from django_keyspace.testing.sandbox import Sandbox, is_ours
 
 if TYPE_CHECKING:
-    from django_keyspace.conf import Config
+    from django_keyspace.backend.conf import Config
 
 Records = dict[bytes, bytes]
 """The records of a database of models, by key. Savepoints share these, so they are never changed in place."""
@@ -69,7 +69,7 @@ def temporary_aliases(named: Container[str] = ()) -> Iterator[tuple[str, Config]
     from django.conf import settings
     from django.core.exceptions import ImproperlyConfigured
 
-    from django_keyspace.aliases import alias_config
+    from django_keyspace.backend.aliases import alias_config
     from django_keyspace.exceptions import ConfigurationError
 
     for alias, entry in settings.CACHES.items():
@@ -117,7 +117,8 @@ def _read(config: Config) -> Records:
 
     if not (config.is_remote or os.path.exists(config.location)):
         return {}
-    last_reads = next(sandbox for sandbox in sandboxes if sandbox.owns(config.location)).last_reads
+    sandbox: Sandbox = next(each for each in sandboxes if each.owns(config.location))
+    last_reads = sandbox.last_reads
     database, version = (config.location, config.database), _version(config)
     if database not in last_reads or last_reads[database][0] != version:
         records: Records = {}

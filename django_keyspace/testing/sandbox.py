@@ -23,10 +23,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from django_keyspace.redirects import live_caches, redirected, sandboxes
+from django_keyspace._utils.redirects import live_caches, redirected, sandboxes
 
 if TYPE_CHECKING:
-    from django_keyspace.conf import Config
+    from django_keyspace.backend.conf import Config
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -218,7 +218,7 @@ def addresses(location: str) -> tuple[Hashable, ...]:
 
 
 def _database_in(location: str) -> int:
-    from django_keyspace.locations import parse_store_location
+    from django_keyspace.protocol.locations import parse_store_location
 
     return parse_store_location(location).database or 0
 
@@ -249,7 +249,7 @@ def aliases_by_address(entries: Entries) -> dict[Hashable, str]:
     The numbers of the databases in use are keys, too: a URL with another number is a location of the test's own.
     """
     from django_keyspace.exceptions import ConfigurationError
-    from django_keyspace.locations import parse_store_location
+    from django_keyspace.protocol.locations import parse_store_location
 
     found: dict[Hashable, str] = {}
     for alias, entry in entries.items():
@@ -281,7 +281,7 @@ def _reattach_caches() -> None:
         return
     from django.conf import settings
 
-    from django_keyspace.aliases import entry_config
+    from django_keyspace.backend.aliases import entry_config
 
     configs = [entry_config(alias) for alias, entry in settings.CACHES.items() if is_ours(entry)]
     options = {config.location: config.store for config in configs if config and config.original is None}

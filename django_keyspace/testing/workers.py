@@ -10,7 +10,7 @@ from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any
 
-from django_keyspace.redirects import sandboxes
+from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.testing.rollback import Records, dump_objects, load_objects
 from django_keyspace.testing.sandbox import Sandbox
 

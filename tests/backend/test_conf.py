@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
+from django_keyspace.backend.conf import OPTIONS, make_config
 from django_keyspace.backend.timeouts import make_deadline, make_expire
-from django_keyspace.conf import OPTIONS, make_config
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
 
 

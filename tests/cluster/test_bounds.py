@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from django_keyspace import node_process
 from django_keyspace.exceptions import (
     InvalidArgument,
     KeyspaceError,
@@ -24,6 +23,7 @@ from django_keyspace.exceptions import (
     UnknownOutcome,
     ValueTooLarge,
 )
+from django_keyspace.node import process as node_process
 from django_keyspace.operations import CHANGES, OPERATIONS, Call, safe_read
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.testing import RunningCluster, running_cluster, running_node

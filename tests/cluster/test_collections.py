@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from django_keyspace import node_process
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import CommandError, NotSupported, ValueTooLarge, WrongType
+from django_keyspace.node import process as node_process
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.testing import running_cluster, running_node

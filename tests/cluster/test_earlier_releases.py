@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace import __version__, node_process
+from django_keyspace import __version__
 from django_keyspace.backend import KeyspaceCache, planner
+from django_keyspace.node import process as node_process
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.upgrading import digests, hand_over, restart, writing

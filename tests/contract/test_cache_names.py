@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.build_form import BUILD_FORM
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, WrongType
 from django_keyspace.status_codes import Status
 from tests.contract.faces import Face

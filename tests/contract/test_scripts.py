@@ -17,8 +17,8 @@ from django_keyspace.exceptions import (
     ScriptTimeout,
     UnknownScript,
 )
+from django_keyspace.scripting import script_call, script_result
 from django_keyspace.store.record import ValueType, unpack_header
-from django_keyspace.store.scripting import script_call, script_result
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 from django_keyspace.testing import RunningCluster, running_cluster
 from tests.certificates import Certificates
 

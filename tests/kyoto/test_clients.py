@@ -214,7 +214,7 @@ def test_zero_seconds_expire_at_the_end_of_this_second(
     at_ms: int, left_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This applies to all calls but ``set`` and its variants, where zero means no expiry."""
-    monkeypatch.setattr("django_keyspace.store.kyoto.expiry.time_ns", lambda: at_ms * 1_000_000 + 7)
+    monkeypatch.setattr("django_keyspace.dialects.kyoto.expiry.time_ns", lambda: at_ms * 1_000_000 + 7)
     assert arguments.expire_of_call(0) == arguments.expire_of_call(0.9) == left_ms
     assert arguments.expire_of_set(0) is None and arguments.expire_of_call(None) is None
 

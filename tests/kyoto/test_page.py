@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from django_keyspace import kyoto
-from django_keyspace.store.kyoto.misc import COMMANDS
+from django_keyspace.dialects.kyoto.misc import COMMANDS
 from tests.contract.engines import Place
 from tests.doc_pages import blocks, codes, read, run_block, table_rows
 

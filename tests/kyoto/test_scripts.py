@@ -1,4 +1,4 @@
-"""Lua functions as kt's clients call them. The sandbox is tested in tests/store/scripting."""
+"""Lua functions as kt's clients call them. The sandbox is tested in tests/scripting."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from django.core.management import call_command
 
 from django_keyspace.checks import check_aliases
 from django_keyspace.management.cluster.alias_locations import copy_lines, location_lines, site_configs
-from django_keyspace.node_process import node_environment
+from django_keyspace.node.process import node_environment
 from django_keyspace.testing import running_node
 
 NODE = "keyspace://127.0.0.1:1"

@@ -17,7 +17,7 @@ from django.core.cache import caches
 from django.core.management import call_command
 from django.test import override_settings
 
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 
 VALUES: dict[str, Any] = {
     "off": False,

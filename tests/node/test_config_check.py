@@ -9,7 +9,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_keyspace import __version__
-from django_keyspace.build_form import BUILD_FORM
+from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.node.__main__ import main
 from django_keyspace.operations import fast_check
 

@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.utils.module_loading import import_string
 
-from django_keyspace.node_process import node_environment
+from django_keyspace.node.process import node_environment
 
 
 def test_the_defaults(settings, tmp_path: Path, capsys) -> None:

@@ -8,9 +8,9 @@ from typing import get_args, get_type_hints
 import pytest
 
 from django_keyspace import operations
+from django_keyspace._utils.build_form import IS_COMPILED
 from django_keyspace.backend import fallbacks, planner
 from django_keyspace.backend.tagging import checking
-from django_keyspace.build_form import IS_COMPILED
 from django_keyspace.client import retries, retry_limits
 from django_keyspace.keyspace import batches
 from django_keyspace.node.server import write_admission

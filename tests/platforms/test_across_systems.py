@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 from django_keyspace.testing import RunningCluster, running_cluster, running_node
 from tests.contract.engines import ELSEWHERE, VALUE_BYTES_MAX
 from tests.doc_pages import ROOT

@@ -14,7 +14,7 @@ import pytest
 from django.core.management import get_commands, load_command_class
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.node_process import free_ports, is_free, node_environment
+from django_keyspace.node.process import free_ports, is_free, node_environment
 from django_keyspace.testing import NodeDidNotStart, running_node
 from tests.management.conftest import run
 from tests.platforms.consoles import console

@@ -47,7 +47,7 @@ def test_the_rule_finds_calls_imports_and_paths() -> None:
 
 @pytest.mark.slow
 def test_no_other_module_depends_on_the_system() -> None:
-    lua_worker = PACKAGE / "store" / "scripting" / "worker.py"  # a program of its own, which cannot import the layer
+    lua_worker = PACKAGE / "scripting" / "worker.py"  # a program of its own, which cannot import the layer
     paths = [path for path in PACKAGE.rglob("*.py") if path.parent != LAYER and path != lua_worker]
     found = {path.name: names for path in paths if (names := unportable_names(path.read_text(encoding="utf-8")))}
     assert len(paths) > 100 and found == {}

@@ -105,7 +105,11 @@ def test_stock_commands_are_silent_and_keep_the_data(tmp_path: Path, has_model: 
 def test_startup_loads_little_of_the_package(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=False, settings="INSTALLED_APPS.remove('shop')")
     code = "import sys, mysite.wsgi, mysite.urls; print(*sys.modules)"
-    assert not {"django_keyspace.conf", "django_keyspace.kv", "django.test"} & set(site.python("-c", code).split())
+    assert not {"django_keyspace.backend", "django_keyspace.kv", "django.test"} & set(site.python("-c", code).split())
+    code = "import sys, mysite.wsgi; from django.core.cache import cache; cache.set('a', 1); cache.get('a'); print(*sys.modules)"
+    rooms = {name.split(".")[1] for name in site.python("-c", code).split() if name.startswith("django_keyspace.")}
+    assert "store" in rooms
+    assert not rooms & {"dialects", "scripting", "node", "kv"}
 
 
 def test_a_shell_that_uses_djangos_test_tools_keeps_the_sites_store(seeded: Site) -> None:

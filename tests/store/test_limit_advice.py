@@ -7,8 +7,8 @@ import pytest
 
 from django_keyspace.exceptions import ValueTooLarge
 from django_keyspace.operations import Limits, check_call
+from django_keyspace.scripting import script_call
 from django_keyspace.store.errors import explain
-from django_keyspace.store.scripting import script_call
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from django_keyspace._platform import call_with_signals_blocked
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread
 
 pytestmark = pytest.mark.skipif(not hasattr(signal, "pthread_sigmask"), reason="Windows has no signal masks")
 

@@ -10,11 +10,11 @@ import sys
 import pytest
 
 from django_keyspace._platform import wiped_on_fork
-from django_keyspace._utils.process_id import make_process_id, process_id
+from django_keyspace._platform.process_id import make_process_id, process_id
 
 FORKS = """
 import ctypes, os
-from django_keyspace._utils.process_id import process_id
+from django_keyspace._platform.process_id import process_id
 
 def is_known():
     return [process_id() == os.getpid() for _ in range(2)]

@@ -16,6 +16,21 @@ from django_keyspace.backend.django_redis.client import EncodedItem
 from django_keyspace.backend.django_redis.errors import as_redis_error
 from django_keyspace.client import own_writes
 from django_keyspace.client.embedded import EmbeddedEngine
+from django_keyspace.dialects.redis.blocking import Waiter
+from django_keyspace.dialects.redis.errors import error_reply
+from django_keyspace.dialects.redis.isolation import RedisDatabase
+from django_keyspace.dialects.redis.protocol import (
+    NULL_ARRAY,
+    ErrorReply,
+    MapReply,
+    Request,
+    Status,
+    Verbatim,
+    flattened,
+)
+from django_keyspace.dialects.redis.scripts import LIBRARY
+from django_keyspace.dialects.redis.session import SUBSCRIPTIONS, Listener, Session
+from django_keyspace.dialects.redis.table import Context
 from django_keyspace.exceptions import (
     AuthenticationFailed,
     KeyspaceError,
@@ -30,15 +45,8 @@ from django_keyspace.exceptions import (
 from django_keyspace.operations import BLOCKS, RUNS, WRITES, Call, Limits, check_call, safe_read
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps, run_steps
+from django_keyspace.scripting import ScriptRunner
 from django_keyspace.store.collections.words import score_text
-from django_keyspace.store.redis.blocking import Waiter
-from django_keyspace.store.redis.errors import error_reply
-from django_keyspace.store.redis.isolation import RedisDatabase
-from django_keyspace.store.redis.protocol import NULL_ARRAY, ErrorReply, MapReply, Request, Status, Verbatim, flattened
-from django_keyspace.store.redis.scripts import LIBRARY
-from django_keyspace.store.redis.session import SUBSCRIPTIONS, Listener, Session
-from django_keyspace.store.redis.table import Context
-from django_keyspace.store.scripting import ScriptRunner
 from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:

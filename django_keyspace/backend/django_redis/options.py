@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from django.conf import settings
 
+from django_keyspace.backend.conf import OPTIONS
 from django_keyspace.backend.django_redis.client import ENCODING_OPTIONS
-from django_keyspace.conf import OPTIONS
-from django_keyspace.foreign_options import restore_case, translate
-from django_keyspace.locations import parse_store_location
+from django_keyspace.backend.foreign_options import restore_case, translate
+from django_keyspace.protocol.locations import parse_store_location
 
 logger = logging.getLogger("django_keyspace.conf")
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any, Final
 
+from django_keyspace.backend.conf import REQUEST
 from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations
-from django_keyspace.conf import REQUEST
 from django_keyspace.operations import WRITES, Call, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import TYPE_AT

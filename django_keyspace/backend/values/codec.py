@@ -36,11 +36,11 @@ from django.core.signals import setting_changed
 from django_keyspace._utils.checksum import crc32
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.backend.tagging.computations import accept_hit
 from django_keyspace.backend.values.codec_errors import CannotPickle
 from django_keyspace.backend.values.codec_errors import Unreadable as Unreadable
 from django_keyspace.backend.values.read_cache import Address, Payload, clear_read_caches, shared_read_cache
-from django_keyspace.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.collections import size_of

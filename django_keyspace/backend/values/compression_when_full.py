@@ -6,7 +6,7 @@ import contextlib
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ import weakref
 
 from django.db import connections
 
+from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend.tagging.transactions import first_commit_hook, on_commit_first, open_savepoints
-from django_keyspace.redirects import sandboxes
 
 logger = logging.getLogger("django_keyspace.kv")
 

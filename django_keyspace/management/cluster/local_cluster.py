@@ -17,7 +17,7 @@ from django_keyspace._platform.features import require_cluster_members
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.cluster.diagnosis import Answers, why_no_leader
 from django_keyspace.management.cluster.node_client import NodeGroup, ask_all, endpoint_of
-from django_keyspace.node_process import (
+from django_keyspace.node.process import (
     STOP_TIMEOUT_S,
     NodeProcess,
     free_ports,

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import alias_config, keyspace_aliases
+from django_keyspace.backend.aliases import alias_config, keyspace_aliases
+from django_keyspace.backend.conf import Config
 from django_keyspace.client.remote import ask_node
-from django_keyspace.conf import Config
 from django_keyspace.exceptions import (
     ConfigurationError,
     KeyspaceError,
@@ -23,9 +23,9 @@ from django_keyspace.exceptions import (
     NotLeader,
     NotSupported,
 )
-from django_keyspace.locations import parse_store_location
 from django_keyspace.management.cluster.diagnosis import Answer, Answers, why_no_leader
 from django_keyspace.protocol.addresses import Endpoint, parse_location
+from django_keyspace.protocol.locations import parse_store_location
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.protocol.shared_secret import find_secret
 

@@ -7,7 +7,7 @@ from typing import Any
 from django.apps import apps
 from django.core.management import CommandError
 
-from django_keyspace.aliases import defined_models
+from django_keyspace.backend.aliases import defined_models
 from django_keyspace.management.shadowing import shadowed
 
 

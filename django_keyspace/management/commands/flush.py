@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_keyspace.aliases import defined_models
+from django_keyspace.backend.aliases import defined_models
 from django_keyspace.management.shadowing import shadowed
 
 

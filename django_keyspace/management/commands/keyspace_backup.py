@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.progress import Progress

@@ -11,7 +11,6 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.locations import parse_store_location
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.node_client import add_security_arguments
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
@@ -27,6 +26,7 @@ from django_keyspace.management.transfer.copy_plan import (
     without_bystanders,
 )
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
+from django_keyspace.protocol.locations import parse_store_location
 
 
 class Command(KeyspaceCommand):

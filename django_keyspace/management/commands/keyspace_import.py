@@ -11,10 +11,9 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 
 from django_keyspace._utils.quoting import printable, without_passwords
-from django_keyspace.aliases import keyspace_cache
 from django_keyspace.backend import DjangoRedisCache
+from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.locations import holds_store, parse_store_location
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.importers.site import SiteImporter, SiteKeys, is_read_by_site
 from django_keyspace.management.importers.sources import Page, RedisSource, Source, open_source
@@ -24,6 +23,7 @@ from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.protocol.addresses import is_remote
+from django_keyspace.protocol.locations import holds_store, parse_store_location
 
 _FLAGS: Final = {
     "strip": "--strip",

@@ -6,7 +6,7 @@ from argparse import ArgumentParser
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.node_client import add_security_arguments

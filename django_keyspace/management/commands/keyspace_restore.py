@@ -12,10 +12,9 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, UncleanStore
-from django_keyspace.locations import find_folder
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.progress import Progress
@@ -43,6 +42,7 @@ from django_keyspace.management.transfer.restore import (
 )
 from django_keyspace.node.config import format_address, parse_listen
 from django_keyspace.node.suggested_commands import NODE_MODULE, adding_command
+from django_keyspace.protocol.locations import find_folder
 from django_keyspace.protocol.security import is_loopback
 
 _OVERWRITES = "Keys that are in the backup will be overwritten; the others stay."

@@ -7,11 +7,11 @@ from argparse import ArgumentParser
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from django_keyspace.aliases import valid_configs
-from django_keyspace.locations import find_folder
+from django_keyspace.backend.aliases import valid_configs
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import counted
 from django_keyspace.node.data_folder import STORE_FOLDER
+from django_keyspace.protocol.locations import find_folder
 from django_keyspace.store.files.salvage import Report, salvage
 
 

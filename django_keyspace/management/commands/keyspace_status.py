@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import keyspace_aliases
+from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.diagnosis import ETCD, Answer, Answers, lag_of, warnings_of, why_no_leader

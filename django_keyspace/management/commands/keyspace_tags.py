@@ -6,7 +6,7 @@ from argparse import ArgumentParser
 
 from django.core.management.base import CommandError
 
-from django_keyspace.aliases import alias_config, keyspace_aliases
+from django_keyspace.backend.aliases import alias_config, keyspace_aliases
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand, Options

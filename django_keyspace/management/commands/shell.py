@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_keyspace.aliases import defined_models
+from django_keyspace.backend.aliases import defined_models
 from django_keyspace.management.shadowing import shadowed
 
 

@@ -24,7 +24,7 @@ from django_keyspace.management.importers.base import (
     address_of,
     database_of,
 )
-from django_keyspace.store.kyoto.expiry import NEVER_S
+from django_keyspace.protocol.kyoto_report import NEVER_S
 
 PORT: Final = 1978
 _KYOTO_GET_BULK: Final = b"\xba"

@@ -13,8 +13,8 @@ from typing import Final
 from django.conf import settings
 from django.core.cache.backends.base import default_key_func
 
-from django_keyspace.aliases import keyspace_cache, valid_configs
 from django_keyspace.backend import DjangoRedisCache
+from django_keyspace.backend.aliases import keyspace_cache, valid_configs
 from django_keyspace.management.importers.base import Page, Row
 from django_keyspace.management.importers.values import SESSION_KEY, is_packed_pickle, lacks_decompressor
 from django_keyspace.management.importers.writer import Importer, ImportOptions, Tally

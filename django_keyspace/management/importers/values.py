@@ -20,8 +20,8 @@ from typing import Any, Final
 
 import msgpack
 
+from django_keyspace.backend.conf import Config
 from django_keyspace.backend.values.codec import Codec, Unreadable
-from django_keyspace.conf import Config
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.management.importers.base import Row
 from django_keyspace.operations import INT64_MAX, INT64_MIN

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from django_keyspace.aliases import alias_config, keyspace_cache
+from django_keyspace.backend.aliases import alias_config, keyspace_cache
 from django_keyspace.backend.values.codec import signing_key_index
 from django_keyspace.exceptions import ConfigurationError, NotSupported
 from django_keyspace.management.output.tables import counted

@@ -11,13 +11,13 @@ from operator import itemgetter
 from struct import pack, unpack
 from typing import Final
 
+from django_keyspace.dialects.kyoto import records
+from django_keyspace.dialects.kyoto.expiry import expire_of, expires_s
+from django_keyspace.dialects.kyoto.records import Encoding
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.kyoto.feeding import Budget, Reading, Request
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.kyoto import records
-from django_keyspace.store.kyoto.expiry import expire_of, expires_s
-from django_keyspace.store.kyoto.records import Encoding
-from django_keyspace.store.scripting import script_call, script_result
+from django_keyspace.scripting import script_call, script_result
 
 ERROR: Final = b"\xbf"
 PLAY_SCRIPT, SET_BULK, REMOVE_BULK, GET_BULK = b"\xb4", b"\xb8", b"\xb9", b"\xba"

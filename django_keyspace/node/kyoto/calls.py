@@ -9,6 +9,10 @@ from collections.abc import Callable, Sequence
 from math import isfinite
 from typing import Final, TypeVar
 
+from django_keyspace.dialects.kyoto import records
+from django_keyspace.dialects.kyoto.cursor import CursorState
+from django_keyspace.dialects.kyoto.expiry import expire_of, expires_s
+from django_keyspace.dialects.kyoto.records import Encoding, Refused
 from django_keyspace.exceptions import InvalidArgument, Overloaded
 from django_keyspace.node.kyoto.binary import run_script
 from django_keyspace.node.kyoto.http import Pairs
@@ -17,10 +21,7 @@ from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.kyoto import records
-from django_keyspace.store.kyoto.cursor import CursorState
-from django_keyspace.store.kyoto.expiry import NEVER_S, expire_of, expires_s
-from django_keyspace.store.kyoto.records import Encoding, Refused
+from django_keyspace.protocol.kyoto_report import NEVER_S
 
 T = TypeVar("T")
 Cursors = dict[bytes, CursorState]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from django_keyspace.dialects.kyoto.records import Refused
 from django_keyspace.exceptions import (
     InvalidArgument,
     KeyspaceError,
@@ -25,7 +26,6 @@ from django_keyspace.node.kyoto.feeding import Budget, Feeder, Reading, Request,
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.operations import Limits
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.kyoto.records import Refused
 
 _RPC: Final = "/rpc/"
 _ENCODED: Final = 3

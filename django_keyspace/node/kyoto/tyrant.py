@@ -7,6 +7,9 @@ from math import modf
 from struct import calcsize, pack, unpack
 from typing import Final
 
+from django_keyspace.dialects.kyoto import records
+from django_keyspace.dialects.kyoto.misc import MiscCommands
+from django_keyspace.dialects.kyoto.records import Encoding, Refused
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.kyoto.feeding import Budget, Feeder, Reading, Request
 from django_keyspace.node.server.interfaces import Service
@@ -15,10 +18,7 @@ from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.kyoto import records
-from django_keyspace.store.kyoto.misc import MiscCommands
-from django_keyspace.store.kyoto.records import Encoding, Refused
-from django_keyspace.store.scripting import script_call, script_result
+from django_keyspace.scripting import script_call, script_result
 
 MAGIC: Final = 0xC8
 OK, FAILED = b"\0", b"\1"

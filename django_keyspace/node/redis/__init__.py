@@ -1,1 +1,1 @@
-"""Serves Redis clients. The commands are in ``store/redis/``."""
+"""Serves Redis clients. The commands are in ``dialects/redis/``."""

@@ -9,6 +9,11 @@ from functools import partial
 from time import perf_counter
 from typing import Any, Final
 
+from django_keyspace.dialects.redis.blocking import COMMAND_NAMES, Waiter
+from django_keyspace.dialects.redis.errors import error_reply
+from django_keyspace.dialects.redis.protocol import ErrorReply, Request, RequestReader, encode, encode_in_parts
+from django_keyspace.dialects.redis.session import Listener, Session
+from django_keyspace.dialects.redis.table import Context
 from django_keyspace.exceptions import KeyspaceError, Overloaded, ProtocolError
 from django_keyspace.node.server.base_connection import HANDSHAKE_TIMEOUT_S, BaseConnection
 from django_keyspace.node.server.foreign_calls import StepRunner
@@ -16,11 +21,6 @@ from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import ClientHello
-from django_keyspace.store.redis.blocking import COMMAND_NAMES, Waiter
-from django_keyspace.store.redis.errors import error_reply
-from django_keyspace.store.redis.protocol import ErrorReply, Request, RequestReader, encode, encode_in_parts
-from django_keyspace.store.redis.session import Listener, Session
-from django_keyspace.store.redis.table import Context
 
 _OVERLAPPING: Final = ("read", "write")
 """Kinds of commands that may be in flight together with others of the same kind."""

@@ -14,19 +14,19 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from functools import partial
 from typing import Any, Final
 
+from django_keyspace.dialects.redis.isolation import RedisDatabase
+from django_keyspace.dialects.redis.scripts import LIBRARY
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoConnection, NoSpace, UnknownOutcome
 from django_keyspace.node.commit_log import ReplicatedLog, View
 from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.write_queue import GROUP_BYTES_MAX, Done
 from django_keyspace.operations import Call, expands, is_retry, may_take_long, unwrap_once
+from django_keyspace.scripting import ScriptRunner, Source, read_sources, script_call
+from django_keyspace.scripting.threads import ScriptThreads, threads
 from django_keyspace.store import Store
 from django_keyspace.store.costs import Estimate
-from django_keyspace.store.redis.isolation import RedisDatabase
-from django_keyspace.store.redis.scripts import LIBRARY
 from django_keyspace.store.retention.capacity import incoming_bytes
 from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries
-from django_keyspace.store.scripting import ScriptRunner, Source, read_sources, script_call
-from django_keyspace.store.scripting.threads import ScriptThreads, threads
 
 logger = logging.getLogger("django_keyspace.node")
 

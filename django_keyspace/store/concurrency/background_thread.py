@@ -12,7 +12,7 @@ import time
 from typing import Final
 
 from django_keyspace._platform import thread_exists
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.store.clock import steady_s
 
 _EXIT_WAIT_S: Final = 1.0

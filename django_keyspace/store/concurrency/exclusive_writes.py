@@ -4,13 +4,26 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, Protocol
 
 from django_keyspace.operations import Call
 
 if TYPE_CHECKING:
     from django_keyspace.store.concurrency.locking import WriterLock
     from django_keyspace.store.store import Store
+
+WriteMany = Callable[[Sequence[Call]], list[Any]]
+
+
+class Orderer(Protocol):
+    """Commits the writes of a script, or of a long deletion: a store, or a node's log."""
+
+    def write_many(self, calls: Sequence[Call]) -> list[Any]:
+        """Apply operations in one transaction. Returns the result or the :class:`KeyspaceError` of each."""
+
+    def exclusive(self, wait_s: float) -> AbstractContextManager[WriteMany]:
+        """Block other writers within a ``with`` block, which gets a replacement for :meth:`write_many`."""
 
 
 class ExclusiveWrites:

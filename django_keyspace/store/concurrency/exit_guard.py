@@ -17,9 +17,9 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread
+from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.redirects import sandboxes
 
 if TYPE_CHECKING:
     from django_keyspace.store.store import Store

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread
 
 T = TypeVar("T")
 

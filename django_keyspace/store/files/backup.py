@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import lmdb
 
 from django_keyspace._platform import Channel
-from django_keyspace._utils.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError, StorageError
 from django_keyspace.store.errors import explain
 

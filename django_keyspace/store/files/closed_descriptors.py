@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from django_keyspace._platform import duplicate_above
-from django_keyspace._utils.file_identity import Identity as Identity
-from django_keyspace._utils.file_identity import identity_of as identity_of
+from django_keyspace._platform.file_identity import Identity as Identity
+from django_keyspace._platform.file_identity import identity_of as identity_of
 
 _DESCRIPTORS_CHECKED: Final = 256
 

@@ -9,8 +9,8 @@ from django_keyspace.store.record import Flag, flags_and_bucket
 from django_keyspace.store.retention import expiry_by_name
 
 if TYPE_CHECKING:
+    from django_keyspace.store.concurrency.exclusive_writes import Orderer
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.scripting.runner import Orderer
     from django_keyspace.store.store import Store
 
 SLICE_RECORDS: Final = 1000

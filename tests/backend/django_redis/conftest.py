@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from django_keyspace.backend import DjangoRedisCache
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 from tests.contract.conftest import long_lived, place, runner  # noqa: F401
 from tests.waiting import await_condition
 

@@ -14,7 +14,7 @@ from redis.exceptions import LockError, LockNotOwnedError
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import LockLost, NotANumber, NotSupported
-from django_keyspace.node_process import node_environment
+from django_keyspace.node.process import node_environment
 from django_keyspace.testing import running_node
 from tests.waiting import await_condition
 

@@ -10,11 +10,11 @@ import pytest
 from django.core.checks import run_checks
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend.conf import make_config
 from django_keyspace.backend.settings import native_options
 from django_keyspace.cache import cache, get_cache
-from django_keyspace.conf import make_config
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node_process import PACKAGE_ROOT
+from django_keyspace.node.process import PACKAGE_ROOT
 from django_keyspace.testing import running_node
 
 BACKEND = "django_keyspace.backend.DjangoRedisCache"

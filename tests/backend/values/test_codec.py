@@ -22,9 +22,9 @@ from django.utils.safestring import SafeString, mark_safe
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from django_keyspace.backend.conf import make_config
 from django_keyspace.backend.values import codec as codec_module
 from django_keyspace.backend.values.codec import Codec, Unreadable
-from django_keyspace.conf import make_config
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, ValueTooLarge
 from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, inflate, pack_header
 

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 from tests.node.etcd.servers import RealEtcd
 
 from .wires import Wires

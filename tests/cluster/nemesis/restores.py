@@ -11,7 +11,7 @@ from pathlib import Path
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.exit_codes import EXIT_CONFIGURATION
-from django_keyspace.node_process import node_environment
+from django_keyspace.node.process import node_environment
 from django_keyspace.testing.cluster import await_found
 
 from .scene import TROUBLE_TIMEOUT_S, Scene

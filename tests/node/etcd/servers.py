@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.node.etcd.options import EtcdOptions
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 from tests.certificates import Certificates
 
 needs_etcd = pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed (Debian: etcd-server)")

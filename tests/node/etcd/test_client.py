@@ -15,7 +15,7 @@ import pytest
 from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.interfaces import Compare, Done, Etcd, EtcdError, EtcdUnknown, Events, Put, Read
 from django_keyspace.node.etcd.options import EtcdOptions
-from django_keyspace.node_process import free_ports
+from django_keyspace.node.process import free_ports
 from tests.certificates import Certificates
 from tests.node.etcd.conftest import Heard, ask
 from tests.node.etcd.servers import RealEtcd, needs_etcd

@@ -11,7 +11,7 @@ from django.core.management import CommandError, call_command
 
 from django_keyspace.management.cluster.diagnosis import why_no_leader
 from django_keyspace.management.cluster.health import Health, health_of_nodes
-from django_keyspace.node_process import RunningNode
+from django_keyspace.node.process import RunningNode
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
 from tests.management.fakes import answers_of, member, status
 from tests.node.etcd.fleet import Fleet

@@ -20,7 +20,7 @@ from django_keyspace.exceptions import ConfigurationError, TransportError
 from django_keyspace.node.cli import config_from
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.config_check import check
-from django_keyspace.node_process import NodeDidNotStart, RunningNode, free_ports
+from django_keyspace.node.process import NodeDidNotStart, RunningNode, free_ports
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import ask_node, await_found
 from tests.certificates import Certificates

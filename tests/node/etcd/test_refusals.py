@@ -11,7 +11,7 @@ import pytest
 from django_keyspace.exceptions import LeadershipLost, StorageError
 from django_keyspace.node.etcd import pruning
 from django_keyspace.node.etcd.interfaces import EtcdUnknown
-from django_keyspace.node_process import NodeDidNotStart
+from django_keyspace.node.process import NodeDidNotStart
 from django_keyspace.testing.cluster import await_found, running_cluster
 from tests.node.etcd.fleet import Client, Fleet
 from tests.node.etcd.servers import RealEtcd, needs_etcd

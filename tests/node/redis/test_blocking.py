@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.dialects.redis.session import Listener, Session
+from django_keyspace.dialects.redis.table import Context
 from django_keyspace.node.server.base_connection import IN_FLIGHT_TIMEOUT_S
 from django_keyspace.operations import WRITES, Limits
 from django_keyspace.operations.steps import run_steps
-from django_keyspace.store.redis.session import Listener, Session
-from django_keyspace.store.redis.table import Context
 from django_keyspace.testing import RunningNode, running_node
 from tests.node.redis.helpers import address_of
 from tests.node.redis.test_differential import Client, alone, in_transaction, pipelined, real  # noqa: F401

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.dialects.redis import blocking
+from django_keyspace.dialects.redis.commands import COMMANDS
 from django_keyspace.operations import collections
-from django_keyspace.store.redis import blocking
-from django_keyspace.store.redis.commands import COMMANDS
 from django_keyspace.testing import running_cluster, running_node
 from tests.node.redis.helpers import address_of
 

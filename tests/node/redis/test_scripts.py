@@ -10,12 +10,12 @@ from socket import create_connection
 
 import pytest
 
+from django_keyspace.dialects.redis.protocol import ErrorReply
+from django_keyspace.dialects.redis.session import Listener, Session
+from django_keyspace.dialects.redis.table import Context
 from django_keyspace.exceptions import UnknownScript
 from django_keyspace.operations import Limits
 from django_keyspace.operations.steps import run_steps
-from django_keyspace.store.redis.protocol import ErrorReply
-from django_keyspace.store.redis.session import Listener, Session
-from django_keyspace.store.redis.table import Context
 from django_keyspace.testing import running_node
 from tests.node.redis.helpers import address_of
 from tests.node.redis.test_differential import DUMP, Client, outcome, pipelined, real  # noqa: F401

@@ -1,0 +1,84 @@
+"""Decides which aliases of ``CACHES`` use this package: those whose backend is ``KeyspaceCache`` or a subclass."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Mapping
+from typing import Any, cast
+
+from django.conf import settings
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.conf import Config, make_config
+from django_keyspace.backend.settings import native_options
+from django_keyspace.exceptions import ConfigurationError
+
+
+def is_keyspace_entry(entry: Mapping[str, Any]) -> bool:
+    """Return True if an entry of ``CACHES`` names ``KeyspaceCache`` or a subclass."""
+    try:
+        backend = import_string(entry.get("BACKEND", ""))
+    except Exception:  # Django reports it when the alias is used; a backend may import only in production
+        return False
+    return isinstance(backend, type) and issubclass(backend, KeyspaceCache)
+
+
+def keyspace_aliases() -> list[str]:
+    """Return the aliases that use this package, in the order of ``CACHES``."""
+    return [alias for alias, entry in settings.CACHES.items() if is_keyspace_entry(entry)]
+
+
+def keyspace_cache(alias: str) -> KeyspaceCache:
+    """Return the cache of an alias. Opens no file and no connection.
+
+    Raises:
+        ConfigurationError: the alias does not exist, has another backend, or has invalid settings.
+    """
+    entry = settings.CACHES.get(alias)
+    if entry is not None and is_keyspace_entry(entry):
+        return cast(KeyspaceCache, caches[alias])
+    if entry is None:
+        problem = f"There is no alias {alias!r} in CACHES."
+    else:
+        problem = f"The alias {alias!r} uses {entry.get('BACKEND')}, which is not a KeyspaceCache."
+    choices = ", ".join(map(repr, keyspace_aliases()))
+    remedy = f"Choose from: {choices}." if choices else "No alias uses django_keyspace.backend.KeyspaceCache."
+    raise ConfigurationError(f"{problem} {remedy}")
+
+
+def alias_config(alias: str) -> Config:
+    """Return the validated settings of an alias, including those that a subclass supplies in its ``__init__``.
+
+    Raises:
+        ConfigurationError: see :func:`keyspace_cache`.
+    """
+    return keyspace_cache(alias)._alias_state.config
+
+
+def valid_configs() -> dict[str, Config]:
+    """Return :func:`alias_config` for each alias of this package, except those with invalid settings."""
+    configs = {}
+    for alias in keyspace_aliases():
+        # The system checks report invalid settings.
+        with contextlib.suppress(ConfigurationError, ImproperlyConfigured, ImportError):
+            configs[alias] = alias_config(alias)
+    return configs
+
+
+def defined_models() -> list[Any]:
+    """Return the site's key-value models, without importing their package on a site that has none."""
+    registry = sys.modules.get("django_keyspace.kv.registry")
+    return [] if registry is None else list(registry.get_models())
+
+
+def entry_config(alias: str) -> Config | None:
+    """Return the settings in an alias's entry without creating its cache, or None if they are invalid."""
+    entry: Mapping[str, Any] = settings.CACHES[alias]
+    try:
+        return make_config(entry.get("LOCATION", ""), native_options(entry))
+    except (ConfigurationError, ImproperlyConfigured, ImportError):
+        return None

@@ -1,0 +1,338 @@
+"""``BorrowedNames``: the cache's methods for code that was written for django-redis, Scalien Keyspace or kt.
+
+Each docstring names the method that new code should prefer.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+import django
+from django.core.cache.backends.base import DEFAULT_TIMEOUT
+
+import django_keyspace
+from django_keyspace._utils.build_form import BUILD_FORM
+from django_keyspace._utils.units import checked_integer
+from django_keyspace.backend.alias import AliasState
+from django_keyspace.backend.arguments import checked_limit, search_word
+from django_keyspace.backend.keys import KeyMethods
+from django_keyspace.backend.timeouts import Timeout, duration_ms
+from django_keyspace.backend.twins import twins
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError
+from django_keyspace.operations import KEY_BYTES_MAX, Expire, ops, searches
+from django_keyspace.operations.steps import R, Steppable, Steps
+from django_keyspace.status_codes import status_of_answer
+
+_DISTANCE_DEFAULT: Final = 1
+
+
+class BorrowedNames(KeyMethods, Steppable):
+    """A base class of ``KeyspaceCache``, which supplies the attributes below."""
+
+    _alias_state: AliasState
+    _database: int
+    _expire: Callable[..., Expire]
+    _deadline: Callable[..., Expire]
+    _get: Callable[..., Steps[Any]]
+    _set: Callable[..., Steps[bool]]
+    _set_many: Callable[..., Steps[list[Any]]]
+    _cas: Callable[..., Steps[bool]]
+    _list_keys: Callable[..., Steps[list[str]]]
+    _list_key_values: Callable[..., Steps[dict[str, Any]]]
+    _count: Callable[..., Steps[int]]
+    _status: Callable[..., Steps[dict[str, Any]]]
+    iter_keys: Callable[..., Iterator[str]]
+    aiter_keys: Callable[..., AsyncIterator[str]]
+
+    # ------------------------------------------------------------------------------------------- names from django-redis
+
+    def _expire_key(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
+        """Set a key's timeout. Returns True if the key exists. Prefer :meth:`touch`."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
+
+    expire, aexpire = twins(_expire_key)
+
+    def _pexpire(self, key: Any, timeout: int | timedelta | None, version: Any = None) -> Steps[bool]:
+        """Set the timeout of a key, in milliseconds. Returns True if the key exists. Prefer :meth:`touch`."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(duration_ms(timeout))))
+
+    pexpire, apexpire = twins(_pexpire)
+
+    def _persist(self, key: Any, version: Any = None) -> Steps[bool]:
+        """Remove a key's timeout. Returns True if the key exists. Prefer :meth:`touch`."""
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(None)))
+
+    persist, apersist = twins(_persist)
+
+    def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
+        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists.
+
+        Prefer :meth:`expire_at`.
+        """
+        moment = when / 1000 if type(when) is int else when
+        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(moment)))
+
+    pexpire_at, apexpire_at = twins(_pexpire_at)
+
+    def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
+        """Return the whole milliseconds left: None without expiry, 0 for a missing key. Prefer :meth:`ttl`."""
+        left_ms = yield from ops.ttl(self._database, self._key(key, version))
+        return 0 if left_ms is None else None if left_ms < 0 else left_ms
+
+    pttl, apttl = twins(_pttl)
+
+    def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
+        """Return the keys that match a glob pattern, in byte order. Prefer :meth:`iter_keys`."""
+        return list(self.iter_keys(pattern, version))
+
+    async def akeys(self, pattern: str = "*", version: Any = None) -> list[str]:
+        """Async version of :meth:`keys`."""
+        return [key async for key in self.aiter_keys(pattern, version)]
+
+    # ------------------------------------------------------------------------------------------- names from Keyspace
+
+    def _test_and_set(
+        self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
+    ) -> Steps[Any]:
+        """Compare and swap. Returns the new value if it was stored, otherwise None. Prefer :meth:`cas`."""
+        return value if (yield from self._cas(key, test, value, timeout, version)) else None
+
+    test_and_set, atest_and_set = twins(_test_and_set)
+
+    def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
+        """Set an expiry on the key itself, for present and future values. Returns True.
+
+        It stays when the value is overwritten, deleted or renamed, until :meth:`remove_expiry`. If the value has a timeout
+        too, the earlier one counts.
+
+        Prefer :meth:`touch`.
+        """
+        expiry = self._expire(timeout)
+        if expiry is None:
+            raise InvalidArgument("set_expiry() needs a timeout, not None. Nothing was changed. Use remove_expiry().")
+        return (yield from ops.set_expiry(self._database, self._key(key, version), expiry))
+
+    set_expiry, aset_expiry = twins(_set_expiry)
+
+    def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
+        """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0.
+
+        Prefer :meth:`touch` to ``set_expiry``; it does not remove such an expiry.
+        """
+        return (yield from ops.remove_expiry(self._database, self._key(key, version)))
+
+    remove_expiry, aremove_expiry = twins(_remove_expiry)
+
+    def _clear_expiries(self) -> Steps[int]:
+        """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number.
+
+        Prefer :meth:`touch` to ``set_expiry``; it does not remove such an expiry.
+        """
+        return (yield from ops.clear_expiries(self._database))
+
+    clear_expiries, aclear_expiries = twins(_clear_expiries)
+
+    def _with_dirty_reads(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
+        """Run steps with dirty reads, which any node may answer."""
+        state = self._alias_state
+        try:
+            call = next(steps)
+            while True:
+                try:
+                    answer, index, age_ms, node = yield from ops.at("dirty", 0, max_staleness_ms, call)
+                except KeyspaceError as error:
+                    call = steps.throw(error)
+                    continue
+                if age_ms is None:  # an outage was already recorded as a miss, or this call is part of a batch
+                    state.last_read.set(None)
+                else:
+                    state.last_read.set((node, index, age_ms))
+                    state.last_status.set(status_of_answer(answer))
+                call = steps.send(answer)
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+
+    def _dirty_get(
+        self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
+    ) -> Steps[Any]:
+        """Like ``get``, but may be stale.
+
+        Prefer :meth:`get`.
+
+        Arguments:
+            max_staleness_ms: the maximum age of the answer; None for no limit.
+        Raises:
+            TooStale: no node is fresh enough.
+        """
+        return (yield from self._with_dirty_reads(self._get(key, default, version), max_staleness_ms))
+
+    dirty_get, adirty_get = twins(_dirty_get)
+
+    def _dirty_list_keys(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[list[str]]:
+        """List keys, which may be stale. Prefer :meth:`list_keys`."""
+        steps = self._list_keys(prefix, start_key, count, skip, forward, version)
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
+
+    dirty_list_keys, adirty_list_keys = twins(_dirty_list_keys)
+
+    def _dirty_list_key_values(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[dict[str, Any]]:
+        """List keys and values, which may be stale. Prefer :meth:`list_key_values`."""
+        steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
+
+    dirty_list_key_values, adirty_list_key_values = twins(_dirty_list_key_values)
+    dirty_list_keyvalues, adirty_list_keyvalues = dirty_list_key_values, adirty_list_key_values
+
+    def _dirty_count(
+        self,
+        prefix: str = "",
+        start_key: str = "",
+        count: int = 0,
+        skip: bool = False,
+        forward: bool = True,
+        version: Any = None,
+        *,
+        max_staleness_ms: int | None = None,
+    ) -> Steps[int]:
+        """Count keys; the number may be stale. Prefer :meth:`count`."""
+        steps = self._count(prefix, start_key, count, skip, forward, version)
+        return (yield from self._with_dirty_reads(steps, max_staleness_ms))
+
+    dirty_count, adirty_count = twins(_dirty_count)
+
+    # ------------------------------------------------------------------------------------------- names from kt
+
+    def _set_bulk(self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[int]:
+        """Store many values atomically. Returns their number. Prefer :meth:`set_many`."""
+        return len(data) - len((yield from self._set_many(data, timeout, version)))
+
+    set_bulk, aset_bulk = twins(_set_bulk)
+
+    def _remove_bulk(self, keys: Iterable[Any], version: Any = None) -> Steps[int]:
+        """Delete many keys atomically. Returns how many existed. Prefer :meth:`delete_many`."""
+        full = list(self._keys(keys, version))
+        return (yield from ops.delete_many(self._database, full)) if full else 0
+
+    remove_bulk, aremove_bulk = twins(_remove_bulk)
+
+    def _replace(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
+        """Store a value if the key exists. Returns True if it was stored. Prefer :meth:`set` with ``xx``."""
+        return (yield from self._set(key, value, timeout, version, xx=True))
+
+    replace, areplace = twins(_replace)
+
+    def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
+        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all if that is None or negative.
+
+        Prefer :meth:`list_keys`.
+        """
+        limit = checked_limit(max_keys)
+        if limit == 0:
+            self._prefix_key(prefix, version)
+            return []
+        return (yield from self._list_keys(prefix, count=max(limit or 0, 0), version=version))
+
+    match_prefix, amatch_prefix = twins(_match_prefix)
+
+    def _match_regex(self, pattern: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
+        """Return the keys in which a regular expression matches, in byte order.
+
+        Prefer :meth:`iter_keys`, if a pattern is enough.
+
+        Arguments:
+            pattern: in RE2's syntax, which matches in linear time. It is case-sensitive and may match anywhere in a
+                key; ``^`` and ``$`` anchor it. If it begins with ``^`` and a literal, only keys with that prefix are
+                read.
+            max_keys: the most keys to return; None for all.
+        Raises:
+            InvalidArgument: the pattern is invalid, or compiles to too many instructions.
+            NotSupported: the extra ``search`` is not installed on the store's host.
+        """
+        prefix = self._prefix_key("", version)
+        keys = yield from searches.match_regex(
+            self._database, prefix, search_word("pattern", pattern), checked_limit(max_keys)
+        )
+        return list(map(self._key_reverser(version), keys))
+
+    match_regex, amatch_regex = twins(_match_regex)
+
+    def _match_similar(
+        self, origin: str, distance: int | None = None, max_keys: int | None = None, version: Any = None
+    ) -> Steps[list[str]]:
+        """Return the keys within an edit distance of ``origin``, the nearest first, then in byte order.
+
+        Prefer :meth:`iter_keys`, if a pattern is enough.
+
+        Arguments:
+            distance: how many insertions, deletions and substitutions of a character there may be; None means 1.
+            max_keys: the most keys to return; None for all.
+        Raises:
+            NotSupported: the extra ``search`` is not installed on the store's host.
+        """
+        prefix, word = self._prefix_key("", version), search_word("origin", origin)
+        edits = _DISTANCE_DEFAULT
+        if distance is not None:
+            edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")
+        limit = checked_limit(max_keys)
+        nearest = yield from searches.match_similar(self._database, prefix, word, edits, limit)
+        reverse = self._key_reverser(version)
+        return [reverse(key) for _, key in nearest]
+
+    match_similar, amatch_similar = twins(_match_similar)
+
+    def _report(self) -> Steps[dict[str, Any]]:
+        """Return ``status`` and platform statistics as one flat dict, with a ``db_N`` for each database.
+
+        Prefer :meth:`status`.
+        """
+        status = yield from self._status()
+        flat: dict[str, Any] = {
+            "version": django_keyspace.__version__,
+            "form": BUILD_FORM,
+            "python": platform.python_version(),
+            "django": django.get_version(),
+            "pid": os.getpid(),
+            "location": self._alias_state.config.location,
+        }
+        for name, figure in status.items():
+            if isinstance(figure, dict):
+                flat |= {f"{name}_{word}": number for word, number in figure.items()}
+            elif not isinstance(figure, list):
+                flat[name] = figure
+        lists = {name: figure for name, figure in status.items() if isinstance(figure, list)}
+        for number in range(min(map(len, lists.values()), default=0)):
+            flat[f"db_{number}"] = {name.removesuffix("_by_database"): figure[number] for name, figure in lists.items()}
+        return flat
+
+    report, areport = twins(_report)
+
+    def _size(self) -> Steps[int]:
+        """Return the size of the store's data in bytes, for all databases together. Prefer :meth:`status`."""
+        return (yield from ops.status())["used_bytes"]
+
+    size, asize = twins(_size)

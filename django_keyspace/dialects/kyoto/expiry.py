@@ -1,0 +1,24 @@
+"""Kyoto Tycoon's expiration times, which count whole seconds."""
+
+from __future__ import annotations
+
+from time import time_ns
+
+from django_keyspace.operations import DEADLINE_MS_MAX, Expire
+from django_keyspace.protocol.kyoto_report import NEVER_S
+from django_keyspace.store.record import deadline_of
+
+
+def expire_of(seconds: int) -> Expire:
+    """Return the ``expire`` of an operation for seconds from now; negative: since the epoch; 0: the end of this second."""
+    if abs(seconds) >= min(NEVER_S, DEADLINE_MS_MAX // 1000):
+        return None
+    if seconds == 0:
+        return 1000 - time_ns() // 1_000_000 % 1000
+    return seconds * 1000 if seconds > 0 else ("at", -seconds * 1000)
+
+
+def expires_s(record: bytes) -> int:
+    """Return a record's expiration time in seconds since the epoch."""
+    (deadline_ms,) = deadline_of(record)
+    return deadline_ms // 1000 if deadline_ms else NEVER_S

@@ -1,0 +1,179 @@
+"""Tokyo Tyrant's ``misc`` commands, which take and return lists of bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from django_keyspace.dialects.kyoto import records
+from django_keyspace.dialects.kyoto.records import Encoding, Refused, Row
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError
+from django_keyspace.operations import AFTER, Limits, check_key, ops
+from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.searches import match_regex
+from django_keyspace.operations.steps import Steps
+
+Words = list[bytes]
+_LIMITS: Final = Limits()
+# Clients split the result of the command "error" into Tokyo Cabinet's error code and a message.
+_SUCCESS: Final = "0: success"
+_INVALID: Final = "2: invalid operation"
+_EXISTS: Final = "21: existing record"
+_NO_RECORD: Final = "22: no record found"
+
+
+class MiscCommands:
+    """Runs the commands of one client, and keeps its iterator and its last error."""
+
+    def __init__(self, database: int, encoding: Encoding) -> None:
+        self._database = database
+        self._encoding = encoding
+        self._last_error = _SUCCESS
+        self._iterator: tuple[bytes, bool | str] | None = None
+
+    def run(self, name: str, arguments: Words) -> Steps[Words]:
+        """Run a command.
+
+        Raises:
+            Refused: the command failed, or is unknown.
+            InvalidArgument: an argument is missing or malformed.
+        """
+        try:
+            if name not in COMMANDS:
+                raise Refused(_INVALID)
+            function, required = COMMANDS[name]
+            if len(arguments) < required:
+                raise InvalidArgument(f"misc({name!r}) needs {required} arguments, and got {len(arguments)}.")
+            result = function(self, arguments)
+            return result if isinstance(result, list) else (yield from result) or []
+        except Refused as error:
+            self._last_error = str(error)
+            raise
+        except KeyspaceError as error:
+            self._last_error = _INVALID if type(error) is InvalidArgument else f"9999: {error}"
+            raise
+
+    def _flatten(self, rows: list[Row]) -> Words:
+        parts = (part for key, record in rows for part in (key, self._encoding.decode(record)))
+        return self._encoding.reply_budget().collect(parts)
+
+    def _put(self, arguments: Words, presence: ops.Presence = "always") -> Steps[None]:
+        key, value = _key(arguments[0]), self._encoding.encode(arguments[1])
+        if not (yield from ops.set(self._database, key, value, None, presence)):
+            raise Refused(_EXISTS)
+
+    def _putcat(self, arguments: Words) -> Steps[None]:
+        return self._encoding.append(self._database, _key(arguments[0]), arguments[1])
+
+    def _putlist(self, arguments: Words) -> Steps[None]:
+        encode = self._encoding.encode
+        yield from records.set_many(
+            (self._database, _key(key), encode(data), None) for key, data in pairs_of(arguments)
+        )
+
+    def _out(self, arguments: Words) -> Steps[None]:
+        if not (arguments[0] and (yield from ops.delete(self._database, _key(arguments[0])))):
+            raise Refused(_NO_RECORD)
+
+    def _outlist(self, arguments: Words) -> Steps[None]:
+        yield from records.delete_many((self._database, key) for key in _keys(arguments))
+
+    def _get(self, arguments: Words) -> Steps[Words]:
+        record = arguments[0] and (yield from ops.get(self._database, _key(arguments[0])))
+        if not record:
+            raise Refused(_NO_RECORD)
+        return [self._encoding.decode(record)]
+
+    def _getlist(self, arguments: Words) -> Steps[Words]:
+        steps = records.get_many(self._database, _keys(arguments))
+        return self._flatten((yield from self._encoding.reply_budget().run(steps)))
+
+    def _getpart(self, arguments: Words) -> Steps[Words]:
+        start, length = max(_number(arguments, 1), 0), _number(arguments, 2)
+        (data,) = yield from self._get(arguments)
+        if start >= len(data):
+            raise Refused(_INVALID)
+        return [data[start:] if length < 0 else data[start : start + length]]
+
+    def _range(self, arguments: Words) -> Steps[Words]:
+        start, stop = _start(arguments), arguments[2] if len(arguments) > 2 else None
+        scan = RangeScan(self._database, start=start, limit=max(_number(arguments, 1), 0) or None, with_values=True)
+        return self._flatten((yield from self._encoding.reply_budget().run(records.collect(scan, stop))))
+
+    def _regex(self, arguments: Words) -> Steps[Words]:
+        steps = match_regex(self._database, b"", arguments[0], _number(arguments, 1))
+        keys = yield from self._encoding.reply_budget().run(steps)
+        return (yield from self._getlist(keys))
+
+    def _iterinit(self, arguments: Words) -> Words:
+        self._iterator = _start(arguments), False
+        return []
+
+    def _iternext(self, arguments: Words) -> Steps[Words]:
+        rows: list[Row] = []
+        if self._iterator is not None:
+            rows, _ = yield from ops.list_page(self._database, b"", *self._iterator, True, 1, True)
+        self._iterator = (rows[0][0], AFTER) if rows else None
+        if not rows:
+            raise Refused(_NO_RECORD)
+        return self._flatten(rows)
+
+    def _vanish(self, arguments: Words) -> Steps[None]:
+        yield from ops.clear(self._database, True)
+
+    def _error(self, arguments: Words) -> Words:
+        return [self._last_error.encode()]
+
+    def _no_op(self, arguments: Words) -> Words:
+        return []
+
+
+def pairs_of(arguments: Words) -> list[Row]:
+    """Return alternating keys and values as pairs. Raises :class:`InvalidArgument` for an odd number."""
+    if len(arguments) % 2:
+        raise InvalidArgument("The last key has no value. Nothing was changed.")
+    return list(zip(arguments[::2], arguments[1::2], strict=True))
+
+
+def _key(key: bytes) -> bytes:
+    """Validate a key: an embedded store leaves that to its callers."""
+    check_key("key", key, _LIMITS)
+    return key
+
+
+def _keys(arguments: Words) -> Words:
+    return [_key(key) for key in arguments if key]
+
+
+def _start(arguments: Words) -> bytes:
+    return _key(arguments[0]) if arguments and arguments[0] else b""
+
+
+def _number(arguments: Words, index: int) -> int:
+    """Return an integer argument, or -1 if it is missing or empty."""
+    try:
+        return int(arguments[index] or -1) if index < len(arguments) else -1
+    except ValueError:
+        raise InvalidArgument(f"{arguments[index]!r:.40} is not an integer.") from None
+
+
+COMMANDS: Final[dict[str, tuple[Callable[[MiscCommands, Words], Words | Steps[Words | None]], int]]] = {
+    "put": (MiscCommands._put, 2),
+    "putkeep": (partial(MiscCommands._put, presence="absent"), 2),
+    "putcat": (MiscCommands._putcat, 2),
+    "putlist": (MiscCommands._putlist, 0),
+    "out": (MiscCommands._out, 1),
+    "outlist": (MiscCommands._outlist, 0),
+    "get": (MiscCommands._get, 1),
+    "getlist": (MiscCommands._getlist, 0),
+    "getpart": (MiscCommands._getpart, 1),
+    "range": (MiscCommands._range, 0),
+    "regex": (MiscCommands._regex, 1),
+    "iterinit": (MiscCommands._iterinit, 0),
+    "iternext": (MiscCommands._iternext, 0),
+    "vanish": (MiscCommands._vanish, 0),
+    "error": (MiscCommands._error, 0),
+    **dict.fromkeys(("sync", "optimize", "cacheclear", "defrag"), (MiscCommands._no_op, 0)),
+}
+"""The function of each command, and the number of arguments that it requires."""

@@ -1,0 +1,108 @@
+"""Blocking pops. The store holds no waiter: the client's connection polls with reads, and pops once a key exists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from django_keyspace._platform import steady_s
+from django_keyspace.dialects.redis.protocol import NULL_ARRAY, ErrorReply, flattened
+from django_keyspace.dialects.redis.table import COMMANDS, Context, command, syntax_error
+from django_keyspace.operations import ops
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.collections.words import is_float
+from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT
+
+if TYPE_CHECKING:
+    from django_keyspace.dialects.redis.session import Session
+
+PAUSE_S_MIN: Final = 0.001
+PAUSE_S_MAX: Final = 0.05
+_TIMEOUT_S_MAX: Final = 2**63 / 1000
+_POPS: Final = {"blpop": "lpop", "brpop": "rpop", "bzpopmin": "zpopmin", "bzpopmax": "zpopmax"}
+COMMAND_NAMES: Final = frozenset(name.encode() for name in (*_POPS, "blmove", "brpoplpush"))
+
+Pop = Callable[[bytes], Steps[Any]]
+"""Pops from one key. Returns the reply, or None if the key is empty."""
+
+
+class Waiter:
+    """A blocking pop. As a reply, it tells the connection to pause and then to run :meth:`attempt`.
+
+    Arguments:
+        kind: the type of collection that it waits for.
+        timeout_s: 0 means no timeout.
+    """
+
+    def __init__(self, session: Session, kind: str, keys: Sequence[bytes], pop: Pop, timeout_s: float) -> None:
+        self._session, self._kind, self._keys, self._pop = session, kind, tuple(keys), pop
+        self._ends_s = steady_s() + (timeout_s or inf)
+        self._pause_s = 0.0
+
+    def next_pause_s(self) -> float:
+        """Return how long to pause before the next attempt."""
+        self._pause_s = min(max(2 * self._pause_s, PAUSE_S_MIN), PAUSE_S_MAX)
+        return max(min(self._pause_s, self._ends_s - steady_s()), 0)
+
+    def attempt(self) -> Steps[object]:
+        """Return the command's reply, or this waiter if it has to go on waiting."""
+        session, is_first = self._session, not self._pause_s
+        if is_first or (yield from self._has_key()):
+            records = yield from ops.get_many(session.database, self._keys)
+            for key, record in zip(self._keys, records, strict=True):
+                if session.has_left():
+                    return self
+                # As in Redis, a key of another type is an error only at the start.
+                if record is not None and (is_first or COLLECTION_TYPES.get(record[TYPE_AT]) == self._kind):
+                    if (reply := (yield from self._pop(key))) is not None:
+                        return reply
+        return self if steady_s() < self._ends_s else NULL_ARRAY
+
+    def _has_key(self) -> Steps[bool]:
+        """Return whether one of the keys exists. A listing, unlike other reads, does not count as a cache miss."""
+        for key in self._keys:
+            rows, _ = yield ("list", self._session.database, key, key, False, True, 1, False)
+            if key in rows:
+                return True
+        return False
+
+
+def _wait(context: Context, kind: str, keys: Sequence[bytes], pop: Pop, timeout: bytes, empty: object) -> Steps[object]:
+    """Start to wait. In a transaction or script, pop at once or return ``empty``."""
+    if not is_float(timeout):
+        raise ErrorReply("ERR timeout is not a float or out of range")
+    if not 0 <= float(timeout) < _TIMEOUT_S_MAX:
+        raise ErrorReply(f"ERR timeout is {'negative' if float(timeout) < 0 else 'out of range'}")
+    if not context.is_isolated:
+        return (yield from Waiter(cast("Session", context), kind, keys, pop, float(timeout)).attempt())
+    for key in keys:
+        if (reply := (yield from pop(key))) is not None:
+            return reply
+    return empty
+
+
+def _blocking_pop(name: str, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    def pop(key: bytes) -> Steps[object]:
+        found: Any = yield from COMMANDS[name].steps(context, [key, b"1"])
+        return None if found is NULL_ARRAY or not found else [key, *flattened(found)]
+
+    return _wait(context, "zset" if name[0] == "z" else "list", arguments[:-1], pop, arguments[-1], NULL_ARRAY)
+
+
+for _name, _pop in _POPS.items():
+    command(_name, -3, "multistep", (1, -2, 1))(partial(_blocking_pop, _pop))
+
+
+@command("blmove", 6, "multistep", (1, 2, 1))
+def blmove(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    source, *rest, timeout = arguments
+    if not {end.lower() for end in rest[1:]} <= {b"left", b"right"}:
+        raise syntax_error()
+    return _wait(context, "list", [source], lambda key: COMMANDS["lmove"].steps(context, [key, *rest]), timeout, None)
+
+
+@command("brpoplpush", 4, "multistep", (1, 2, 1))
+def brpoplpush(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    return blmove(context, [*arguments[:2], b"right", b"left", arguments[2]])

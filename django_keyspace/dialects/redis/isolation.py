@@ -1,0 +1,134 @@
+"""Runs Redis commands on a script's view of the store, which makes any sequence of them atomic.
+
+This serves ``redis.call`` in Lua, and transactions that read before they write. The latter need no Lua. Both reach the
+leader as the operation ``script``; ``scripting/runner.py`` commits their writes, and retries after a conflict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from hashlib import sha1
+from typing import Any
+
+from django_keyspace.dialects.redis.commands import find_command
+from django_keyspace.dialects.redis.errors import VALUE_ERRORS, error_reply
+from django_keyspace.dialects.redis.protocol import ErrorReply
+from django_keyspace.dialects.redis.scripts import evaluate, reply_to_lua
+from django_keyspace.dialects.redis.table import Context
+from django_keyspace.dialects.redis.values import EVICTABLE
+from django_keyspace.exceptions import InvalidArgument, ScriptFailed, ScriptSyntaxError
+from django_keyspace.operations import KEEP, WRITES, Call
+from django_keyspace.scripting.database import methods_of, read_budget
+from django_keyspace.scripting.originals import OriginalsDatabase
+from django_keyspace.store.record import unchanged
+
+
+class RedisDatabase(OriginalsDatabase):
+    """The host's side of the script library ``redis``."""
+
+    builtins = frozenset({"exec", "exec_scripts"})
+    lua_builtins = frozenset({"exec_scripts"})
+
+    @cached_property
+    def _command_context(self) -> Context:
+        now_ms = self._now_ms
+        return Context(self._number, self._environment.limits, lambda: now_ms, is_isolated=True, flags=self._flags)
+
+    def exec(
+        self, requests: list[list[bytes]], conditions: list[list[Any]], flags: int = EVICTABLE
+    ) -> list[object] | None:
+        """Run a transaction. Returns its replies, or None if a watched key has changed."""
+        return self.exec_scripts(requests, conditions, flags, {})
+
+    def exec_scripts(
+        self, requests: list[list[bytes]], conditions: list[list[Any]], flags: int, sources: dict[bytes, bytes]
+    ) -> list[object] | None:
+        """Like :meth:`exec`, with ``EVALSHA`` for the scripts in ``sources``."""
+        self._flags = flags
+        if not all(self._holds(number, (kind.decode(), *rest)) for number, (kind, *rest) in conditions):
+            return None
+        return read_budget().collect(
+            self._evaluate(sources.get(request[1]), request[1:])
+            if request[0] == b"evalsha"
+            else self._command(request, keeps_types=True)
+            for request in requests
+        )
+
+    def _evaluate(self, source: bytes | None, arguments: list[bytes]) -> object:
+        """Run a script of a transaction. If it fails, only its own writes are undone."""
+        context = self._command_context
+        database = context.database
+        self.begin()
+        try:
+            reply = self._run(evaluate(context, None if source is None else source.decode(), arguments))
+        except (ErrorReply, ScriptFailed, ScriptSyntaxError) as error:
+            reply = error_reply(error)
+            self.finish(commits=False)
+        self.finish(commits=True)
+        context.database = database  # SELECT in a script ends with the script
+        return reply_to_lua(reply)
+
+    def command(self, request: list[bytes]) -> object:
+        """Run a command, and return its reply or its error as a Lua value.
+
+        Errors that Redis would not have, such as a key that is too long, are raised.
+        """
+        return self._command(request, keeps_types=False)
+
+    def _command(self, request: list[bytes], *, keeps_types: bool) -> object:
+        row = find_command(request[0])
+        try:
+            if row is None:
+                name = request[0][:128].decode(errors="replace")
+                raise InvalidArgument(f"Unknown Redis command called from script: {name}")
+            if not row.accepts(request):
+                raise ErrorReply("ERR Wrong number of args calling Redis command from script")
+            if row.kind in ("session", "server", "control"):
+                raise ErrorReply("ERR This Redis command is not allowed from script")
+            return reply_to_lua(self._run(row.steps(self._command_context, request[1:])), keeps_types)
+        except (ErrorReply, *VALUE_ERRORS) as error:
+            return reply_to_lua(error_reply(error))
+
+    def rollback(self) -> None:
+        """Discard the writes of a script that has failed."""
+        if not self.finish(commits=False):
+            self.calls.clear()
+
+    def sha1hex(self, data: bytes) -> str:
+        """Return the SHA-1 digest of a string."""
+        return sha1(data, usedforsecurity=False).hexdigest()
+
+    def _holds(self, number: int, condition: Sequence[Any]) -> bool:
+        return unchanged(condition[1], self._execute(("get", number, condition[1]))) == condition
+
+    def _execute(self, call: Call) -> Any:
+        self.check_interrupt()
+        match call:
+            case "script", *_ if self.run_script is not None:
+                return self.run_script(call)
+            case "batch", calls:
+                return [("ok", self._execute(inner)) for inner in calls]
+            case "atomic", conditions, calls:
+                holds = all(self._holds(*condition) for condition in conditions)
+                return holds, [self._execute(inner) for inner in calls] if holds else 0
+        name, number, *arguments = call
+        database = self._database(number)
+        if name == "clear":
+            self._view.clear(self._environment.databases[number])
+            self.calls.append(call)
+            return None
+        if name not in WRITES:
+            return database._read(name, *arguments)
+        return database._write(name, *arguments, is_blind=_is_blind(call))
+
+
+def _is_blind(call: Call) -> bool:
+    """Return whether a write does not depend on what its keys hold."""
+    match call:
+        case "set", _, _, _, expire, "always":
+            return bool(expire != KEEP)
+    return bool(call[0] == "set_many")
+
+
+RedisDatabase.methods = {**OriginalsDatabase.methods, **methods_of(RedisDatabase)}

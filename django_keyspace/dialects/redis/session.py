@@ -1,0 +1,133 @@
+"""The state of a Redis client, and the dispatch of its requests. Does no I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from itertools import count
+from time import monotonic
+from typing import Any, Final, Protocol
+
+from django_keyspace.dialects.redis.commands import find_command
+from django_keyspace.dialects.redis.protocol import ErrorReply, Request, Status
+from django_keyspace.dialects.redis.scripts import ScriptCache
+from django_keyspace.dialects.redis.table import Command, Context, NeedsIsolation, arity_error
+from django_keyspace.dialects.redis.transactions import Transaction, run_isolated
+from django_keyspace.operations.results import Members
+from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.frames import NodeHello
+
+logger = logging.getLogger("django_keyspace.node")
+
+QUEUED: Final = Status("QUEUED")
+_HTTP_WORDS: Final = frozenset({"post", "host:"})
+SUBSCRIPTIONS: Final = frozenset({"subscribe", "psubscribe", "ssubscribe", "monitor"})
+_NO_PUBSUB: Final = "pub/sub is not supported. Use Redis or a message broker for this."
+_REFUSALS: Final = {
+    **dict.fromkeys([*SUBSCRIPTIONS - {"monitor"}, "publish", "spublish", "pubsub"], _NO_PUBSUB),
+    "blmpop": "use BLPOP or BRPOP.",
+    "bzmpop": "use BZPOPMIN or BZPOPMAX.",
+}
+
+
+class Service(Protocol):
+    """What ``AUTH``, ``INFO`` and ``SLOWLOG`` need to know about a node."""
+
+    hello: NodeHello
+    secret: bytes | None
+    connections_max: int
+    metrics: Any
+
+    def members(self) -> Members:
+        """Return the result of the operation ``members``."""
+
+
+class Listener:
+    """The state that all Redis clients of a node, or of a site's process, share.
+
+    Arguments:
+        service: the node, if there is one.
+    """
+
+    def __init__(self, service: Service | None) -> None:
+        self.service = service
+        self.started_s = monotonic()
+        self.scripts = ScriptCache()
+        self.sessions: set[Session] = set()
+        self.ids = count(1)
+
+
+class Session(Context):
+    """The state of one client.
+
+    Arguments:
+        address: returns the client's address.
+        context: the database, limits and flags of a new connection.
+        has_left: returns whether the client has disconnected.
+
+    Attributes:
+        version: the version of RESP, 2 or 3.
+        is_leaving: whether the connection closes after the current reply.
+        name, library: set by ``CLIENT SETNAME`` and ``CLIENT SETINFO``.
+        transaction: the commands since ``MULTI``, or None.
+        watched: the conditions of the next transaction, by database and key.
+    """
+
+    def __init__(
+        self, listener: Listener, address: Callable[[], str], context: Context, has_left: Callable[[], bool]
+    ) -> None:
+        self.listener, self.service, self.address, self.has_left = listener, listener.service, address, has_left
+        super().__init__(context.database, context.limits, context.now_ms, flags=context.flags)
+        self._first_database = context.database
+        self.id, self.opened_ms = next(listener.ids), self.now_ms()
+        self.secret = None if self.service is None else self.service.secret
+        self.is_leaving = False
+        self.library = self.last_command = ""
+        self.reset()
+
+    def reset(self) -> None:
+        """Return to the state of a new connection."""
+        self.database, self.version, self.name = self._first_database, 2, ""
+        self.is_authenticated = self.secret is None
+        self.watched: dict[tuple[int, bytes], tuple[object, ...]] = {}
+        self.transaction: Transaction | None = None
+
+    def kind_of(self, request: Request) -> str:
+        """Return how a request would run now: see ``table.Kind``."""
+        command = find_command(request[0])
+        return "session" if command is None or self.transaction is not None else command.kind
+
+    def execute(self, request: Request) -> Steps[object]:
+        """Run or queue a request, and return its reply, or a ``blocking.Waiter``. Raises :class:`ErrorReply`."""
+        try:
+            command = self._checked(request)
+            self.last_command = command.name
+            if self.transaction is not None and command.kind != "control":
+                self.transaction.add(command, request, self.limits)
+                return QUEUED
+        except ErrorReply:
+            if self.transaction is not None:
+                self.transaction.has_failed = True
+            raise
+        try:
+            return (yield from command.steps(self, request[1:]))
+        except NeedsIsolation:
+            replies = yield from run_isolated(self, [request], ())
+            return replies and replies[0]
+
+    def _checked(self, request: Request) -> Command:
+        command = find_command(request[0])
+        if not self.is_authenticated and (command is None or command.name not in ("auth", "hello", "quit", "reset")):
+            raise ErrorReply("NOAUTH Authentication required.")
+        if command is None:
+            name, *arguments = (word[:128].decode(errors="replace") for word in request[:9])
+            if name.lower() in _HTTP_WORDS:
+                self.is_leaving = True
+                logger.warning("Disconnected %s, which sent an HTTP request to the Redis port", self.address())
+            if reason := _REFUSALS.get(name.lower()):
+                raise ErrorReply(f"ERR unknown command '{name}': {reason}")
+            shown = "".join(f"'{argument}' " for argument in arguments)
+            raise ErrorReply(f"ERR unknown command '{name}', with args beginning with: {shown}")
+        if not command.accepts(request):
+            raise arity_error(command.name)
+        return command

@@ -1,0 +1,136 @@
+"""The table of Redis commands.
+
+A command's function takes a context and the arguments. It returns the reply, or steps (``operations/steps.py``) that
+return it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from types import GeneratorType
+from typing import Final, Literal, TypeVar
+
+from django_keyspace.dialects.redis.protocol import ErrorReply, Request
+from django_keyspace.dialects.redis.values import EVICTABLE, data_of
+from django_keyspace.operations import Limits, ops
+from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.frames import frame_bytes_max_for
+from django_keyspace.store.record import TYPE_AT, ValueType
+from django_keyspace.store.replies import ReplyBudget
+
+F = TypeVar("F", bound=Callable[..., object])
+Kind = Literal["read", "write", "change", "multistep", "constant", "session", "server", "control"]
+"""How a command runs.
+
+``read``, ``write``
+    One operation. Several commands of one of these kinds may be in flight, since the node keeps them in order.
+``change``
+    One operation, or :class:`NeedsIsolation`. Later commands of the connection wait for it.
+``multistep``
+    Any number of operations.
+``constant``
+    No operation, and no state of the connection.
+``session``
+    No operation. Not available in scripts.
+``server``
+    Not available in scripts or transactions.
+``control``
+    Not available in scripts, and never queued by ``MULTI``.
+"""
+ONE_KEY: Final = (1, 1, 1)
+ALL_KEYS: Final = (1, -1, 1)
+
+
+class NeedsIsolation(Exception):
+    """The command's write depends on what it reads. It has changed nothing, and must run again in ``isolation.py``."""
+
+
+class Context:
+    """The state that a command on data needs.
+
+    Arguments:
+        now_ms: returns the time by which keys expire.
+        is_isolated: whether the command's operations are atomic as a whole.
+        flags: the flags of the records that commands create.
+    """
+
+    def __init__(
+        self,
+        database: int,
+        limits: Limits,
+        now_ms: Callable[[], int],
+        *,
+        is_isolated: bool = False,
+        flags: int = EVICTABLE,
+    ) -> None:
+        self.database, self.limits, self.now_ms, self.is_isolated = database, limits, now_ms, is_isolated
+        self.flags = flags
+
+    def data_of(self, record: bytes | None) -> bytes | None:
+        """Return the Redis string of a record, or None for a missing one."""
+        return (
+            None
+            if record is None or record[TYPE_AT] == ValueType.PLACEHOLDER
+            else data_of(record, self.limits.value_bytes_max)
+        )
+
+    def reply_budget(self) -> ReplyBudget:
+        """Return a new budget for a reply with many values."""
+        return ReplyBudget(frame_bytes_max_for(self.limits.value_bytes_max))
+
+    def read_for_update(self, key: bytes) -> Steps[bytes | None]:
+        """Return a record that no other client changes before the command ends. Raises :class:`NeedsIsolation`."""
+        if not self.is_isolated:
+            raise NeedsIsolation
+        record: bytes | None = yield from ops.get(self.database, key)
+        return record
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """One row of the table.
+
+    Attributes:
+        name: in lowercase.
+        arity: the number of words, including the name. A negative number is a minimum.
+        keys: the positions of the first and last key (-1: the last word), and the step between keys.
+    """
+
+    name: str
+    function: Callable[..., object]
+    arity: int
+    kind: Kind
+    keys: tuple[int, int, int]
+
+    def accepts(self, request: Request) -> bool:
+        """Return True if the request has a valid number of arguments."""
+        return len(request) == self.arity if self.arity > 0 else len(request) >= -self.arity
+
+    def steps(self, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+        """Run the command, and return its reply."""
+        reply = self.function(context, arguments)
+        return (yield from reply) if type(reply) is GeneratorType else reply
+
+
+COMMANDS: Final[dict[str, Command]] = {}
+
+
+def command(name: str, arity: int, kind: Kind, keys: tuple[int, int, int] = (0, 0, 0)) -> Callable[[F], F]:
+    """Add the decorated function to the table. See :class:`Command` for the arguments."""
+
+    def register(function: F) -> F:
+        COMMANDS[name] = Command(name, function, arity, kind, keys)
+        return function
+
+    return register
+
+
+def syntax_error() -> ErrorReply:
+    """Return the error for unknown or conflicting options."""
+    return ErrorReply("ERR syntax error")
+
+
+def arity_error(name: str) -> ErrorReply:
+    """Return the error for a wrong number of arguments."""
+    return ErrorReply(f"ERR wrong number of arguments for '{name}' command")

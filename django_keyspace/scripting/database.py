@@ -1,0 +1,455 @@
+"""The methods of a script's ``db``. ``lua/database.lua`` is its other half.
+
+A write is an operation of the table, applied to the view by ``apply.py`` and kept for the commit. Values: Lua's integers,
+floats and booleans are stored as such; a string as text if it is UTF-8 and as bytes otherwise, or as what the caller's
+serializer or the argument ``kind`` says. Reading gives numbers and booleans for native ones, and the payload as a string for
+everything else.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, ClassVar, Final
+
+from django_keyspace.exceptions import (
+    InvalidArgument,
+    InvalidKey,
+    KeyspaceError,
+    MissingKey,
+    ScriptLimit,
+    ScriptTimeout,
+)
+from django_keyspace.operations import (
+    AFTER,
+    BATCH_OPERATIONS_MAX,
+    DEADLINE_MS_MAX,
+    INT64_MAX,
+    INT64_MIN,
+    KEEP,
+    Call,
+    Expire,
+    Value,
+    check_call,
+)
+from django_keyspace.operations.searches import count_keys
+from django_keyspace.operations.steps import Steppable
+from django_keyspace.scripting.values import decode, encode
+from django_keyspace.scripting.view import Condition, ViewTransaction
+from django_keyspace.store.apply import apply
+from django_keyspace.store.environment import Environment
+from django_keyspace.store.queries import READS, end_of_prefix
+from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, Flag, ValueType, inflate, payload_of, unpack_header
+from django_keyspace.store.replies import ReplyBudget
+from django_keyspace.store.write_transaction import WriteContext
+
+WRITTEN_BYTES_MAX: Final = 64 * 2**20
+READ_BYTES_MAX: Final = 64 * 2**20
+"""The limit for the keys and values that one method returns. Lua has no memory for more."""
+QUESTIONS_MAX: Final = 200_000
+
+_KINDS: Final[dict[str, int]] = {value_type.name.lower(): int(value_type) for value_type in ValueType}
+_STRING_KINDS: Final = ("bytes", "text", "json", "msgpack", "raw", "pickle")
+_BYTES, _TEXT, _INTEGER, _FLOAT, _BOOLEAN = (
+    int(value_type)
+    for value_type in (ValueType.BYTES, ValueType.TEXT, ValueType.INTEGER, ValueType.FLOAT, ValueType.BOOLEAN)
+)
+_NATIVE: Final[dict[int, Callable[[bytes], Any]]] = {_INTEGER: int, _FLOAT: float, _BOOLEAN: b"1".__eq__}
+
+
+class ScriptDatabase(Steppable):
+    """One script's database.
+
+    Arguments:
+        txn: the read transaction that is its snapshot.
+        environment: handles and limits.
+        now_ms: the time of the snapshot.
+        number: number of the database.
+        prefix: prepended to each key that the script uses.
+        value_type: the type of the strings that the script writes; 0 infers it from the content.
+        flags: the flags of the records that the script creates.
+
+    Attributes:
+        calls: what the script has written, as operations in their order.
+        methods: those that Lua may call, by name.
+        builtins: names of the methods that a caller may run in place of a Lua function.
+        lua_builtins: those builtins that run scripts themselves, through ``run_script``.
+        run_script: runs the operation ``script`` on this database, and returns its encoded result.
+        check_interrupt: raises if the script has to stop. Long-running methods call it.
+    """
+
+    methods: ClassVar[dict[str, Callable[..., Any]]] = {}
+    builtins: ClassVar[frozenset[str]] = frozenset()
+    lua_builtins: ClassVar[frozenset[str]] = frozenset()
+    run_script: Callable[[Call], bytes] | None = None
+
+    def __init__(
+        self, txn: Any, environment: Environment, now_ms: int, number: int, prefix: bytes, value_type: int, flags: int
+    ) -> None:
+        self.calls: list[Call] = []
+        self._view = ViewTransaction(txn, environment.databases[number])
+        self._environment = environment
+        self._context = WriteContext(self._view, environment, now_ms, 0)
+        self._now_ms = now_ms
+        self._number = number
+        self._prefix = prefix
+        self._value_type = value_type
+        self._flags = flags
+        self._questions = 0
+        self.check_interrupt: Callable[[], None] = lambda: None
+
+    def answer(self, question: bytes) -> bytes:
+        """Run a method for Lua. Returns the encoded result, or ``E`` and an error message.
+
+        Raises:
+            ScriptLimit: the script has read or written too much, and must stop.
+        """
+        self._questions += 1
+        if self._questions > QUESTIONS_MAX:
+            raise ScriptLimit(f"The script called db more than {QUESTIONS_MAX:,} times. Nothing was changed.")
+        try:
+            name, *arguments = decode(question)
+            method = self.methods.get(name.decode())
+            if method is None:
+                raise InvalidArgument("this library is only available on a node")
+            return encode(method(self, *arguments))
+        except (ScriptLimit, ScriptTimeout):
+            raise
+        except KeyspaceError as error:
+            return b"E" + str(error).encode(errors="replace")
+        except TypeError:
+            return b"E" + b"wrong arguments for db:" + bytes(name)
+
+    def conditions(self) -> list[tuple[int, Condition]]:
+        """Return conditions that hold while everything that the script has read is unchanged."""
+        conditions = self._view.conditions(self._environment, self._number, self._now_ms)
+        if len(conditions) > BATCH_OPERATIONS_MAX:
+            raise ScriptLimit(
+                f"A script that writes cannot read more than {BATCH_OPERATIONS_MAX:,} keys. Nothing was changed. "
+                "Split the work."
+            )
+        return conditions
+
+    # --- conversion between Lua and records
+
+    def _key(self, key: Any) -> bytes:
+        if isinstance(key, int | float) and not isinstance(key, bool):
+            key = repr(key).encode()
+        if not isinstance(key, bytes):
+            raise InvalidKey(f"a key must be a string, not {_lua_name(key)}")
+        if not key:
+            raise InvalidKey("a key must have at least one byte")
+        return self._prefix + key
+
+    def _prefixed(self, prefix: Any) -> bytes:
+        if prefix is None or prefix == b"":
+            return self._prefix
+        return self._key(prefix)
+
+    def _value(self, value: Any, kind: Any = None) -> Value:
+        if value is True or value is False:
+            return _BOOLEAN, self._flags, b"1" if value else b"0"
+        if isinstance(value, int):
+            return _INTEGER, self._flags, b"%d" % value
+        if isinstance(value, float):
+            return _FLOAT, self._flags, repr(value).encode()
+        if not isinstance(value, bytes):
+            raise InvalidArgument(f"a value must be a string, a number or a boolean, not {_lua_name(value)}")
+        return self._string_type(value, kind), self._flags, value
+
+    def _string_type(self, value: bytes, kind: Any) -> int:
+        if kind is not None:
+            name = kind.decode(errors="replace") if isinstance(kind, bytes) else str(kind)
+            if name not in _STRING_KINDS:
+                raise InvalidArgument(f"kind must be one of {', '.join(_STRING_KINDS)}, not {name!r:.40}")
+            return _KINDS[name]
+        if self._value_type:
+            return self._value_type
+        try:
+            value.decode()
+        except UnicodeDecodeError:
+            return _BYTES
+        return _TEXT
+
+    def _lua(self, record: bytes | None) -> Any:
+        """Convert a record to a Lua value."""
+        if record is None or record[TYPE_AT] == ValueType.PLACEHOLDER or record[TYPE_AT] in COLLECTION_TYPES:
+            return None
+        return _NATIVE.get(record[TYPE_AT], bytes)(self._payload(record))
+
+    def _payload(self, record: bytes) -> bytes:
+        flags, payload = unpack_header(record)[1], payload_of(record)
+        if flags & Flag.COMPRESSED and not flags & Flag.SIGNED:
+            return inflate(payload, self._environment.limits.value_bytes_max)
+        return payload
+
+    def _execute(self, call: Call) -> Any:
+        self.check_interrupt()
+        return self._read(call[0], *call[2:])
+
+    def _read(self, name: str, *arguments: Any) -> Any:
+        check_call((name, self._number, *arguments), self._environment.limits)
+        txn = self._view
+        if name == "count" and not self.calls:
+            # Fast path: if nothing was written, count with LMDB's own cursor, and record the range once.
+            txn, prefix = self._view.base, arguments[0]
+            self._view.note_span(prefix, end_of_prefix(prefix) or b"", self._environment.databases[self._number])
+        return READS[name](txn, self._environment, self._now_ms, self._number, *arguments)
+
+    def _write(self, name: str, *arguments: Any, is_blind: bool = False) -> Any:
+        """Apply an operation to the view, and keep it for the commit unless it has no effect.
+
+        Arguments:
+            is_blind: whether the result is independent of the stored data.
+        """
+        call = (name, self._number, *arguments)
+        check_call(call, self._environment.limits)
+        context, view = self._context, self._view
+        context.changed, view.is_watching, view.check = False, not is_blind, self._check_changes
+        try:
+            result = apply(context, call)
+        finally:
+            view.is_watching, view.check = True, lambda: None  # no reference cycle may keep the script's writes
+        if context.changed or is_blind:
+            # The commit has no use for the removed value.
+            self.calls.append(("delete", *call[1:]) if name == "remove" else call)
+        if len(self.calls) > BATCH_OPERATIONS_MAX or self._context.written_bytes > WRITTEN_BYTES_MAX:
+            raise ScriptLimit(
+                f"The script writes more than {BATCH_OPERATIONS_MAX:,} times or {WRITTEN_BYTES_MAX:,} bytes. Nothing was "
+                "changed. Do less at a time."
+            )
+        return result
+
+    def _check_changes(self) -> None:
+        self.check_interrupt()
+        if self._view.changed_bytes > WRITTEN_BYTES_MAX:
+            raise ScriptLimit(
+                f"The keys that the script writes or deletes take more than {WRITTEN_BYTES_MAX:,} bytes of memory. Nothing was "
+                "changed. Do less at a time, or prune outside of the script."
+            )
+
+    # ------------------------------------------------------------------------------------------- the methods
+
+    def get(self, key: Any) -> Any:
+        """Return the value under a key, or nil."""
+        return self._lua(self._read("get", self._key(key)))
+
+    def set(self, key: Any, value: Any, expire: Any = None, kind: Any = None) -> bool:
+        """Store a value. Returns true."""
+        wanted = expire_of(expire)
+        is_blind = wanted != KEEP
+        return bool(self._write("set", self._key(key), self._value(value, kind), wanted, "always", is_blind=is_blind))
+
+    def add(self, key: Any, value: Any, expire: Any = None, kind: Any = None) -> bool:
+        """Store a value if the key is missing. Returns whether it was stored."""
+        return bool(self._write("set", self._key(key), self._value(value, kind), expire_of(expire), "absent"))
+
+    def replace(self, key: Any, value: Any, expire: Any = None, kind: Any = None) -> bool:
+        """Like :meth:`add`, but only if the key exists."""
+        return bool(self._write("set", self._key(key), self._value(value, kind), expire_of(expire), "present"))
+
+    def append(self, key: Any, text: Any, expire: Any = None) -> int:
+        """Append to a string, or create it. Returns the new length."""
+        full = self._key(key)
+        if not isinstance(text, bytes):
+            raise InvalidArgument(f"only a string can be appended, not {_lua_name(text)}")
+        record = self._read("get", full)
+        # The existing record decides between text and bytes, which Lua does not distinguish.
+        value_type = unpack_header(record)[0] if record is not None else self._string_type(text, None)
+        return int(self._write("append", full, (value_type, self._flags, text), _kept_expire(expire)))
+
+    def remove(self, key: Any) -> bool:
+        """Delete a key. Returns whether it existed."""
+        return bool(self._write("delete", self._key(key)))
+
+    def seize(self, key: Any) -> Any:
+        """Delete and return the value. A record that reads as nil, such as a collection, is kept."""
+        value = self.get(key)
+        if value is not None:
+            self.remove(key)
+        return value
+
+    def exists(self, key: Any) -> bool:
+        """Return whether the key exists."""
+        return bool(self._read("exists", self._key(key)))
+
+    def length(self, key: Any) -> int | None:
+        """Return the size of a value in bytes, or nil."""
+        record = self._read("get", self._key(key))
+        return None if record is None else len(self._payload(record))
+
+    def kind(self, key: Any) -> str | None:
+        """Return what the value is stored as: "text", "integer" ..., or nil."""
+        record = self._read("get", self._key(key))
+        return ValueType(unpack_header(record)[0]).name.lower() if record is not None else None
+
+    def ttl(self, key: Any) -> float | None:
+        """Return the seconds until a key expires, -1 if it never does, or nil if it is missing."""
+        left_ms = self._read("ttl", self._key(key))
+        return None if left_ms is None else -1 if left_ms < 0 else left_ms / 1000
+
+    def touch(self, key: Any, expire: Any = None) -> bool:
+        """Set a key's expiry. Returns whether the key exists."""
+        return bool(self._write("touch", self._key(key), expire_of(expire)))
+
+    def rename(self, key: Any, new_key: Any) -> bool:
+        """Move a value and its expiry to another key. Returns whether it existed."""
+        return bool(self._write("rename", self._key(key), self._key(new_key)))
+
+    def increment(self, key: Any, delta: Any = None, default: Any = None, expire: Any = None) -> int:
+        """Add to an integer, and return the sum.
+
+        A missing key starts at ``default``, or is an error if that is false.
+        """
+        by, base = integer_of(delta, 1), None if default is False else integer_of(default, 0)
+        try:
+            return int(self._write("incr", self._key(key), by, base, _kept_expire(expire), self._flags))
+        except MissingKey:
+            raise MissingKey("cannot increment a missing key") from None
+
+    def increment_double(self, key: Any, delta: Any = None, default: Any = None, expire: Any = None) -> float:
+        """Like :meth:`increment`, for floats."""
+        by, base = float_of(delta, 1.0), None if default is False else float_of(default, 0.0)
+        try:
+            return float(self._write("incr_float", self._key(key), by, base, _kept_expire(expire), self._flags))
+        except MissingKey:
+            raise MissingKey("cannot increment a missing key") from None
+
+    def cas(self, key: Any, old: Any, new: Any = None, expire: Any = None) -> bool:
+        """Store ``new`` if the value is ``old``; nil stands for no record. Returns whether it was stored."""
+        full = self._key(key)
+        present = self._lua(self._read("get", full))
+        if type(present) is not type(old) or present != old:
+            return False
+        if new is None:
+            self._write("delete", full)
+        else:
+            self._write("set", full, self._value(new), expire_of(expire), "always")
+        return True
+
+    def get_bulk(self, keys: Any) -> dict[bytes, Any]:
+        """Return the values under many keys, by key."""
+        wanted = {self._key(key): key for key in _list("keys", keys)}
+        records = self._read("get_many", list(wanted))
+        rows = zip(wanted.values(), records, strict=True)
+        return dict(read_budget().collect((key, self._lua(record)) for key, record in rows if record is not None))
+
+    def set_bulk(self, values: Any, expire: Any = None, kind: Any = None) -> int:
+        """Store a table of values. Returns how many."""
+        items = values.items() if isinstance(values, dict) else enumerate(_list("values", values), 1)
+        pairs = sorted((self._key(key), self._value(value, kind)) for key, value in items)
+        wanted = expire_of(expire)
+        return int(self._write("set_many", pairs, wanted, is_blind=wanted != KEEP)) if pairs else 0
+
+    def remove_bulk(self, keys: Any) -> int:
+        """Delete many keys. Returns how many existed."""
+        wanted = [self._key(key) for key in _list("keys", keys)]
+        return int(self._write("delete_many", wanted)) if wanted else 0
+
+    def prune(self, prefix: Any) -> int:
+        """Delete all keys with a prefix. Returns how many."""
+        return int(self._write("prune", self._prefixed(prefix)))
+
+    def clear(self) -> int:
+        """Delete all keys that the script can see. Returns how many."""
+        return self.prune(None)
+
+    def count(self, prefix: Any = None) -> int:
+        """Return how many keys there are, or how many with a prefix."""
+        return self._run(count_keys(self._number, self._prefixed(prefix)))
+
+    def page(self, prefix: Any, start: Any, skip: Any, forward: Any, rows: Any, with_values: Any) -> dict[str, Any]:
+        """Return one page of a listing: its rows, and whether there are more. Used by the listing methods in Lua."""
+        full = self._prefixed(prefix)
+        begin = self._key(start) if start else b""
+        skipped = AFTER if skip == b"after" else bool(skip)
+        found, more = self._read("list", full, begin, skipped, bool(forward), rows, bool(with_values))
+        cut = len(self._prefix)
+        if with_values:
+            return {
+                "rows": read_budget().collect([key[cut:], self._lua(record)] for key, record in found),
+                "more": more,
+            }
+        return {"rows": [key[cut:] for key in found], "more": more}
+
+    def size(self) -> int:
+        """Return the size of the whole store's data in bytes."""
+        return self._environment.used_bytes(self._view.base)
+
+    def time(self) -> float:
+        """Return the time by which keys expire, in seconds since the epoch. It does not advance while a script runs."""
+        return self._now_ms / 1000
+
+
+def read_budget() -> ReplyBudget:
+    """Return the budget for the result of one method."""
+    return ReplyBudget(READ_BYTES_MAX, _reads_too_much)
+
+
+def _reads_too_much(limit_bytes: float) -> ScriptLimit:
+    return ScriptLimit(
+        f"The script reads more than {limit_bytes:,} bytes at once. Nothing was changed. Read less at a time."
+    )
+
+
+def methods_of(kind: type) -> dict[str, Callable[..., Any]]:
+    """Return the methods of a class that Lua may call: all public ones, except those that are for the host."""
+    own = {"answer", "conditions", "methods", "builtins", "lua_builtins", "run_script", "log_lines"}
+    return {name: method for name, method in vars(kind).items() if not name.startswith("_") and name not in own}
+
+
+ScriptDatabase.methods = methods_of(ScriptDatabase)
+
+
+def _lua_name(value: Any) -> str:
+    """Return the name of a value's Lua type."""
+    names = {type(None): "nil", bool: "a boolean", int: "a number", float: "a number", bytes: "a string"}
+    return names.get(type(value), "a table")
+
+
+def expire_of(seconds: Any) -> Expire:
+    """Convert a script's expiry: nil for never, "keep", seconds from now, or if negative, seconds since the epoch."""
+    if seconds is None:
+        return None
+    if seconds == b"keep":
+        return KEEP
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
+        raise InvalidArgument('an expiry must be a number of seconds, "keep" or nil')
+    milliseconds = round(abs(seconds) * 1000)
+    if milliseconds > DEADLINE_MS_MAX:
+        raise InvalidArgument("an expiry is too far away")
+    return milliseconds if seconds >= 0 else ("at", milliseconds)
+
+
+def _kept_expire(seconds: Any) -> Any:
+    """Convert an expiry for operations that keep the existing one by default."""
+    expire = expire_of(seconds)
+    return None if expire is None or expire == KEEP else ("set", expire)
+
+
+def integer_of(number: Any, default: int) -> int:
+    if number is None:
+        return default
+    if isinstance(number, float) and number.is_integer():
+        number = int(number)
+    if isinstance(number, bool) or not isinstance(number, int) or not INT64_MIN <= number <= INT64_MAX:
+        raise InvalidArgument("expected an integer")
+    return number
+
+
+def float_of(number: Any, default: float) -> float:
+    if number is None:
+        return default
+    if isinstance(number, bool) or not isinstance(number, int | float) or not math.isfinite(number):
+        raise InvalidArgument("expected a finite number")
+    return float(number)
+
+
+def _list(name: str, items: Any) -> list[Any]:
+    if isinstance(items, dict) and not items:  # the empty table
+        return []
+    if not isinstance(items, list):
+        raise InvalidArgument(f"{name} must be a list")
+    if len(items) > BATCH_OPERATIONS_MAX:
+        raise ScriptLimit(f"The script names more than {BATCH_OPERATIONS_MAX:,} {name} at once. Nothing was changed.")
+    return items

@@ -1,0 +1,293 @@
+"""Runs a script, from the call to the commit.
+
+A script runs on a snapshot, without a lock. Its writes are proposed as one ``atomic``, on the condition that its reads are
+unchanged. After a conflict it runs again, and after several it runs while other writers wait. Only its writes are logged
+and replicated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from time import monotonic
+from typing import Any, Final
+
+import lmdb
+
+from django_keyspace.exceptions import (
+    KeyspaceError,
+    ScriptConflict,
+    ScriptError,
+    ScriptFailed,
+    ScriptLimit,
+    ScriptSyntaxError,
+    ScriptTimeout,
+    UnknownScript,
+)
+from django_keyspace.operations import Call, WriteId, check_call, unwrap_once, wrap_once, write_id_of
+from django_keyspace.scripting.lua_version import needs_lua54
+from django_keyspace.scripting.originals import OriginalsDatabase
+from django_keyspace.scripting.pool import Worker, WorkerEnded, WorkerPool, pool
+from django_keyspace.scripting.sources import Source
+from django_keyspace.scripting.stash import StashView, stash_of
+from django_keyspace.scripting.values import decode, encode
+from django_keyspace.scripting.worker import LUA51
+from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites, Orderer, WriteMany
+from django_keyspace.store.deduplication import kept_answer
+from django_keyspace.store.errors import explain
+from django_keyspace.store.store import Snapshot, Store
+
+TIME_MS_DEFAULT: Final = 2000
+RESULT_BYTES_MAX: Final = 8 * 2**20
+FREE_ATTEMPTS: Final = 4
+"""Attempts that do not block other writers."""
+HELD_ATTEMPTS: Final = 4
+"""Further attempts that block them. Expiry and eviction can still cause conflicts."""
+_LOST_SNAPSHOTS_MAX: Final = 20
+
+
+class _SnapshotLost(Exception):
+    """The snapshot had to be released, so the script must run again on a new one."""
+
+
+class ScriptRunner:
+    """Runs the scripts of one store.
+
+    Arguments:
+        store: the store that scripts read.
+        orderer: commits their writes; the store itself if it is embedded.
+        sources: Lua that is loaded for every call, before the call's own sources.
+        workers: the processes that run Lua.
+        hosts: the database classes of libraries that need methods of their own, by library.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        orderer: Orderer | None = None,
+        sources: Sequence[Source] = (),
+        workers: WorkerPool = pool,
+        *,
+        hosts: Mapping[str, type[OriginalsDatabase]] | None = None,
+    ) -> None:
+        self._store = store
+        self._orderer: Orderer = orderer or store
+        self._sources = list(sources)
+        self._workers = workers
+        self._hosts = hosts or {}
+        self._stash = stash_of(store)
+
+    def run(self, call: Call) -> bytes:
+        """Run the operation ``script`` in the calling thread.
+
+        Arguments:
+            call: the operation, optionally wrapped in ``once``. Then the result is saved under the session and
+                sequence, and a script that has already run is not run again.
+        Returns:
+            The function's result, as ``values.py`` encodes it.
+        Raises:
+            ScriptError: the script failed. Nothing was changed.
+            NotSupported: lupa is not installed.
+            KeyspaceError: the operation is invalid, or its writes could not be stored. Nothing was changed.
+        """
+        check_call(call, self._store.limits)
+        write_id, call = write_id_of(call), unwrap_once(call)
+        if write_id is not None:
+            with self._store.snapshot() as snapshot:
+                kept = kept_answer(snapshot.txn, snapshot.environment, write_id[0], write_id[1])
+            if kept is not None:
+                return bytes(kept)
+        script = _Script(call, self._sources, self._hosts)
+        for _ in range(FREE_ATTEMPTS):
+            result = self._attempt(script, self._orderer.write_many, write_id)
+            if result is not None:
+                return result
+        exclusive = self._orderer.exclusive(script.left_s())
+        try:
+            with exclusive as write_many:
+                for _ in range(HELD_ATTEMPTS):
+                    result = self._attempt(script, write_many, write_id)
+                    if result is not None:
+                        return result
+        except BaseException:
+            if isinstance(exclusive, ExclusiveWrites):
+                exclusive.release()
+            raise
+        raise ScriptConflict(
+            f"Function {script.function} conflicted with other writes {FREE_ATTEMPTS + HELD_ATTEMPTS} times. "
+            "Nothing was changed. Call it again."
+        )
+
+    def _attempt(self, script: _Script, write_many: WriteMany, write_id: WriteId | None) -> bytes | None:
+        """Run the script once, and commit its writes. Returns None after a conflict."""
+        result, conditions, database = self._read_and_run(script)
+        calls = database.calls
+        if not calls and not (write_id and write_id[3]):
+            self._keep(database)
+            return result  # nothing to commit, and all reads came from one snapshot
+        block = ("atomic", conditions, calls)
+        (answer,) = write_many([block if write_id is None else wrap_once(write_id, block, result)])
+        if isinstance(answer, KeyspaceError):
+            raise answer
+        if (write_id is None and not answer[0]) or (write_id is not None and answer is None):
+            return None
+        self._keep(database)
+        return result if write_id is None else answer
+
+    def _keep(self, database: OriginalsDatabase) -> None:
+        """Apply the stash changes and log messages of a successful script."""
+        self._stash.keep(database.stash)
+        database.log_lines()
+
+    def _read_and_run(self, script: _Script) -> tuple[bytes, list[Any], OriginalsDatabase]:
+        """Run the script on a snapshot. Returns its result, the commit conditions, and the database with its writes."""
+        for _ in range(_LOST_SNAPSHOTS_MAX):
+            worker = self._workers.take(script.wait_until_s()) if script.needs_worker else None
+            is_idle = False
+            try:
+                with self._store.snapshot() as snapshot:
+                    database = script.database(snapshot, StashView(self._stash))
+                    try:
+                        result = _run_once(worker, snapshot, database, script)
+                    except ScriptFailed:
+                        database.log_lines()
+                        raise
+                    is_idle = True
+                    return result, database.conditions() if database.calls else [], database
+            except _SnapshotLost:
+                continue
+            except (ScriptFailed, ScriptSyntaxError, UnknownScript):
+                is_idle = True
+                raise
+            except lmdb.BadTxnError:  # see Store._recover: a new transaction will succeed
+                continue
+            except lmdb.Error as error:
+                raise explain(error, self._store.path) from error
+            finally:
+                if worker is not None and is_idle:
+                    self._workers.give_back(worker)
+                elif worker is not None:
+                    self._workers.discard(worker)
+        raise ScriptConflict(
+            f"Function {script.function} kept losing its snapshot, because the process forked or the store grew. "
+            "Nothing was changed. Call it again."
+        )
+
+
+class _Script:
+    """The arguments and the deadline of one call."""
+
+    def __init__(self, call: Call, sources: Sequence[Source], hosts: Mapping[str, type[OriginalsDatabase]]) -> None:
+        (
+            _,
+            self._number,
+            self._prefix,
+            own_sources,
+            library,
+            self.function,
+            self.arguments,
+            self._tag,
+            self._flags,
+            time_ms,
+        ) = call
+        self.time_ms = time_ms or TIME_MS_DEFAULT
+        self._ends_s: float | None = None
+        all_sources = [*sources, *(tuple(source) for source in own_sources)]
+        self._host = hosts.get(library, OriginalsDatabase)
+        self.is_builtin = self.function in self._host.builtins
+        self.needs_worker = not self.is_builtin or self.function in self._host.lua_builtins
+        self.order = b"" if self.is_builtin else encode([all_sources, library, self.function]) + self.arguments
+        is_eval = (library, self.function) == ("redis", "_redis_eval")
+        self.is_redis_command = is_eval or (library == "redis" and self.is_builtin)
+        if is_eval and own_sources and not needs_lua54(own_sources[-1][1]):
+            self.order = LUA51 + self.order
+
+    def wait_until_s(self) -> float:
+        """Return how long to wait for a worker. The script's own time begins when it has one."""
+        return self._ends_s or monotonic() + self.time_ms / 1000
+
+    def begin(self) -> float:
+        """Start the clock on the first run, and return the deadline."""
+        if self._ends_s is None:
+            self._ends_s = monotonic() + self.time_ms / 1000
+        return self._ends_s
+
+    def left_s(self) -> float:
+        """Return seconds left."""
+        return max(self.wait_until_s() - monotonic(), 0)
+
+    def database(self, snapshot: Snapshot, stash: StashView) -> OriginalsDatabase:
+        """Return the script's ``db`` on a snapshot."""
+        return self._host(
+            stash,
+            snapshot.txn,
+            snapshot.environment,
+            snapshot.now_ms,
+            self._number,
+            self._prefix,
+            self._tag,
+            self._flags,
+        )
+
+
+def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsDatabase, script: _Script) -> bytes:
+    """Run the function in a worker, or a builtin in this thread. Returns the encoded result."""
+    ends_s = script.begin()
+
+    def check_interrupt() -> None:
+        if snapshot.is_wanted_back():
+            raise _SnapshotLost
+        if monotonic() > ends_s:
+            raise ScriptTimeout
+
+    def run(part: _Script) -> bytes:
+        if worker is None or part.is_builtin:
+            return encode(database.methods[part.function](database, *decode(part.arguments)))
+        worker.order(part.order, script.time_ms // 1000 + 1, ends_s)
+        while (frame := worker.receive(ends_s, check_interrupt))[:1] == b"C":
+            check_interrupt()
+            worker.send(database.answer(frame[1:]), ends_s)
+        if frame[:1] != b"R":
+            raise _failure(part, frame[1:])
+        return frame[1:]
+
+    database.check_interrupt = check_interrupt
+    database.run_script = lambda call: run(_Script(call, (), {}))
+    try:
+        result = run(script)
+    except ScriptTimeout:
+        what = f"timed out after {script.time_ms:,} ms. Nothing was changed."
+        if script.is_redis_command:  # its client chooses neither the function nor the time limit
+            raise ScriptTimeout(f"The command {what} Do less at a time.") from None
+        raise ScriptTimeout(f"Function {script.function} {what} Raise the time limit, or split the work.") from None
+    except WorkerEnded as error:
+        raise ScriptLimit(
+            f"The Lua worker exited: function {script.function} exceeded the memory or processor limit. Nothing "
+            "was changed."
+        ) from error
+    finally:
+        database.run_script = None  # no reference cycle may keep the script's writes
+    if len(result) > RESULT_BYTES_MAX:
+        raise ScriptLimit(
+            f"The result of function {script.function} takes {len(result):,} bytes, and the limit is {RESULT_BYTES_MAX:,}. "
+            "Nothing was changed."
+        )
+    if database.calls:
+        decode(result)  # the caller would refuse too many levels or items only after the commit
+    return result
+
+
+def _failure(script: _Script, content: bytes) -> ScriptError:
+    """Convert a worker's failure report to an exception."""
+    kind, message, trace = (content.decode(errors="replace").split("\0", 2) + ["", ""])[:3]
+    name = f"Function {script.function}" if script.function else "The source"
+    if kind == "syntax":
+        return ScriptSyntaxError(f"{message}. Nothing was changed.")
+    if kind == "unknown":
+        return UnknownScript(
+            f"There is no function {message!r:.200} in the scripts that are loaded. Nothing was changed."
+        )
+    if kind == "limit" or "not enough memory" in message:
+        return ScriptLimit(f"{name} used more memory than scripts may have: {message}. Nothing was changed.")
+    message = message.removesuffix("Nothing was changed.").rstrip(" .")
+    sentence = f"{name} failed: {message}. Nothing was changed."
+    return ScriptFailed(f"{sentence}\n{trace}" if trace else sentence)
