@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 import weakref
 from collections.abc import AsyncGenerator, Callable, Sequence
+from time import monotonic
 from typing import Any, cast
 
 from django_keyspace._platform.features import require_unix_sockets
@@ -54,6 +56,7 @@ class LoopConnection(asyncio.Protocol):
         self._sent_id = 0
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at_s = math.inf  # uvloop's handle of a timer that is already due does not tell its time
         self._patience_s = patience_s(timeout_ms) / 2  # halved, because the check may run right after a reply
         self._listener: asyncio.TimerHandle | None = None
         self._has_heard = self._has_answered = self._is_asked = False
@@ -63,8 +66,7 @@ class LoopConnection(asyncio.Protocol):
 
     async def greet(self) -> None:
         """Send the hello and wait for the node's. Raises KeyspaceError."""
-        if self._transport is not None:
-            self._transport.write(self.link.hello())
+        self._write(self.link.hello())
         await self._greeted
         self._closer = _close_at_the_end(weakref.ref(self))
         await anext(self._closer)
@@ -92,8 +94,8 @@ class LoopConnection(asyncio.Protocol):
             self._end(self.link.ended_by)
         elif not self._greeted.done() and self.link.node is not None:
             proof = self.link.proof()
-            if proof is not None and self._transport is not None:
-                self._transport.write(proof)
+            if proof is not None:
+                self._write(proof)
             self._greeted.set_result(None)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -124,7 +126,7 @@ class LoopConnection(asyncio.Protocol):
         Arguments:
             name: the operation.
             arguments: its arguments.
-            deadline_at_s: the call's deadline, on the loop's clock.
+            deadline_at_s: the call's deadline, on the monotonic clock.
         Returns:
             A future with the reply, or with a :class:`Failure`.
         Raises:
@@ -142,19 +144,15 @@ class LoopConnection(asyncio.Protocol):
             self._listener = self.loop.call_later(self._patience_s, self._listen)
         if len(frame) >= HEAVY_FRAME_BYTES:
             self._heavy_id = link.last_id
-        timer = self._timer
-        if timer is None:
-            self._timer = self.loop.call_at(deadline_at_s, self._end_overdue)
-        elif deadline_at_s < timer.when():
-            timer.cancel()
-            self._timer = self.loop.call_at(deadline_at_s, self._end_overdue)
+        if deadline_at_s < self._timer_at_s:
+            self._set_timer(deadline_at_s)
         return future
 
     async def until_writable(self, deadline_at_s: float) -> None:
         """Wait while the node accepts no more requests. Raises DeadlineExceeded."""
         while self._writable is not None and self.usable:
             try:
-                async with asyncio.timeout_at(deadline_at_s):
+                async with asyncio.timeout(deadline_at_s - monotonic()):
                     await self._writable.wait()
             except TimeoutError:
                 raise time_is_over(self.link.endpoint, self._timeout_ms) from None
@@ -167,9 +165,14 @@ class LoopConnection(asyncio.Protocol):
     def _flush(self) -> None:
         self._flush_scheduled = False
         output, self._output = self._output, []
-        if self._transport is not None and self.usable:
+        if self.usable:
             self._sent_id = self.link.last_id
-            self._transport.write(output[0] if len(output) == 1 else b"".join(output))
+            self._write(output[0] if len(output) == 1 else b"".join(output))
+
+    def _write(self, data: bytes) -> None:
+        # uvloop raises RuntimeError for a transport that has closed, even before it calls connection_lost.
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
 
     def _listen(self) -> None:
         """Probe a connection that is silent while calls wait, and open another one if the probe fails."""
@@ -199,20 +202,24 @@ class LoopConnection(asyncio.Protocol):
             self._end(connection_broke(self.link.endpoint, reason))
         return other
 
+    def _set_timer(self, at_s: float) -> None:
+        """Look for overdue calls at this time; never if it is infinite."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at_s = at_s
+        self._timer = self.loop.call_later(at_s - monotonic(), self._end_overdue) if at_s < math.inf else None
+
     def _end_overdue(self) -> None:
         """Fail the calls that have timed out. Late replies to them are ignored."""
-        self._timer = None
         # A timer may run a clock tick early.
-        now_s = self.loop.time() + 0.001
+        now_s = monotonic() + 0.001
         overdue = [request_id for request_id, (_, deadline_at_s) in self._waiting.items() if deadline_at_s <= now_s]
         error = time_is_over(self.link.endpoint, self._timeout_ms)
         for request_id in overdue:
             future, _ = self._waiting.pop(request_id)
             if not future.done():
                 future.set_result(Failure(error, request_id <= self._sent_id, reached=True))
-        if self._waiting:
-            next_at_s = min(deadline_at_s for _, deadline_at_s in self._waiting.values())
-            self._timer = self.loop.call_at(next_at_s, self._end_overdue)
+        self._set_timer(min((deadline_at_s for _, deadline_at_s in self._waiting.values()), default=math.inf))
 
     def _end(self, error: KeyspaceError) -> None:
         """Mark the connection as unusable, and fail all waiting calls."""
@@ -227,9 +234,7 @@ class LoopConnection(asyncio.Protocol):
             self._greeted.set_exception(error)
             # Retrieve the exception, so that asyncio does not log it if no task is waiting.
             self._greeted.exception()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._set_timer(math.inf)
         if self._listener is not None:
             self._listener.cancel()
             self._listener = None

@@ -85,21 +85,20 @@ class LoopConnections:
         """
         _, name, arguments, until_s, connect_by_s, is_new, request = ask
         loop = asyncio.get_running_loop()
-        ahead_s = loop.time() - monotonic()  # a loop may have a clock of its own
         if is_new:
             self.close()
         connection = self._connections.get(loop)
         if connection is None or not connection.usable or connection.is_paused:
             try:
-                connection = await self._connection(loop, connect_by_s + ahead_s)
-                await connection.until_writable(until_s + ahead_s)
+                connection = await self._connection(loop, connect_by_s)
+                await connection.until_writable(until_s)
             except KeyspaceError as error:
                 return Failure(error, sent=False)
             if not connection.usable:
                 return Failure(connection_broke(connection.link.endpoint, "the node closed it"), sent=False)
         if request is not None:
             name, arguments = request.parts()
-        return await connection.call(name, arguments, until_s + ahead_s)
+        return await connection.call(name, arguments, until_s)
 
     async def _connection(self, loop: asyncio.AbstractEventLoop, deadline_at_s: float) -> LoopConnection:
         """Return the loop's connection. If there is none, one task opens it and the others wait."""
@@ -108,7 +107,7 @@ class LoopConnections:
             return connection
         task = self._begin(loop)
         # Not awaited directly: if this caller is cancelled, the others still want the connection.
-        await asyncio.wait((task,), timeout=max(deadline_at_s - loop.time(), 0.001))
+        await asyncio.wait((task,), timeout=max(deadline_at_s - monotonic(), 0.001))
         if not task.done():
             raise time_is_over(self._endpoint, self._timeout_ms)
         if task.cancelled():

@@ -93,7 +93,7 @@ class LoopSingleNode(LoopConnections):
     async def execute(self, name: str, arguments: Sequence[Any]) -> Any:
         """Run an operation and return its result. Raises KeyspaceError."""
         loop = asyncio.get_running_loop()
-        deadline_at_s = loop.time() + self._timeout_s
+        deadline_at_s = monotonic() + self._timeout_s
         connection = self._recent
         if connection is None or connection.loop is not loop:
             connection = self._recent = self._connections.get(loop)
@@ -110,9 +110,7 @@ class LoopSingleNode(LoopConnections):
                     return shape_result(name, arguments, answer[2])
             request = request or Request(self._sessions, name, arguments)
             failure = request.refused(answer[1], answer[2]) if type(answer) is tuple else cast("Failure | None", answer)
-            now_s = monotonic()
-            steps = self._retries.steps(request, failure, now_s, now_s + deadline_at_s - loop.time())
-            return await acarry_out(steps, self.ask)
+            return await acarry_out(self._retries.steps(request, failure, monotonic(), deadline_at_s), self.ask)
         finally:
             if request is not None:
                 request.end()

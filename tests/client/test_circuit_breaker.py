@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import signal
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import running_node
+from tests.client.loops import blocking, every_way
 from tests.waiting import await_condition
 
 GONE = NoConnection("No node answers.")
@@ -101,39 +101,37 @@ def test_inflight_failures_do_not_extend_the_open_time() -> None:
     assert not is_open(breaker, OPEN_S_LEAST)
 
 
-def call(engine: RemoteEngine, asynchronous: bool) -> Any:
+def call(engine: RemoteEngine, do: Any) -> Any:
     try:
-        if asynchronous:
-            return asyncio.run(engine.aexecute("exists", 0, b"k"))
-        return engine.execute("exists", 0, b"k")
+        return do(engine, "exists", 0, b"k")
     except KeyspaceError as error:
         return error
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("asynchronous", [False, True])
-def test_calls_to_a_frozen_node_fail_fast_until_it_recovers(asynchronous: bool, tmp_path: Path) -> None:
+@every_way
+def test_calls_to_a_frozen_node_fail_fast_until_it_recovers(do: Any, tmp_path: Path) -> None:
     with running_node(data=tmp_path / "n1") as node:
         engine = RemoteEngine(parse_location(node.location).endpoints, timeout_ms=300)
-        await_condition(lambda: call(engine, asynchronous) is False)  # on a busy machine, not at once
+        await_condition(lambda: call(engine, do) is False)  # on a busy machine, not at once
         node.send_signal(signal.SIGSTOP)
         try:
-            errors = [call(engine, asynchronous) for _ in range(FAILURES_MAX + 2)]
+            errors = [call(engine, do) for _ in range(FAILURES_MAX + 2)]
         finally:
             node.send_signal(signal.SIGCONT)
         assert all(isinstance(error, DeadlineExceeded) for error in errors[:FAILURES_MAX])
         assert "was not sent" in str(errors[-1])
-        while isinstance(call(engine, asynchronous), KeyspaceError):
+        while isinstance(call(engine, do), KeyspaceError):
             pass  # pytest's time limit ends this if it never comes back
         engine.close()
 
 
 def test_engines_have_separate_breakers(tmp_path: Path) -> None:
     lost = RemoteEngine([Endpoint(path=str(tmp_path / "none.sock"))])
-    assert ["was not sent" in str(call(lost, False)) for _ in range(FAILURES_MAX + 1)] == [False] * FAILURES_MAX + [
+    assert ["was not sent" in str(call(lost, blocking)) for _ in range(FAILURES_MAX + 1)] == [False] * FAILURES_MAX + [
         True
     ]
     with running_node(data=tmp_path / "n1") as node:
         found = RemoteEngine(parse_location(node.location).endpoints)
-        assert call(found, False) is False
+        assert call(found, blocking) is False
         found.close()

@@ -25,23 +25,13 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from tests.client.fakes import LOG_MS, FakeCluster, FakeNode
+from tests.client.loops import every_way, on_a_loop
 
 SET = ("set", 0, b"k", (1, 0, b"v"), None, "always")
 GET = ("get", 0, b"k")
 DIRTY = ("at", "dirty", 0, None, GET)
 
 Do = Callable[..., Any]
-
-
-def blocking(engine: RemoteEngine, *call: Any) -> Any:
-    return engine.execute(*call)
-
-
-def on_a_loop(engine: RemoteEngine, *call: Any) -> Any:
-    return asyncio.run(engine.aexecute(*call))
-
-
-both_ways = pytest.mark.parametrize("do", [blocking, on_a_loop])
 
 
 @pytest.fixture
@@ -71,7 +61,7 @@ def engine_of() -> Iterator[Callable[..., RemoteEngine]]:
         engine.close()
 
 
-@both_ways
+@every_way
 def test_hints_are_followed(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(leader=None, a="->b", b="->c", c="ok")
     engine = engine_of(cluster.addresses)
@@ -80,7 +70,7 @@ def test_hints_are_followed(make: Any, engine_of: Any, do: Do) -> None:
     assert len(cluster["c"].calls) == 2
 
 
-@both_ways
+@every_way
 def test_one_address_discovers_the_cluster(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make()
     engine = engine_of([cluster["b"].address])
@@ -91,7 +81,7 @@ def test_one_address_discovers_the_cluster(make: Any, engine_of: Any, do: Do) ->
     assert cluster["a"].hellos[-1]["wants_index"] is True
 
 
-@both_ways
+@every_way
 @pytest.mark.parametrize("script", ["break", "leadership-lost", "silent"])
 def test_write_is_retried_at_the_next_leader_with_the_same_sequence(
     make: Any, engine_of: Any, do: Do, script: str
@@ -105,7 +95,7 @@ def test_write_is_retried_at_the_next_leader_with_the_same_sequence(
     assert (first[4], last[4]) == (False, True)
 
 
-@both_ways
+@every_way
 def test_expired_session_is_renewed_with_a_new_hello(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(a="session-expired ok")
     engine = engine_of(cluster.addresses)
@@ -115,7 +105,7 @@ def test_expired_session_is_renewed_with_a_new_hello(make: Any, engine_of: Any, 
     assert len(cluster["a"].hellos) == 2
 
 
-@both_ways
+@every_way
 def test_unreachable_or_silent_nodes_cause_no_error(make: Any, engine_of: Any, do: Do) -> None:
     mute = FakeNode("a", greets=False)
     cluster = make(leader="c", a=mute, b="->c", c="ok")
@@ -126,7 +116,7 @@ def test_unreachable_or_silent_nodes_cause_no_error(make: Any, engine_of: Any, d
         assert do(engine, *DIRTY)[3] == "c"
 
 
-@both_ways
+@every_way
 def test_unanswered_write_has_an_unknown_outcome(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(a="silent")
     engine = engine_of(cluster.addresses, timeout_ms=2_500)
@@ -136,7 +126,7 @@ def test_unanswered_write_has_an_unknown_outcome(make: Any, engine_of: Any, do: 
     assert len(places) == 1 and len(cluster["a"].calls) >= 1
 
 
-@both_ways
+@every_way
 def test_no_leader(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(leader=None, a="->", b="->", c="no-leader")
     engine = engine_of(cluster.addresses, leader_timeout_ms=1_500)
@@ -148,14 +138,14 @@ def test_no_leader(make: Any, engine_of: Any, do: Do) -> None:
     assert do(engine, *DIRTY)[3] == "b"
 
 
-@both_ways
+@every_way
 def test_leaders_refusal_is_raised(make: Any, engine_of: Any, do: Do) -> None:
     engine = engine_of(make(a="missing-key").addresses)
     with pytest.raises(MissingKey):
         do(engine, "incr", 0, b"k", 1, None, None, 0)
 
 
-@both_ways
+@every_way
 def test_unreachable_cluster_fails_soon_and_then_fast(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make()
     engine = engine_of(cluster.addresses)
@@ -165,7 +155,7 @@ def test_unreachable_cluster_fails_soon_and_then_fast(make: Any, engine_of: Any,
             do(engine, *GET)
 
 
-@both_ways
+@every_way
 def test_a_single_node_among_several_addresses(engine_of: Any, make: Any, do: Do) -> None:
     single = FakeNode("a", cluster=None)
     cluster = make(a=single)
@@ -175,7 +165,7 @@ def test_a_single_node_among_several_addresses(engine_of: Any, make: Any, do: Do
         do(engine_of(cluster.addresses), *GET)
 
 
-@both_ways
+@every_way
 def test_a_node_of_another_cluster_is_left_out(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(leader="b", a=FakeNode("z", cluster="c2"), b="ok", c="ok")
     engine = engine_of([cluster["b"].address])
@@ -185,7 +175,7 @@ def test_a_node_of_another_cluster_is_left_out(make: Any, engine_of: Any, do: Do
     assert cluster["a"].hellos and not cluster["a"].calls, "it was met, and nothing was sent to it"
 
 
-@both_ways
+@every_way
 def test_writes_and_reads_advance_the_session_index(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(b="ok", c="ok")
     engine = engine_of(cluster.addresses)

@@ -20,6 +20,7 @@ from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.operations import SESSION_WINDOW
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode
+from tests.client.loops import every_way
 from tests.node.conftest import engine_for
 from tests.node.helpers import until, value
 
@@ -30,17 +31,6 @@ LOOK = ("incr", 0, b"n", 0, 0, None, 0)
 LONG_MS = 60_000
 
 Call = Callable[..., Any]
-
-
-def blocking(engine: RemoteEngine, *call: Any) -> Any:
-    return engine.execute(*call)
-
-
-def on_a_loop(engine: RemoteEngine, *call: Any) -> Any:
-    return asyncio.run(engine.aexecute(*call))
-
-
-both_ways = pytest.mark.parametrize("do", [blocking, on_a_loop])
 
 
 class Proxy:
@@ -151,7 +141,7 @@ def through(request: pytest.FixtureRequest) -> Iterator[Callable[..., tuple[Prox
 # --- Copies and broken connections
 
 
-@both_ways
+@every_way
 def test_duplicated_writes_are_applied_once(
     do: Call, shared_node: RunningNode, engine: RemoteEngine, through: Any
 ) -> None:
@@ -163,7 +153,7 @@ def test_duplicated_writes_are_applied_once(
     assert engine.execute(*LOOK) == 50
 
 
-@both_ways
+@every_way
 def test_reply_is_lost_repeatedly(do: Call, shared_node: RunningNode, engine: RemoteEngine, through: Any) -> None:
     proxy, unlucky = through(shared_node)
     assert unlucky.execute("exists", 0, b"n") is False
@@ -182,7 +172,7 @@ def test_reply_is_lost_repeatedly(do: Call, shared_node: RunningNode, engine: Re
 
 
 @pytest.mark.slow
-@both_ways
+@every_way
 def test_killed_between_commit_and_answer(do: Call, node: RunningNode, through: Any) -> None:
     proxy, cut = through(node)
     assert cut.execute("exists", 0, b"n") is False
@@ -269,7 +259,7 @@ def test_fork_without_hooks_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
 # --- Expiry
 
 
-@both_ways
+@every_way
 @pytest.mark.parametrize("age_s", [0.0, 2 * deduplication.FRESH_S])
 def test_expired_session_is_renewed_silently(do: Call, age_s: float, engine: RemoteEngine) -> None:
     assert engine.execute(*COUNT) == 1

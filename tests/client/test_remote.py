@@ -24,6 +24,7 @@ from asgiref.sync import async_to_sync
 
 from django_keyspace.client.errors import no_connection
 from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.client.retries import Ask as Attempt
 from django_keyspace.exceptions import (
     ConfigurationError,
     DeadlineExceeded,
@@ -36,6 +37,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode, running_node
+from tests.client.loops import every_way
 from tests.node.conftest import engine_for
 from tests.node.helpers import put, until, value
 from tests.waiting import UNRELATED_FILES_MAX
@@ -43,17 +45,6 @@ from tests.waiting import UNRELATED_FILES_MAX
 pytestmark = pytest.mark.node
 
 Call = Callable[..., Any]
-
-
-def blocking(engine: RemoteEngine, *call: Any) -> Any:
-    return engine.execute(*call)
-
-
-def on_a_loop(engine: RemoteEngine, *call: Any) -> Any:
-    return asyncio.run(engine.aexecute(*call))
-
-
-both_ways = pytest.mark.parametrize("do", [blocking, on_a_loop])
 
 
 @pytest.fixture
@@ -75,7 +66,7 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="coun
 # --- Unreachable and foreign nodes
 
 
-@both_ways
+@every_way
 def test_unreachable_node(do: Call, nowhere: Endpoint) -> None:
     engine = RemoteEngine([nowhere], timeout_ms=600_000)  # a call that used it up would hang
     for call in (("get", 0, b"k"), ("delete", 0, b"k")):
@@ -83,7 +74,7 @@ def test_unreachable_node(do: Call, nowhere: Endpoint) -> None:
             do(engine, *call)
 
 
-@both_ways
+@every_way
 def test_missing_unix_socket_and_unknown_host(do: Call, tmp_path: Path) -> None:
     for endpoint in (Endpoint(path=str(tmp_path / "node.sock")), Endpoint("no-such-host.invalid", 7080)):
         with pytest.raises(NoConnection, match="No node answers"):
@@ -127,7 +118,7 @@ class Impostor:
             client.close()
 
 
-@both_ways
+@every_way
 @pytest.mark.parametrize(
     ("answer", "error"),
     [
@@ -146,7 +137,7 @@ def test_server_that_is_not_a_node(do: Call, answer: bytes, error: type[Exceptio
         impostor.close()
 
 
-@both_ways
+@every_way
 def test_server_that_never_replies(do: Call) -> None:
     impostor = Impostor(None)
     try:
@@ -156,14 +147,14 @@ def test_server_that_never_replies(do: Call) -> None:
         impostor.close()
 
 
-@both_ways
+@every_way
 def test_single_node_among_several_addresses(do: Call, shared_node: RunningNode, nowhere: Endpoint) -> None:
     endpoints = [*parse_location(shared_node.location).endpoints, nowhere]
     with pytest.raises(ConfigurationError, match="list one address only"):
         do(RemoteEngine(endpoints), "get", 0, b"k")
 
 
-@both_ways
+@every_way
 def test_errors_of_the_node_have_their_class_and_leave_the_connection_usable(do: Call, engine: RemoteEngine) -> None:
     for _ in range(3):
         with pytest.raises(MissingKey, match=r"cannot be incremented"):
@@ -454,17 +445,11 @@ def test_loops_that_are_only_closed_leak_no_descriptor(engine: RemoteEngine) -> 
     assert open_descriptors() <= before + UNRELATED_FILES_MAX
 
 
-@pytest.mark.slow
-def test_uvloop_on_the_clients_side(engine: RemoteEngine) -> None:
-    uvloop = pytest.importorskip("uvloop")
-
-    async def work() -> list[Any]:
-        return await asyncio.gather(*(engine.aexecute("incr", 0, b"u", 1, 0, None, 0) for _ in range(100)))
-
-    for _ in range(3):
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(work())
-    assert engine.execute("incr", 0, b"u", 0, 0, None, 0) == 300
+async def test_an_attempt_without_time_left_does_not_disturb_the_next(engine: RemoteEngine) -> None:
+    await engine.aexecute("exists", 0, b"k")
+    last_attempt = engine._loops.ask(Attempt(engine.endpoints[0], "exists", (0, b"k"), 0, 0))
+    _, found = await asyncio.gather(last_attempt, engine.aexecute("exists", 0, b"k"))
+    assert found is False
 
 
 async def test_cancelled_call_does_not_affect_later_calls(engine: RemoteEngine) -> None:
