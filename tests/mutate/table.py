@@ -401,4 +401,12 @@ TABLE = [
         MEMBERS,
         "leadership_is_handed_over",
     ),
+    Mutation(
+        "hand-over-unanswered",
+        53,
+        "replication.has_answered_writes",
+        always(True),
+        MEMBERS,
+        "leader_applies_its_whole_log_before_it_hands_over",
+    ),
 ]

@@ -132,7 +132,9 @@ class Raft:
             return reads.read_index(state, lease)
 
     def transfer(self, target: str | None = None) -> str:
-        """Transfer leadership to another voter. Proposals are refused meanwhile, for up to an election timeout.
+        """Transfer leadership to another voter, once the whole log is applied here.
+
+        Proposals are refused meanwhile: while committed entries are applied, and for up to an election timeout after that.
 
         Arguments:
             target: the new leader; None for the voter with the longest log.
@@ -311,6 +313,8 @@ class Raft:
         """Report that the state machine has applied everything up to `index`."""
         with self._guard() as state:
             state.log.applied_to(index)
+            if state.transferee is not None:
+                replication.hand_over(state)
 
     def advance(self, ready: Ready) -> None:
         """Report a `Ready` as both persisted and applied. For drivers that work sequentially."""
@@ -405,8 +409,9 @@ class Raft:
 
     @property
     def is_handing_over(self) -> bool:
-        """On a leader: whether a leadership transfer is in progress, during which it refuses proposals."""
-        return self._state.transferee is not None
+        """Whether this leader is about to step down, by a transfer or its own removal. Writes should wait for its successor."""
+        state = self._state
+        return state.transferee is not None or (state.is_leader and not state.is_voter)
 
     def newest_commands(self) -> Entry | None:
         """Return the last unapplied COMMANDS entry, committed or not, or None if there is none."""

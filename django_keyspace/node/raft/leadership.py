@@ -19,6 +19,8 @@ def tick(state: State) -> None:
     if must_step_down(state):
         state.become_follower(state.term, None)
         return
+    if state.log.applied < state.log.commit:
+        state.transfer_tick = state.ticks  # a transfer waits for this node's own store, however large the entry
     if state.transferee is not None and state.ticks - state.transfer_tick >= state.config.election_ticks:
         state.transferee = None
     for progress in state.peers.values():
@@ -26,7 +28,7 @@ def tick(state: State) -> None:
             progress.snapshot_failed()
     if state.ticks % state.config.heartbeat_ticks == 0:
         reads.begin_round(state)
-        hand_over(state)
+        replication.hand_over(state)
 
 
 def must_step_down(state: State) -> bool:
@@ -158,15 +160,5 @@ def transfer(state: State, target: str | None) -> str:
         raise TransferRefused(f"{target!r} is not another voter, so it cannot take over. Nothing was changed.")
     state.transferee = target
     state.transfer_tick = state.ticks
-    hand_over(state)
+    replication.hand_over(state)
     return target
-
-
-def hand_over(state: State) -> None:
-    """Tell the transfer's target to campaign, once it has the whole log.
-
-    Repeated with each heartbeat, because the message may be lost, or ignored by a node that has only just started.
-    """
-    target = state.transferee
-    if target is not None and target in state.peers and state.peers[target].match == state.log.last_index:
-        replication.send_timeout_now(state, target)

@@ -108,8 +108,23 @@ def accept(state: State, peer: str, progress: Progress, index: int) -> None:
         progress.become_replicate()
     if progress.match > state.log.commit:
         advance_commit(state)
-    if state.is_leader and state.transferee == peer and progress.match == state.log.last_index:
-        send_timeout_now(state, peer)
+    if state.transferee == peer:
+        hand_over(state)
+
+
+def hand_over(state: State) -> None:
+    """Tell the transfer's target to campaign, once it has the whole log and this leader has answered its writes (rule 53).
+
+    Repeated with each heartbeat, because the message may be lost, or ignored by a node that has only just started.
+    """
+    target = state.transferee
+    if target in state.peers and state.peers[target].match == state.log.last_index and has_answered_writes(state):
+        send_timeout_now(state, target)
+
+
+def has_answered_writes(state: State) -> bool:
+    """Return whether the whole log is applied. A leader that steps down earlier fails writes that its successor commits."""
+    return state.log.applied == state.log.last_index
 
 
 def send_timeout_now(state: State, peer: str) -> None:

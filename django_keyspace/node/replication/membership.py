@@ -27,7 +27,7 @@ class Changes:
         core: the runtime.
         scheduler: the node's loop.
         links: report the uptime of the other nodes.
-        election_timeout_ms: the election timeout. A transfer fails after twice this time.
+        election_timeout_ms: the election timeout. A transfer fails after twice this time, unless entries are being applied.
     """
 
     def __init__(self, core: RaftDriver, scheduler: Scheduler, links: Links, election_timeout_ms: int) -> None:
@@ -61,12 +61,13 @@ class Changes:
             self._core.require_leader()
             new = {voter for voter in raft.membership.voters if self._is_new(voter)} - {raft.status().node}
             successor = raft.successor(new) if target is None else target
-            if successor not in new or patience_ms <= 0:
+            begins = successor not in new or patience_ms <= 0
+            if begins:
                 raft.transfer(successor)
         except (consensus.Refused, KeyspaceError) as error:
             done(self._core.public(error))
             return
-        if raft.is_handing_over:
+        if begins:
             self._handing_over.append(done)
             self._scheduler.call_later(2 * self._election_timeout_ms, self._not_handed_over, done)
         else:
@@ -91,7 +92,11 @@ class Changes:
             done(None)
 
     def _not_handed_over(self, done: ChangeDone) -> None:
-        if done in self._handing_over:
+        if done not in self._handing_over:
+            return
+        if self._core.is_running and self._core.raft.is_handing_over:  # a large entry is still being applied
+            self._scheduler.call_later(2 * self._election_timeout_ms, self._not_handed_over, done)
+        else:
             self._handing_over.remove(done)
             done(DeadlineExceeded("No other node took over in time. This node remains the leader."))
 

@@ -99,6 +99,10 @@ class Bench:
             messages += self.take()
         return messages
 
+    def apply(self) -> None:
+        """The state machine applies what is committed."""
+        self.raft.applied(self.committed[-1].index)
+
     def of(self, kind: type[Any], messages: Iterable[Message] | None = None) -> list[Any]:
         """The messages of one kind; by default of all that comes out of working."""
         return [message for message in (self.work() if messages is None else messages) if isinstance(message, kind)]
@@ -129,11 +133,13 @@ class Bench:
         assert self.role is Role.LEADER
 
     def lead_settled(self, peers: Iterable[str] = ("n2", "n3")) -> None:
-        """Have it elected, and everything acknowledged by these peers."""
+        """Have it elected, everything acknowledged by these peers, and applied."""
         self.lead()
         self.work()
         self.accept(*peers)
         self.work()
+        if self.committed:
+            self.apply()
 
     def accept(self, *peers: str, index: int | None = None) -> None:
         """Peers acknowledge up to an index, by default everything."""

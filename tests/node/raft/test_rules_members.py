@@ -374,6 +374,21 @@ def test_rule_53_leadership_is_handed_over() -> None:
     assert bench.of(TimeoutNow) == [TimeoutNow("n2", "n1", 1)]
 
 
+def test_rule_53_leader_applies_its_whole_log_before_it_hands_over() -> None:
+    bench = Bench()
+    bench.lead_settled()
+    bench.raft.propose(b"a")
+    bench.raft.transfer("n2")
+    bench.work()
+    bench.accept("n2")
+    for _ in range(3 * bench.config.election_ticks):  # the entry is large
+        assert bench.of(TimeoutNow) == []
+        bench.tick()
+        bench.beat("n2")
+    bench.apply()
+    assert bench.of(TimeoutNow) == [TimeoutNow("n2", "n1", 1)]
+
+
 def test_rule_53_timeout_now_is_repeated_until_the_transfer_is_abandoned() -> None:
     bench = Bench()
     bench.lead_settled()

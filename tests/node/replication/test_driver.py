@@ -165,6 +165,28 @@ def test_rule_53_long_running_node_takes_over_at_once(cluster: Cluster) -> None:
         cluster.run(2 * ELECTION_MS)
 
 
+@pytest.mark.parametrize("apply_ms", [2, 3 * ELECTION_MS])
+def test_rule_53_writes_in_flight_are_answered_before_a_transfer(make_cluster: Make, apply_ms: int) -> None:
+    cluster = make_cluster(apply_here_bytes_max=1)
+    leader = cluster.start()
+    cluster.run(2 * ELECTION_MS)
+    leader.thread_us["applier"] = apply_ms * 1_000
+    results, handed_over = leader.propose(incr()), list[Any]()
+    cluster.until(lambda: not leader.runtime.has_applied_all)
+    leader.runtime.stop_leading(handed_over.append)
+    cluster.until(lambda: bool(handed_over))
+    assert handed_over == [None]
+    assert results == [1]
+
+
+def test_rule_53_leader_that_removes_itself_logs_no_more_writes(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    leader.runtime.change(consensus.Change(consensus.REMOVE, leader.id), lambda error: None)
+    cluster.run(1)
+    assert [type(result) for result in leader.write(incr())] == [NotLeader]
+    assert cluster.leader().write(incr()) == [1]
+
+
 def test_waiting_for_a_successor_ends_with_the_leadership(cluster: Cluster) -> None:
     leader = cluster.leader()
     for node in cluster.followers():
