@@ -22,6 +22,7 @@ A file is comments (``# ...``), commands (``> ...``) and behind each command, in
 ``partition n1 n2 | n3``           cut all links between groups
 ``heal``                           mend all links
 ``pause n1``, ``resume n1 30``     stop a process without telling it; wake it and deliver so many missed ticks
+``busy 30 n1 [n2]``                like ``time``, but these nodes only send signs of life; they get their ticks afterwards
 ``slow n1``, ``write n1 [1]``      the disk takes work and does nothing until told; ``fast n1`` ends that
 ``crash n1``, ``restart n1``       what was not written is lost
 ``snapshot n1 [kept=2]``           make a snapshot of what is applied, and cut the log
@@ -36,6 +37,7 @@ Every command also tells which roles and terms it changed.
 
 from __future__ import annotations
 
+import itertools
 import random
 import shlex
 from collections.abc import Callable, Sequence
@@ -264,6 +266,23 @@ class Story:
     def do_resume(self, name: str, ticks: str) -> None:
         self.cluster.nodes[name].paused = False
         self.cluster.tick(name, int(ticks))
+
+    def do_busy(self, ticks: str, *names: str) -> list[str]:
+        cluster, lines = self.cluster, []
+        others = [name for name in cluster.nodes if name not in names]
+        for name in names:
+            self.do_pause(name)
+        for number in range(int(ticks)):
+            for name, other in itertools.product(names, others):
+                if (name, other) not in cluster.cut:
+                    cluster[other].report_busy(name, cluster[name].term, cluster[name].leader or "")
+            lines.extend(line.replace("after 1:", f"after {number + 1}:") for line in self.do_time("1", *others))
+        for name in names:
+            leads = cluster[name].leader == name
+            if leads:
+                cluster[name].was_away(int(ticks) - 1)
+            self.do_resume(name, ticks if leads else "1")
+        return lines
 
     def do_slow(self, name: str) -> None:
         self.cluster.nodes[name].slow_disk = True

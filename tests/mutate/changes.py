@@ -128,3 +128,13 @@ def write_counts_by_term(original: Any) -> Any:
 
 def keep_the_membership(original: Any) -> Any:
     return lambda history, index: None
+
+
+def sign_answers_round(original: Any) -> Any:
+    def on_sign(state: Any, sender: str, term: int, leader: str) -> None:
+        original(state, sender, term, leader)
+        if sender in state.peers:
+            state.peers[sender].round = state.round
+            reads.confirm_reads(state)
+
+    return on_sign

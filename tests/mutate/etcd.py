@@ -8,6 +8,7 @@ from typing import Any
 
 from django_keyspace.node.etcd.history import Diverged
 from django_keyspace.node.etcd.interfaces import Compare, EtcdError
+from tests.mutate.changes import always
 from tests.mutate.runtime import RuntimeMutation
 
 
@@ -92,6 +93,15 @@ TABLE = [
         keep_nothing,
         17,
         "crash",
+        "etcd",
+    ),
+    RuntimeMutation(
+        "lose-lease-while-busy",
+        "does not renew its lease while its loop is busy",
+        "node.etcd.leadership.Leadership.renew_from_standby",
+        always(None),
+        0,
+        "busy",
         "etcd",
     ),
 ]

@@ -484,6 +484,14 @@ TABLE = [
         9,
         "clocks",
     ),
+    RuntimeMutation(
+        "silent-while-busy",
+        "sends no signs of life while its loop is busy",
+        "node.replication.stalls.StallDetector.is_busy",
+        always(False),
+        0,
+        "busy",
+    ),
 ]
 """Each seed detected its mutation when it was recorded. Changes to the package change what a seed does."""
 

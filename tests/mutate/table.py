@@ -15,6 +15,7 @@ from .changes import always
 ELECTIONS = "tests.node.raft.test_rules_elections"
 LOG = "tests.node.raft.test_rules_log"
 READS = "tests.node.raft.test_rules_reads"
+SIGNS = "tests.node.raft.test_rules_signs"
 MEMBERS = "tests.node.raft.test_rules_members"
 
 
@@ -408,5 +409,31 @@ TABLE = [
         always(True),
         MEMBERS,
         "leader_applies_its_whole_log_before_it_hands_over",
+    ),
+    Mutation("ignore-signs", 54, "signs.on_sign", always(None), SIGNS, "follower_of_a_busy_leader_ignores_candidates"),
+    Mutation(
+        "follow-for-ever",
+        54,
+        "signs.has_patience",
+        always(True),
+        SIGNS,
+        "follower_waits_for_a_busy_leader_for_a_bounded_time",
+    ),
+    Mutation(
+        "lead-for-ever",
+        54,
+        "signs.has_patience",
+        always(True),
+        SIGNS,
+        "leader_waits_for_a_busy_follower_for_a_bounded_time",
+    ),
+    Mutation("any-sign-counts", 54, "signs.agrees", always(True), SIGNS, "sign_of_another_term_or_leader_is_ignored"),
+    Mutation(
+        "sign-answers-round",
+        55,
+        "signs.on_sign",
+        changes.sign_answers_round,
+        SIGNS,
+        "signs_confirm_no_read_and_extend_no_lease",
     ),
 ]

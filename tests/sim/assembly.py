@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 REMEDY = "wipe it and let it join again"
 CLUSTER = "c0ffee"
 TICK_MS = 100
+BUSY_TICKS = 60
 
 
 class PlainCopy:
@@ -90,6 +91,7 @@ def settings_of(plan: Plan) -> RuntimeSettings:
         tick_ms=TICK_MS,
         raft=Config(
             election_ticks=10,
+            busy_ticks=BUSY_TICKS,
             lease_drift_max=0.1 if plan.leases else None,
             append_entries_max=plan.append_entries,
             inflight_messages_max=plan.inflight,

@@ -89,6 +89,8 @@ class SimCluster:
             with patched(self.world, self.plan):
                 self.begin()
                 self.world.run_until(self.world.now_us + self.plan.trouble_ms * 1000)
+                if self.plan.profile.keeps_leader and self.world.counts["leader"] > 1:
+                    raise Violated("A node that was only busy has caused an election.")
                 self.heal()
                 self.check()
             return Result(self.seed, self.plan, self.world.counts, self.world.now_us, self.world.digest, self.history)
@@ -96,6 +98,10 @@ class SimCluster:
             for node in self.nodes.values():
                 node.drop()
             shutil.rmtree(self.folder, ignore_errors=True)
+
+    def has_begun(self) -> bool:
+        """Whether the first election is over, and all nodes have applied an entry."""
+        return all(node.is_up and node.runtime.applied_index for node in self.nodes.values())
 
     def begin(self) -> None:
         """Start the nodes, the clients and the fault injector."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from django_keyspace.exceptions import KeyspaceError
+from tests.sim.assembly import BUSY_TICKS, TICK_MS
 from tests.sim.network import Weather
 
 if TYPE_CHECKING:
@@ -195,6 +196,22 @@ class Spirit:
             return False
         node.pause()
         longest_ms = self.random.choice((50, 400, 1_500, 6_000))
+        self.later(10, longest_ms, self._resume, node, node.life)
+        return True
+
+    def stall(self) -> bool:
+        """A loop is busy, for a time that its peers wait for."""
+        return self._stall(BUSY_TICKS * TICK_MS * 45 // 100, works=True)
+
+    def long_stall(self) -> bool:
+        """A loop is busy for longer than that, or blocked."""
+        return self._stall(3 * BUSY_TICKS * TICK_MS, works=self.random.random() < 0.7)
+
+    def _stall(self, longest_ms: int, *, works: bool) -> bool:
+        node = self.leader() if self.random.random() < 0.5 else self.some()
+        if node is None or (self.profile.keeps_leader and not self.cluster.has_begun()):
+            return False
+        node.stall(works=works)
         self.later(10, longest_ms, self._resume, node, node.life)
         return True
 

@@ -140,6 +140,8 @@ class SimNode:
         self.runtime: Any = None
         self.machine: Any = None
         self.writer: Any = None
+        self.work_ms = 0
+        self.stall_id: object = None
         self.slow_disk = False
         self.slow_apply = False
         self.is_removed = False
@@ -295,8 +297,32 @@ class SimNode:
         self.life.paused = True
         self.world.note(self.host, "paused")
 
+    def stall(self, *, works: bool) -> None:
+        """The loop stops until :meth:`resume`, while the standby thread goes on. It either computes or is blocked."""
+        assert self.life is not None
+        self.life.paused = True
+        self.stall_id = stall_id = object()
+        self.world.note(self.host, "is busy" if works else "is blocked")
+
+        def check(life: Life, tick_ms: int) -> None:
+            if self.life is life and life.paused and self.stall_id is stall_id:
+                self.work_ms += tick_ms if works else 0
+                self.stand_by()
+                self.world.at(self.clock.true_us(tick_ms), None, check, life, tick_ms)
+
+        check(self.life, self.runtime.settings.tick_ms)
+
+    def stand_by(self) -> None:
+        """One tick of the standby thread."""
+        if (frame := self.runtime.sign(self.work_ms)) is not None:
+            self.world.counts["sign"] += 1
+            for member in self.raft.membership.members:
+                if member != self.id:
+                    self.runtime.parts.links.send(member, frame)
+
     def resume(self) -> None:
-        """SIGCONT."""
+        """SIGCONT, or the end of a stall."""
+        self.stall_id = None
         if self.life is not None and self.life.paused:
             self.world.note(self.host, f"goes on, {len(self.life.deferred)} things are waiting")
             self.world.wake(self.life, self._after_pause)
@@ -306,7 +332,7 @@ class SimNode:
         while the others have given up its connections: what they had sent is lost.
         """
         order = self.random.choice((None, ("arrive", "handled"), ("handled", "arrive")))
-        if self.random.random() < 0.4:
+        if self.random.random() < 0.4 and not self.cluster.plan.profile.keeps_leader:
             lost = [event for event in events if _name(event) == "arrive"]
             self.world.counts["lost_while_stopped"] += len(lost)
             events = [event for event in events if _name(event) != "arrive"]

@@ -22,6 +22,7 @@ class Profile:
         fault_every_ms: mean time between two of them.
         lose_requests: share of clients' requests, and of the answers, that get lost.
         disk_bytes: size of each node's disk. A small one is filled again and again, and the store on it, too.
+        keeps_leader: the faults are no reason for an election, so a second leader is a failure.
     """
 
     name: str
@@ -30,6 +31,7 @@ class Profile:
     fault_every_ms: int = 1_000
     lose_requests: float = 0.0
     disk_bytes: int = 2**40
+    keeps_leader: bool = False
 
 
 NETWORK = {"partition": 3.0, "one_way": 2.0, "partial": 2.0, "isolate_leader": 3.0, "slow_link": 1.0, "break_link": 2.0}
@@ -39,6 +41,8 @@ DISK = {"eio_write": 1.5, "eio_sync": 2.0, "eio_read": 1.0, "enospc": 2.0, "slow
 CLOCK = {"drift": 2.0, "wall_jump": 3.0}
 MEMBERS = {"transfer": 3.0, "stop_leading": 1.0, "grow": 2.0, "shrink": 2.0, "wipe": 1.5}
 OVERLAPS = {"slow_apply": 1.0}
+STALLS = {"stall": 2.0, "long_stall": 2.0}
+BUSY = Profile("busy", faults={"stall": 1.0}, fault_every_ms=700, keeps_leader=True)
 PLACES = {"copy": 8.0, "twin": 2.0, "move": 2.0}
 SMALL = {"less_disk": 2.0}
 SMALL_DISK_BYTES = 4 * 2**20
@@ -61,13 +65,15 @@ PROFILES = (
         Profile(
             "everything",
             Weather(loss=0.02, duplicate=0.02, reorder=0.2, spike=0.005),
-            {**NETWORK, **PROCESS, **POWER, **DISK, **CLOCK, **MEMBERS, **OVERLAPS, **SMALL},
+            {**NETWORK, **PROCESS, **POWER, **DISK, **CLOCK, **MEMBERS, **OVERLAPS, **STALLS, **SMALL},
             600,
             lose_requests=0.02,
         ),
     ),
     (1.0, Profile("places", Weather(loss=0.01), {**PLACES, "kill": 1.0, "transfer": 1.0, "partition": 1.0}, 700)),
     (1.0, Profile("small disks", faults={"kill": 1.0, "transfer": 1.0, **SMALL}, disk_bytes=SMALL_DISK_BYTES)),
+    (0.5, BUSY),
+    (1.0, Profile("stalls", Weather(loss=0.02, reorder=0.2, spike=0.01), {**STALLS, **NETWORK, "transfer": 2.0}, 500)),
 )
 """Weights and mixes."""
 

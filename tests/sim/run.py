@@ -29,7 +29,7 @@ KINDS = (
     *(f"clock:{kind}" for kind in clock.KINDS),
     "loss", "duplicate", "reorder", "spike", "cut_frame", "lost_in_flight",
     "lost_request", "cut_request", "resend", "late_answer", "logged_twice", "session_expired",
-    "cut_write", "power_cut", "gave_up", "unusable", "rejoin", "slow_apply",
+    "cut_write", "power_cut", "gave_up", "unusable", "rejoin", "slow_apply", "sign",
     "install", "digest", "sweep", "evict", "expire_sessions", "script_barrier",
     "members:add", "members:promote", "members:remove",
 )  # fmt: skip

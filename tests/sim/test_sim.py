@@ -30,6 +30,12 @@ def test_seeds(chunk: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("log", ["bundled", "etcd"])
+def test_busy_nodes_cause_no_election(log: str) -> None:
+    assert run_many(range(2), profile="busy", log=log, tell=complain).counts["fault:stall"]
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.exhaustive
 def test_every_kind_of_fault_happens() -> None:

@@ -28,6 +28,8 @@ PEER_VERSION_OLDEST: Final = 1
 ROLE: Final = "peer"
 LINK: Final = "link"
 """The purpose of a connection that carries Raft messages."""
+SIGNS: Final = "signs"
+"""The purpose of a connection that carries signs of life: see ``sign_links.py``."""
 ASK: Final = "ask"
 """The purpose of a connection of a node that is in no cluster yet: see ``bootstrap.py``."""
 WELCOME: Final = "welcome"
@@ -43,7 +45,7 @@ class PeerHello:
     Attributes:
         node: its member id: name and incarnation, with a dot between them.
         cluster: the cluster's id, None if it is in none yet.
-        purpose: :data:`LINK` or :data:`ASK`.
+        purpose: :data:`LINK`, :data:`SIGNS` or :data:`ASK`.
         address: where it can be reached.
         entry_version: the newest version of the log's entries that it reads.
         store: the number of databases, the largest value in bytes, and ``max_bytes``, which the nodes compare.
@@ -58,6 +60,7 @@ class PeerHello:
         moved_from: the address that its cluster knows it by, if the node was moved without the cluster; None if not.
         reads_room: whether it understands reports of disk space. Releases up to 0.2.0 close the link when they get one.
         reads_crowded: whether it understands the last field of such a report. Release 0.3.0 closes the link.
+        reads_signs: whether it accepts a connection for signs of life. Releases up to 0.4.0 refuse it.
         version: the version of the peer protocol.
         nonce: its random challenge, None if it has no secret.
         proof: shows that it knows the secret.
@@ -84,6 +87,7 @@ class PeerHello:
     more_proofs: tuple[bytes, ...] = ()
     reads_room: bool = True
     reads_crowded: bool = True
+    reads_signs: bool = True
 
     @property
     def name(self) -> str:
@@ -141,6 +145,7 @@ class PeerHello:
             hello_field(fields, "more_proofs", tuple, ()),
             hello_field(fields, "reads_room", bool, False),
             hello_field(fields, "reads_crowded", bool, False),
+            hello_field(fields, "reads_signs", bool, False),
         )
 
 

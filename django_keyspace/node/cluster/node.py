@@ -21,11 +21,13 @@ from django_keyspace.node.cluster.joining_listener import JoiningConnection
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.cluster.peers import Answer, Credentials, Peers
 from django_keyspace.node.cluster.relocation import KnownElsewhere, Moved, Relocation
+from django_keyspace.node.cluster.sign_links import send_signs
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.data_folder import STORE_FOLDER, DataFolder
 from django_keyspace.node.identity import address_of, addresses_of, name_of
 from django_keyspace.node.io.clock import HostClock
 from django_keyspace.node.io.scheduler import LoopScheduler
+from django_keyspace.node.io.standby import Standby
 from django_keyspace.node.journal import JournalWriter
 from django_keyspace.node.journal.journal import SEGMENT_BYTES
 from django_keyspace.node.raft import Membership, Role
@@ -102,6 +104,7 @@ class RaftMember(ServedMember):
         self._credentials = Credentials(config.secret, tls.dialling if tls is not None else None)
         self._random = Random()
         self._scheduler = LoopScheduler(loop)
+        self._standby = Standby()
         self._watch: asyncio.TimerHandle | None = None
         self._dialled: Membership | None = None
         self._register_at_s = 0.0
@@ -301,6 +304,7 @@ class RaftMember(ServedMember):
         self.peers.start(self.runtime, self.membership())
         self._poll_members()
         self.runtime.start()
+        self._standby.start(send_signs(self.peers, self.runtime.sign, self.settings.tick_ms))
         self.staleness_publisher.start()
         self._warn_about_flags()
 
@@ -448,6 +452,7 @@ class RaftMember(ServedMember):
             self._watch.cancel()
         self.staleness_publisher.stop()
         self.runtime.stop()
+        self._standby.stop()
         await self.peers.stop()
         self._scheduler.stop()
         self.writer.stop()
@@ -460,6 +465,7 @@ class RaftMember(ServedMember):
             self._watch.cancel()
         self.staleness_publisher.stop()
         self.runtime.kill()
+        self._standby.stop()
         await self.peers.stop()
         self.journal.abandon()
         self.machine.close(clean=False)

@@ -36,8 +36,8 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.node.cluster.connect import connect
 from django_keyspace.node.cluster.fencing import DuplicateMembers, Fence, StaleFolder
-from django_keyspace.node.cluster.handshake import ASK, LINK, IncomingHandshake, OutgoingHandshake, PeerHello
-from django_keyspace.node.cluster.link import APPENDS, SNAPSHOTS, URGENT, PeerLink
+from django_keyspace.node.cluster.handshake import ASK, LINK, SIGNS, IncomingHandshake, OutgoingHandshake, PeerHello
+from django_keyspace.node.cluster.link import APPENDS, SNAPSHOTS, URGENT, LinkOwner, PeerLink
 from django_keyspace.node.cluster.settings_agreement import require_same_store
 from django_keyspace.node.identity import addresses_of, name_of
 from django_keyspace.node.raft import AppendRequest, BadMessage, Membership
@@ -116,6 +116,7 @@ class Peers:
         self._dialled: dict[str, PeerLink] = {}
         self._accepted: dict[str, PeerLink] = {}
         self._guests: set[PeerLink] = set()  # links that are in their handshake, or only send a request
+        self._sign_links: set[PeerLink] = set()  # incoming ones; the standby thread has the outgoing ones
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._dial_now: dict[str, asyncio.Event] = {}  # set to dial a member at once
         self._ends: dict[PeerLink, asyncio.Event] = {}
@@ -205,7 +206,7 @@ class Peers:
             link.abort()
 
     def _links(self) -> list[PeerLink]:
-        return [*self._dialled.values(), *self._accepted.values(), *self._guests]
+        return [*self._dialled.values(), *self._accepted.values(), *self._sign_links, *self._guests]
 
     def connected(self) -> list[str]:
         """Return the members that have a link to this node."""
@@ -238,6 +239,19 @@ class Peers:
             return int((monotonic() - self._met_s[member]) * 1000)
         return 0
 
+    # Called by the standby thread, so these only read
+
+    def links_for_signs(self) -> set[PeerLink]:
+        """Return this node's outgoing links to the members that accept signs of life."""
+        return {link for link in self._dialled.copy().values() if link.peer.reads_signs}
+
+    async def dial_for_signs(self, member: str, owner: LinkOwner) -> PeerLink:
+        """Open a second connection to a member, on the calling loop. Raises :class:`KeyspaceError`."""
+        greeting = OutgoingHandshake(replace(self._hello, purpose=SIGNS, expected=member), self._credentials.secret)
+        link = PeerLink(owner, greeting, self._frame_bytes_max, member)
+        await connect(link, self._address_of(member), self._credentials.tls)
+        return link
+
     # Incoming connections
 
     def accept(self) -> PeerLink:
@@ -254,7 +268,7 @@ class Peers:
             raise PeerRefused(f"Node {own.name} connected to itself. Check the addresses of the members.")
         if peer.purpose == ASK and self._answer is not None:
             return
-        if peer.purpose != LINK:
+        if peer.purpose not in (LINK, SIGNS):
             raise ProtocolError(f"Node {own.name} does not support connections of the kind {peer.purpose!r:.40}.")
         if own.cluster is None:
             raise NoLeader(f"Node {own.name} has not joined a cluster yet.")
@@ -326,6 +340,9 @@ class Peers:
             if double is not None and double.peer.start != peer.start:
                 # The process at the member's recorded address takes precedence.
                 double.abort(NoConnection(f"Node {peer.name} runs at {peer.address}."))
+        elif peer.purpose == SIGNS:
+            self._guests.discard(link)
+            self._sign_links.add(link)
         elif peer.purpose == LINK:
             self._guests.discard(link)
             before = self._accepted.get(peer.node)
@@ -371,10 +388,18 @@ class Peers:
             for frame in frames:
                 self._answer_to(link, frame)
         elif self._runtime is not None:
+            if peer.purpose == SIGNS:
+                self._keep_links_open(peer.node)
             try:
                 self._runtime.receive(peer.node, frames)
             except BadMessage as error:
                 raise ProtocolError(f"Node {peer.name} sent an invalid message: {error}") from error
+
+    def _keep_links_open(self, busy: str) -> None:
+        """Accept a sign of life in place of the keep-alives that a busy member cannot send."""
+        for links in (self._dialled, self._accepted):
+            if busy in links:
+                links[busy].heard_s = monotonic()
 
     def _answer_to(self, link: PeerLink, frame: tuple[Any, ...]) -> None:
         def take(result: Any) -> None:
@@ -391,6 +416,9 @@ class Peers:
     def link_down(self, link: PeerLink, error: Exception | None) -> None:
         """Unregister a closed link."""
         self._guests.discard(link)
+        if link.is_greeted and link.peer.purpose == SIGNS:
+            self._sign_links.discard(link)
+            return  # the member's main link reports the same trouble
         if link.is_greeted and monotonic() - link.begun_s > IDLE_S:
             self._log.forget(link.peer.node)  # the link was stable, so log the next failure at once
         ended = self._ends.pop(link, None)
@@ -477,12 +505,12 @@ class Peers:
         was_away = now_s - self._checked_at_s > 2 * ALIVE_S
         self._checked_at_s = now_s
         self._watch = loop.call_later(ALIVE_S, self._check_links)
-        for link in [*self._dialled.values(), *self._accepted.values()]:
+        for link in [*self._dialled.values(), *self._accepted.values(), *self._sign_links]:
             if was_away:
                 link.heard_s = now_s  # this process was paused, and could not read in the meantime
             if now_s - link.heard_s > IDLE_S:
                 link.abort(NoConnection(f"No data received for {IDLE_S:.0f} seconds."))
-            elif now_s - link.sent_s >= ALIVE_S:
+            elif now_s - link.sent_s >= ALIVE_S and link not in self._sign_links:
                 link.keep_alive()
 
 

@@ -43,6 +43,7 @@ from django_keyspace.node.replication.fail_stop import fail_stop
 from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
+from django_keyspace.node.replication.stalls import StallDetector
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import MemberRow, Members
 
@@ -113,6 +114,7 @@ class EtcdDriver(LogDriver):
         self._versions = NodeVersions(self, etcd, keys, clock)
         self._upkeep = Upkeep(self, machine, self._snapshot_maker, clock, self._log_clock, parts.settings.upkeep_ms)
         self._limits = RequestLimits()
+        self._stalls = StallDetector(clock, parts.settings)
         self._heard_leader_ms = clock.monotonic_ms()
         self.failure: BaseException | None = None
         self._queued_bytes = 0
@@ -171,8 +173,9 @@ class EtcdDriver(LogDriver):
     def _tick(self) -> None:
         """Run periodic work."""
         self._timer = self._scheduler.call_later(
-            self.settings.tick_ms * (1 if self._is_busy else SLOW_TICKS), self._tick
+            self.settings.tick_ms * (1 if self._needs_fast_ticks else SLOW_TICKS), self._tick
         )
+        self._stalls.ticked()
         self.history.verify_if_due()
         if self.history.is_verified:  # otherwise it might announce a snapshot from a diverged history
             self.registration.renew()
@@ -187,8 +190,18 @@ class EtcdDriver(LogDriver):
             self._upkeep.run_if_due()
         self._pump()
 
+    def stand_by(self, etcd: Etcd, work_ms: float) -> None:
+        """Keep the leader's lease while the loop is busy. This is the only method that the standby thread calls.
+
+        Arguments:
+            etcd: that thread's client.
+            work_ms: see :meth:`StallDetector.is_busy`.
+        """
+        if not self.is_over:
+            self.leadership.renew_from_standby(etcd, is_busy=self._stalls.is_busy(work_ms))
+
     @property
-    def _is_busy(self) -> bool:
+    def _needs_fast_ticks(self) -> bool:
         """Whether the node needs fast ticks: it leads, may have to, or is still registering."""
         leader = self.directory.leader
         return bool(self.leadership.term) or leader in (None, self.node) or not self.registration.is_done

@@ -92,6 +92,8 @@ class Leadership:
         self._lease = 0
         self._ends_ms = self._renew_at_ms = self._try_at_ms = 0
         self._is_trying = False
+        # Written only by the standby thread: a lease, with the time of its next renewal there, and with its end.
+        self._standby_due = self._standby_ends = (0, 0)
         self.term = 0
 
     # --- Campaigning --------------------------------------------------------------------------------------------------
@@ -165,6 +167,9 @@ class Leadership:
         if not self.term:
             return
         now_ms = self._clock.monotonic_ms()
+        lease, ends_ms = self._standby_ends
+        if lease == self._lease:
+            self._ends_ms = max(self._ends_ms, ends_ms)
         if now_ms >= self._ends_ms:
             logger.warning("This node's leader lease in etcd was not renewed in time")
             self.release()
@@ -179,6 +184,21 @@ class Leadership:
             self.release()
         elif not isinstance(answer, EtcdError):
             self._ends_ms = max(self._ends_ms, asked_ms + answer * 1_000)
+
+    def renew_from_standby(self, etcd: Etcd, *, is_busy: bool) -> None:
+        """Renew the lease while the main loop is busy. The standby thread calls this each tick, with its own client.
+
+        A new lease is renewed once in any case, so that this client is connected before it is needed.
+        """
+        lease, now_ms = self._lease, self._clock.monotonic_ms()
+        known, due_ms = self._standby_due
+        if lease and (lease != known or (is_busy and now_ms >= due_ms)):
+            self._standby_due = lease, now_ms + LEASE_S * 1_000 // RENEWALS
+            etcd.keep_alive(lease, partial(self._renewed_from_standby, lease, now_ms))
+
+    def _renewed_from_standby(self, lease: int, asked_ms: int, answer: int | EtcdError) -> None:
+        if lease == self._lease and not isinstance(answer, EtcdError):  # the main loop deals with errors
+            self._standby_ends = lease, asked_ms + answer * 1_000
 
     def release(self, done: Callable[[EtcdError | None], None] = lambda error: None, pause_ms: int = RETRY_MS) -> None:
         """Step down, and do not campaign for ``pause_ms``. Calls ``done`` once the lease is revoked."""

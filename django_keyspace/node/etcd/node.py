@@ -40,6 +40,7 @@ from django_keyspace.node.exit_codes import NeedsRecovery
 from django_keyspace.node.io.clock import HostClock
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.io.scheduler import LoopScheduler
+from django_keyspace.node.io.standby import Standby, others_work_ms
 from django_keyspace.node.raft import make_membership
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.served_member import ServedMember
@@ -123,6 +124,7 @@ class EtcdMember(ServedMember):
         self._ask = ask
         self._random = Random()
         self._scheduler = LoopScheduler(loop)
+        self._standby = Standby()
         self._keys = Keys(address.name)
         self._etcd: Etcd = connect(address, config.etcd, loop)
         self.settings: RuntimeSettings = replace(
@@ -230,7 +232,19 @@ class EtcdMember(ServedMember):
     def start(self) -> None:
         """Begin to follow the log."""
         self.runtime.start()
+        self._standby.start(self._stand_by())
         self.staleness_publisher.start()
+
+    async def _stand_by(self) -> None:
+        """Run on the standby thread, with a client of its own, which connects once this node leads."""
+        etcd = connect(self._address, self.config.etcd, asyncio.get_running_loop())
+        try:
+            while True:
+                self.runtime.stand_by(etcd, others_work_ms())
+                await asyncio.sleep(self.settings.tick_ms / 1000)
+        finally:
+            etcd.close()
+            await asyncio.sleep(0)  # lets the connection close
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
@@ -311,6 +325,7 @@ class EtcdMember(ServedMember):
     async def stop(self) -> None:
         """Shut down cleanly, after the server has answered its pending requests."""
         self.staleness_publisher.stop()
+        self._standby.stop()
         left = asyncio.Event()
         self.runtime.stop(left.set)
         with contextlib.suppress(TimeoutError):
@@ -323,6 +338,7 @@ class EtcdMember(ServedMember):
     async def abandon(self) -> None:
         """Shut down at once after a failure."""
         self.staleness_publisher.stop()
+        self._standby.stop()
         self.runtime.kill()
         self._etcd.close()
         # A diverged store may be the only copy of its writes, so it has to survive a reboot.

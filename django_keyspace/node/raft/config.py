@@ -23,6 +23,7 @@ class Config:
             follower that heard from its leader within this time grants no vote, and neither does a node that has
             started within this time.
         heartbeat_ticks: the leader's time between two heartbeats; at most a tenth of the election timeout.
+        busy_ticks: how long after a peer's last message its signs of life still count.
         pre_vote: ask whether an election could be won before the term is raised for it.
         check_quorum: a leader that has not heard from a majority for an election timeout steps down, and followers in
             contact with a leader ignore votes.
@@ -44,6 +45,7 @@ class Config:
 
     election_ticks: int = 10
     heartbeat_ticks: int = 1
+    busy_ticks: int = 250
     pre_vote: bool = True
     check_quorum: bool = True
     lease_drift_max: float | None = None

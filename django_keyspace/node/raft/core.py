@@ -6,7 +6,7 @@ from collections.abc import Callable, Container
 from random import Random
 from typing import Any, Final
 
-from . import elections, leadership, reads, replication
+from . import elections, leadership, reads, replication, signs
 from .config import Config
 from .errors import BadMessage, BrokenInvariant, Refused, Stopped
 from .membership import Change, Membership
@@ -213,6 +213,11 @@ class Raft:
             if progress is not None and progress.flow is Flow.REPLICATE:
                 progress.become_probe()
 
+    def report_busy(self, peer: str, term: int, leader: str) -> None:
+        """Report a peer's sign of life, with the term and the leader that it knows. See ``signs.py``."""
+        with self._guard() as state:
+            signs.on_sign(state, peer, term, leader)
+
     # --- Output -------------------------------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
@@ -282,6 +287,7 @@ class Raft:
         with self._guard() as state:
             for progress in state.peers.values():
                 progress.heard_tick += ticks
+                progress.sign_tick += ticks
             for position, waiting in enumerate(state.unpersisted):
                 state.unpersisted[position] = waiting._replace(tick=waiting.tick + ticks)
 

@@ -37,18 +37,22 @@ def must_step_down(state: State) -> bool:
 
 
 def lost_quorum(state: State) -> bool:
-    """Return whether no majority answered within an election timeout."""
+    """Return whether no majority answered, or gave a sign of life, within an election timeout."""
     return state.config.check_quorum and not can_decide(state, state.membership)
 
 
 def can_decide(state: State, membership: Membership) -> bool:
-    """Return whether a majority of a membership's voters answered within an election timeout."""
-    heard = [
-        voter
-        for voter in membership.voters
-        if voter == state.node or (voter in state.peers and replication.is_heard(state, state.peers[voter]))
-    ]
-    return len(heard) >= majority(len(membership.voters))
+    """Return whether a majority of a membership's voters is alive."""
+    alive = [voter for voter in membership.voters if voter == state.node or is_alive(state, voter)]
+    return len(alive) >= majority(len(membership.voters))
+
+
+def is_alive(state: State, peer: str) -> bool:
+    """Return whether a peer answered, or gave a sign of life, within an election timeout."""
+    progress = state.peers.get(peer)
+    if progress is None:
+        return False
+    return state.ticks - max(progress.heard_tick, progress.sign_tick) < state.config.election_ticks
 
 
 # --- Proposals --------------------------------------------------------------------------------------------------------

@@ -43,6 +43,7 @@ class Progress:
         pending_snapshot: index of the snapshot that is on its way.
         snapshot_tick: when that transfer last made progress.
         heard_tick: when the peer last answered anything in this term.
+        sign_tick: when its last sign of life was accepted.
         round: the last heartbeat round that it answered.
         sent_commit: the last commit index that was sent to it.
     """
@@ -59,6 +60,7 @@ class Progress:
         "probing",
         "round",
         "sent_commit",
+        "sign_tick",
         "snapshot_tick",
     )
 
@@ -70,7 +72,7 @@ class Progress:
         self.check = False
         self.pending_snapshot = 0
         self.snapshot_tick = 0
-        self.heard_tick = tick
+        self.heard_tick = self.sign_tick = tick
         self.round = 0
         self.sent_commit = 0
         self._inflight: deque[tuple[int, int]] = deque()

@@ -198,6 +198,7 @@ def follow(state: State, leader: str) -> None:
         state.become_follower(state.term, leader)
     state.leader = leader
     state.elapsed_ticks = 0
+    state.leader_tick = state.ticks
 
 
 def on_append_request(state: State, message: AppendRequest) -> None:

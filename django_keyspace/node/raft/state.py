@@ -107,6 +107,8 @@ class State:
         self.elapsed_ticks = 0
         """Ticks since the leader was heard, a vote was granted, or an election began."""
         self.timeout_ticks = 0
+        self.leader_tick = 0
+        """When the leader's last message came. Signs of life do not count."""
         self.may_lead = True
         self.votes: dict[str, bool] = {}
         self.attempt = 0

@@ -27,12 +27,13 @@ from django_keyspace.node.replication.member_addresses import MemberDirectory
 from django_keyspace.node.replication.member_room import MemberRoom
 from django_keyspace.node.replication.membership import Changes
 from django_keyspace.node.replication.parts import Parts, RuntimeStatus
-from django_keyspace.node.replication.peer_messages import RAFT, core_message, needs_room
+from django_keyspace.node.replication.peer_messages import RAFT, SIGN, core_message, needs_room, sign_fields
 from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.node.replication.persistence import Persistence
 from django_keyspace.node.replication.reading.reads import NodeReads
 from django_keyspace.node.replication.snapshots import KINDS as SNAPSHOT_KINDS
 from django_keyspace.node.replication.snapshots import SnapshotKeeper
+from django_keyspace.node.replication.stalls import StallDetector
 from django_keyspace.node.replication.ticks import Ticks
 from django_keyspace.node.script_barrier import Granted, Hold
 from django_keyspace.node.state.entries import log_time_of, readable_log_time_of
@@ -76,6 +77,7 @@ class RaftDriver(LogDriver):
         self._keeper = SnapshotKeeper(cluster, self, parts, self._room)
         self._upkeep = Upkeep(self, machine, self._keeper, parts.clock, self._log_clock, settings.upkeep_ms)
         self._ticks = Ticks(parts.clock, settings)
+        self._stalls = StallDetector(parts.clock, settings)
         self._notices = CommitNotifier(scheduler, lambda: bool(self._proposals.entries), self.flush_soon)
         self._is_pumping = False
         self._applied_term = 0
@@ -135,6 +137,7 @@ class RaftDriver(LogDriver):
     @fail_stop
     def _tick(self) -> None:
         self._timer = self._scheduler.call_later(self.settings.tick_ms, self._tick)
+        self._stalls.ticked()
         self.pass_time()
         self._persistence.note()
         self._pump()
@@ -149,6 +152,17 @@ class RaftDriver(LogDriver):
         """Deliver the due ticks before any input that arrived meanwhile (step 11 of the driver's contract)."""
         if self._has_core:
             self._ticks.deliver(self.raft, self._log_clock, self.parts.journal)
+
+    def sign(self, work_ms: float) -> tuple[str, int, str] | None:
+        """Return the sign of life to send if the loop is busy: see :meth:`StallDetector.is_busy`.
+
+        This is the only method that the standby thread calls. If the term changes between the two reads, the peers ignore
+        the sign.
+        """
+        term, leader = self.raft.term, self.raft.leader
+        if self._stalls.is_busy(work_ms) and self.is_running and leader is not None:
+            return SIGN, term, leader
+        return None
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
@@ -266,6 +280,10 @@ class RaftDriver(LogDriver):
         kind = frame[0] if frame else None
         if kind in SNAPSHOT_KINDS:
             self._keeper.receive(sender, frame)
+            return
+        if kind == SIGN:
+            term, leader = sign_fields(sender, frame)
+            self.raft.report_busy(sender, term, leader)
             return
         if kind != RAFT:
             raise BadMessage(f"{sender} sent a frame of the unknown kind {kind!r:.40}.")

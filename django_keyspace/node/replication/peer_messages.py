@@ -1,4 +1,4 @@
-"""Handles frames from other nodes: messages of the consensus core, and snapshots."""
+"""Handles frames from other nodes: messages of the consensus core, signs of life, and snapshots."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from django_keyspace.node.raft import AppendRequest, BadMessage, Message, Snapsh
 
 RAFT: Final = "raft"
 """The tag of a frame that carries a message of the core."""
+SIGN: Final = "sign"
+"""The tag of a sign of life. The sender's term and leader follow."""
 
 
 def core_message(sender: str, frame: tuple[Any, ...]) -> Message:
@@ -25,6 +27,13 @@ def core_message(sender: str, frame: tuple[Any, ...]) -> Message:
     if isinstance(message, SnapshotRequest):
         raise BadMessage(f"{sender} sent a request for a snapshot without the snapshot.")
     return message
+
+
+def sign_fields(sender: str, frame: tuple[Any, ...]) -> tuple[int, str]:
+    """Return the term and the leader in a frame with the tag :data:`SIGN`. Raises :class:`BadMessage`."""
+    if len(frame) < 3 or type(frame[1]) is not int or type(frame[2]) is not str:
+        raise BadMessage(f"{sender} sent a sign of life without a term and a leader.")
+    return frame[1], frame[2]
 
 
 def needs_room(message: Message) -> bool:

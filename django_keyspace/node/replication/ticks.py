@@ -17,9 +17,9 @@ PATIENCE_ELECTIONS: Final = 3
 class Ticks:
     """Counts the ticks that have to be delivered.
 
-    A process that was paused or starved of CPU has missed ticks. A follower gets them a few at a time, and reads its
-    messages in between, so that it does not presume a live leader dead. A leader gets all of them at once, because they
-    expire its lease. It could not hear its peers during the pause, so their silence does not make it step down.
+    A process that was paused or starved of CPU has missed ticks. A follower gets a few and forgets the rest,
+    so that it does not presume a live leader dead. A leader gets all of them at once, because they expire its lease.
+    It could not hear its peers during the pause, so their silence does not make it step down.
 
     Arguments:
         clock: the node's clock.
@@ -59,8 +59,5 @@ class Ticks:
         due = (self._clock.monotonic_ms() - self._last_ms) // self._tick_ms
         if due <= 0:
             return 0
-        if due > self._missed_max:
-            self._last_ms += (due - self._missed_max) * self._tick_ms
-        due = min(due, self._missed_max if all_at_once else AT_ONCE_MAX)
         self._last_ms += due * self._tick_ms
-        return due
+        return min(due, self._missed_max if all_at_once else AT_ONCE_MAX)

@@ -93,6 +93,21 @@ def test_another_node_leads_when_the_leader_is_killed(fleet: Fleet) -> None:
     fleet.settle()
 
 
+@pytest.mark.parametrize(("share", "works", "stays"), [(0.9, True, True), (0.9, False, False), (1.3, True, False)])
+def test_rule_54_a_busy_leader_keeps_its_lease_for_a_bounded_time(
+    fleet: Fleet, share: float, works: bool, stays: bool
+) -> None:
+    leader, standby = fleet.leader(), fleet.etcd.connect(fleet.etcd.scheduler)
+    term = leader.runtime.term
+    leader.pause()
+    for tick in range(int(share * fleet.settings.raft.busy_ticks)):
+        leader.runtime.stand_by(standby, 10 * tick if works else 0)
+        fleet.run(fleet.settings.tick_ms)
+    leader.resume()
+    fleet.run(3_000)
+    assert (fleet.leader().runtime.term == term) is stays
+
+
 def test_a_leader_that_was_stopped_acknowledges_nothing_afterwards(fleet: Fleet) -> None:
     leader = fleet.leader()
     leader.write(incr())

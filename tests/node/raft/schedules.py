@@ -71,6 +71,7 @@ class Schedule:
             (5, self.change),
             (4, self.snapshot),
             (1, self.unreachable),
+            (5, self.sign),
         ]
 
     def run(self) -> Counter[str]:
@@ -315,6 +316,15 @@ class Schedule:
         if name is None:
             return False
         self.cluster[name].report_unreachable(self.some_node())
+        return True
+
+    def sign(self) -> bool:
+        """A sign of life arrives, also from a node that is paused, cut off or down: safety must not depend on any."""
+        name, sender = self.some_node(), self.some_node()
+        other = self.cluster[sender]
+        if name == sender or not self.running(name) or other.leader is None:
+            return False
+        self.cluster[name].report_busy(sender, other.term, other.leader)
         return True
 
     # --- The end ------------------------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from django_keyspace.node.raft import (
 )
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.replication.member_addresses import MemberDirectory
+from django_keyspace.node.replication.ticks import AT_ONCE_MAX
 from tests.node.replicas import ELECTION_MS, Cluster, Node, entries_of, incr, once, put, session_of
 
 Make = Callable[..., Cluster]
@@ -234,20 +235,33 @@ def test_rule_49_deposed_leader_acknowledges_nothing_after_a_long_pause(cluster:
     assert old.here(b"n") == b"2"
 
 
-def test_slow_loop_gets_exactly_the_missed_ticks(cluster: Cluster) -> None:
+def test_follower_forgets_the_ticks_that_it_missed(cluster: Cluster) -> None:
     follower = cluster.followers()[0]
     raft = follower.runtime.raft
     ticks = raft._state.ticks
     cluster.pause(follower)
-    cluster.run(500)
-    cluster.resume(follower)
-    cluster.run(1)
-    assert 4 <= raft._state.ticks - ticks <= 6
-    cluster.pause(follower)
     cluster.run(30_000)
     cluster.resume(follower, frames_first=False)
-    cluster.run(1)
-    assert raft._state.ticks - ticks <= 6 + 2 * 10 + 1
+    cluster.run(ELECTION_MS)
+    assert 10 <= raft._state.ticks - ticks <= 10 + AT_ONCE_MAX + 1
+
+
+def test_rule_54_only_a_late_loop_that_works_gives_signs_and_not_for_ever(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    sign, term = leader.runtime.sign, leader.runtime.raft.term
+    assert sign(100) is None, "on time"
+    cluster.pause(leader)
+    cluster.run(ELECTION_MS / 2)
+    assert sign(200) == ("sign", term, leader.id)
+    assert sign(200.1) is None, "blocked"
+    cluster.run(25 * ELECTION_MS)
+    assert sign(300) is None, "an endless loop"
+
+
+def test_rule_51_malformed_sign_is_refused(cluster: Cluster) -> None:
+    for frame in (("sign",), ("sign", "1", "n1"), ("sign", 1, None)):
+        with pytest.raises(BadMessage):
+            cluster.leader().runtime.receive(cluster.followers()[0].id, [frame])
 
 
 # --- Members ----------------------------------------------------------------------------------------------------------

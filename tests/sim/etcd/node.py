@@ -90,6 +90,12 @@ class EtcdNode(SimNode):
         shared = WatchedFolder(self, self.cluster.shared) if self.cluster.shared is not None else None
         self.runtime = EtcdDriver(facts, CLUSTER, parts, self.client, self.cluster.keys, self.ask_other, shared)
 
+    def stand_by(self) -> None:
+        """One tick of the standby thread, whose client shares the host's network, but not the loop."""
+        client = self.cluster.etcd.connect(self.cluster.etcd.scheduler)
+        client.is_cut = self.client.is_cut
+        self.runtime.stand_by(client, self.work_ms)
+
     def _end(self, how: str, told: bool = True) -> None:
         client = self.client if self.runtime is not None else None
         super()._end(how, told)
@@ -107,7 +113,7 @@ class EtcdNode(SimNode):
         """Timers and answers of etcd have no order among each other; and after a long while the answers were lost."""
         answers = [event for event in events if getattr(event.function, "__name__", "") == "deliver"]
         others = [event for event in events if event not in answers]
-        if self.random.random() < 0.4:
+        if self.random.random() < 0.4 and not self.cluster.plan.profile.keeps_leader:
             for event in answers:
                 self.world.counts["lost_while_stopped"] += 1
                 event.arguments = event.arguments[0], EtcdUnknown("etcd did not answer in time: simulated.")

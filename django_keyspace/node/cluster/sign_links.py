@@ -1,0 +1,69 @@
+"""Sends signs of life to the other members while the main loop is busy. Runs on the standby thread.
+
+A connection belongs to one loop, so the thread has its own to each member, with the usual handshake and TLS. It lasts as long
+as the main link to that member, which decides whom to dial and reports all trouble.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node.cluster.link import PeerLink
+from django_keyspace.node.cluster.peers import ALIVE_S, Peers
+from django_keyspace.node.io.standby import others_work_ms
+
+
+async def send_signs(peers: Peers, sign: Callable[[float], tuple[Any, ...] | None], tick_ms: int) -> None:
+    """Each tick, send all members the frame that ``sign`` returns, if any: see :meth:`RaftDriver.sign`."""
+    links: dict[PeerLink, SignLink] = {}
+    while True:
+        wanted = peers.links_for_signs()
+        for main in links.keys() - wanted:
+            links.pop(main).task.cancel()
+        for main in wanted - links.keys():
+            links[main] = SignLink(peers, main.peer.node)
+        if (frame := sign(others_work_ms())) is not None:
+            for link in links.values():
+                link.send(frame)
+        await asyncio.sleep(tick_ms / 1000)
+
+
+class SignLink:
+    """Keeps a connection for signs to one member open, until its task is cancelled. See :class:`LinkOwner`."""
+
+    def __init__(self, peers: Peers, member: str) -> None:
+        self._link: PeerLink | None = None
+        self._is_down = False
+        self.task = asyncio.create_task(self._keep_open(peers, member))
+
+    async def _keep_open(self, peers: Peers, member: str) -> None:
+        while True:
+            self._is_down = False
+            with contextlib.suppress(KeyspaceError):
+                self._link = link = await peers.dial_for_signs(member, self)
+                try:
+                    while not self._is_down:
+                        link.keep_alive()
+                        await asyncio.sleep(ALIVE_S)
+                finally:
+                    link.abort()
+            await asyncio.sleep(ALIVE_S)
+
+    def send(self, frame: tuple[Any, ...]) -> None:
+        """Send a sign, or drop it if there is no connection."""
+        if self._link is not None:
+            self._link.send(frame)
+
+    def link_up(self, link: PeerLink) -> None:
+        """No-op: the link itself drops frames until it is up."""
+
+    def link_frames(self, link: PeerLink, frames: list[Any]) -> None:
+        """No-op: signs are not answered."""
+
+    def link_down(self, link: PeerLink, error: Exception | None) -> None:
+        """Let the task dial again."""
+        self._is_down = True

@@ -1,0 +1,32 @@
+"""Signs of life: how a node waits for a peer whose driver is busy (rules 54, 55).
+
+A sign says that its sender works, but cannot step its core now. It names the term and the leader that the sender knows.
+
+Signs only postpone timeouts: a follower's election, and a leader's stepping down. To the rest of the core, that looks like a
+slow clock, on which no guarantee depends. A lease is the exception, but only by the leader's own ticks, which go on.
+"""
+
+from __future__ import annotations
+
+from .state import State
+
+
+def on_sign(state: State, sender: str, term: int, leader: str) -> None:
+    """Postpone the timeout that waits for the sender. Never changes a term or a role, and sends nothing."""
+    if not agrees(state, term, leader):
+        return
+    progress = state.peers.get(sender)
+    if progress is not None and has_patience(state, progress.heard_tick):
+        progress.sign_tick = state.ticks
+    elif sender == state.leader and has_patience(state, state.leader_tick):
+        state.elapsed_ticks = 0
+
+
+def agrees(state: State, term: int, leader: str) -> bool:
+    """Return whether the sender knows the same leader. One that has stepped down, or follows another, is not waited for."""
+    return term == state.term and leader == state.leader
+
+
+def has_patience(state: State, heard_tick: int) -> bool:
+    """Return whether signs still count for a peer whose last real message came at this tick."""
+    return state.ticks - heard_tick < state.config.busy_ticks
