@@ -120,7 +120,7 @@ def _local_time(at_ms: int) -> str:
 
 
 def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
-    """The largest prefixes and the hottest keys. Reads the whole store.
+    """The largest prefixes, those with most misses, and the hottest keys. Reads the whole store.
 
     Arguments:
         counts_calls: also count the calls of a folder, which takes a few seconds.
@@ -136,10 +136,14 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
             "size": size(group["bytes"]),
             "largest": size(group["largest_bytes"]),
         }
-        for group in found.groups[:ROWS]
+        for group in found.largest[:ROWS]
     ]
     return {
         "prefixes": prefixes,
+        "missing": [
+            {**group, "prefix": display(group["prefix"]), "hit_percent": 100 * group["hit_ratio"]}
+            for group in found.missing[:ROWS]
+        ],
         "is_counted": is_counted,
         "keys": [{**key, "key": display(key["key"])} for key in found.keys[:ROWS]],
     }

@@ -15,7 +15,7 @@ from django_keyspace.management.targets import Target
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
 from django_keyspace.store.clock import steady_s
-from django_keyspace.store.stats.call_counts import between, report, watch_folder
+from django_keyspace.store.stats.call_counts import COUNTED, between, report, watch_folder
 from django_keyspace.store.stats.size_by_prefix import survey
 from django_keyspace.store.stats.slow_calls import read_folder
 from django_keyspace.store.tag_records import RESERVED_PREFIX
@@ -26,7 +26,6 @@ NOTICED_MS: Final = 2_200
 """After this time, the processes that use a folder have noticed that they are watched."""
 _PAUSE_S: Final = 0.001
 _SURVEY_MOST_S: Final = 300
-_NOT_COUNTED: Final[dict[str, float | None]] = {"reads_per_s": None, "writes_per_s": None}
 
 
 def cache_sentences(figures: Mapping[str, Any]) -> list[str]:
@@ -47,8 +46,8 @@ class Top:
 
     Attributes:
         figures: the store's statistics.
-        groups: by database and prefix: keys, bytes, the largest record, reads and writes a second; most bytes first.
-        keys: the keys with most calls, with reads and writes a second.
+        groups: by database and prefix: keys, bytes, the largest record, reads, writes and misses a second; most bytes first.
+        keys: the keys with most calls, with reads, writes and misses a second.
         silent: sentences about the nodes that did not report.
     """
 
@@ -64,6 +63,18 @@ class Top:
         limit = f" of {size(figures['max_bytes'])}" if figures.get("max_bytes") else ""
         parts = [f"{counted(figures['records'], 'record')}, {size(figures['used_bytes'])}{limit} used"]
         return " ".join([f"{'; '.join(parts)}.", *cache_sentences(figures)])
+
+    @property
+    def missing(self) -> list[dict[str, Any]]:
+        """The groups that had misses, each with its ``hit_ratio``; most misses first."""
+        found = [group for group in self.groups if group["misses_per_s"] and group["reads_per_s"]]
+        found.sort(key=lambda group: -group["misses_per_s"])
+        return [group | {"hit_ratio": max(1 - group["misses_per_s"] / group["reads_per_s"], 0)} for group in found]
+
+    @property
+    def largest(self) -> list[dict[str, Any]]:
+        """The groups that have records; most bytes first."""
+        return [group for group in self.groups if group["keys"]]
 
     def as_json(self) -> dict[str, Any]:
         """Return the result for ``--json``."""
@@ -138,32 +149,34 @@ def _text(key: bytes) -> str:
 def _merge(figures: dict[str, Any], reports: list[list[dict[str, Any]]], window_ms: int, silent: list[str]) -> Top:
     """Add up the nodes' reports. All nodes hold the same records, but each counts only its own clients' calls."""
 
-    def rates(counted: list[list[int]]) -> dict[str, float | None]:
-        reads, writes = map(sum, zip(*counted, strict=True))
-        seconds = window_ms / 1000
-        return {"reads_per_s": reads / seconds, "writes_per_s": writes / seconds} if seconds else _NOT_COUNTED
+    def rates(rows: list[dict[str, Any]]) -> dict[str, float | None]:
+        # Nodes of 0.4.0 and earlier count no misses.
+        known = [name for name in COUNTED if window_ms and all(name in row for row in rows)]
+        return {
+            f"{name}_per_s": sum(row[name] for row in rows) * 1000 / window_ms if name in known else None
+            for name in COUNTED
+        }
 
-    groups: dict[tuple[int, bytes], list[list[int]]] = {}
-    keys: dict[tuple[int, bytes], list[list[int]]] = {}
+    groups: dict[tuple[int, bytes], list[dict[str, Any]]] = {}
+    keys: dict[tuple[int, bytes], list[dict[str, Any]]] = {}
     for first, *rows in reports:
         for row in first["contents"]:
-            counted = [row.pop("reads"), row.pop("writes")]
-            groups.setdefault((row["database"], row["prefix"]), []).append(counted)
+            groups.setdefault((row["database"], row["prefix"]), []).append(row)
         for row in rows:
-            keys.setdefault((row["database"], row["key"]), []).append([row["reads"], row["writes"]])
-    contents = max((first["contents"] for first, *_ in reports), key=len)
+            keys.setdefault((row["database"], row["key"]), []).append(row)
+    prefixes = []
+    for (_, prefix), rows in groups.items():
+        if prefix != RESERVED_PREFIX:
+            row = max(rows, key=lambda row: int(row["keys"]))
+            texts = {"prefix": _text(prefix), "largest_key": _text(row["largest_key"])}
+            prefixes.append({name: row[name] for name in row if name not in COUNTED} | texts | rates(rows))
+    hottest = sorted(keys.items(), key=lambda item: -sum(row["reads"] + row["writes"] for row in item[1]))
     return Top(
         figures,
+        sorted(prefixes, key=lambda row: -int(row["bytes"])),
         [
-            row
-            | {"prefix": _text(row["prefix"]), "largest_key": _text(row["largest_key"])}
-            | rates(groups[row["database"], row["prefix"]])
-            for row in contents
-            if row["prefix"] != RESERVED_PREFIX
-        ],
-        [
-            {"database": database % MODELS_BASE, "key": _text(key)} | rates(counted)
-            for (database, key), counted in sorted(keys.items(), key=lambda item: -sum(map(sum, item[1])))
+            {"database": database % MODELS_BASE, "key": _text(key)} | rates(rows)
+            for (database, key), rows in hottest
             if not key.startswith(RESERVED_PREFIX)
         ],
         silent,

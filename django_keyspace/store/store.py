@@ -548,7 +548,7 @@ class Store:
         began_s = monotonic()
         results = self._write(lambda environment: self._transact(environment, calls), wait_s, held)
         if self._reads is not READS:
-            count_writes(self._reads, calls)
+            count_writes(self._reads, calls, self)
         if monotonic() - began_s >= SLOW_S:
             note_in_folder(self.path, calls, monotonic() - began_s)
         return results

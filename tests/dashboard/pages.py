@@ -6,6 +6,7 @@ import html
 import re
 import shutil
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -71,6 +72,24 @@ def test_store_and_key_pages(place: Place) -> None:
     assert ("leader" in page) is (place.kind == "cluster")
     key = client.get(key_page("news:1")).content.decode()
     assert "x" * 50 in key and "Delete" not in key
+
+
+def test_misses_by_prefix(place: Place) -> None:
+    ends = threading.Event()
+
+    def miss() -> None:
+        while not ends.wait(0.005):
+            place.engine.execute("get", 0, b":1:<search>:pears")
+
+    thread = threading.Thread(target=miss)
+    thread.start()
+    try:
+        page = client_of("view_store").get(STORE, {"survey": 1}).content.decode()
+    finally:
+        ends.set()
+        thread.join()
+    largest, missing = page.split("<h3>")[:2]
+    assert "search&gt;" not in largest and ":1:&lt;search&gt;:<" in missing and ">0.0 %<" in missing
 
 
 @pytest.mark.parametrize(

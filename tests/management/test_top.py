@@ -5,17 +5,22 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.cache import caches
 
 from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.management.commands.keyspace_top import lines_of
+from django_keyspace.management.targets import target_from
+from django_keyspace.management.top import measure_top
 from django_keyspace.node.server.monitoring.reports import count_keys
 from django_keyspace.protocol.addresses import parse_location
-from django_keyspace.store.stats import slow_calls
-from tests.management.conftest import Place, run
+from django_keyspace.store.stats import call_counts, slow_calls
+from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import HOSTILE
 
 pytestmark = pytest.mark.node
@@ -69,6 +74,51 @@ def test_prefixes_and_their_sizes(busy: Place) -> None:
     ran = run("keyspace_top", "--location", busy.location, "--seconds", 0.1)
     assert "452 records" in ran.out or ("453 records" in ran.out and "news:" in ran.out)
     assert all(character.isprintable() or character == "\n" for character in ran.out)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("place", "consistency"), [("folder", "safe"), ("node", "safe"), ("node", "request")], indirect=["place"]
+)
+def test_misses_by_prefix(place: Place, consistency: str, settings: Any) -> None:
+    options = {"durability": "interval"} if place.kind == "folder" else {"consistency": consistency}
+    settings.CACHES = {"default": alias_at(place.location, evictable=True, **options)}
+    cache: Any = caches["default"]
+    cache.set("news:1", 1)
+    cache.set("offer:1", 1, tags=["prices"])
+    cache.set("page:1", 1, tags=["pages"])
+    cache.invalidate_tags("prices")
+    ends = threading.Event()
+
+    def use() -> None:
+        while not ends.wait(0.002):
+            cache.get_many(["news:1", "page:1", "offer:1", f"search:{uuid.uuid4()}"])
+            with cache.batch() as batch:
+                batch.get("cart:1")
+                batch.set("seen:1", 1)
+
+    thread = threading.Thread(target=use)
+    thread.start()
+    try:
+        found = measure_top(target_from({}), 300)
+    finally:
+        ends.set()
+        thread.join()
+    missing = {group["prefix"]: group["keys"] for group in found.missing if group["hit_ratio"] < 0.2}
+    assert missing == {":1:search:": 0, ":1:cart:": 0, ":1:offer:": 1} and len(found.missing) == 3
+    assert any(group["reads_per_s"] for group in found.largest if group["prefix"] == ":1:news:")
+    assert any(line.split()[1:3] == [":1:search:", "0"] for line in lines_of(found, 3))
+
+
+def test_keys_beyond_the_limit_count_for_their_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(call_counts, "KEYS_MAX", 3)
+    monkeypatch.setattr(call_counts, "GROUPS_MAX", 2)
+    counts: call_counts.Counts = {}
+    for prefix, number in ((b"search", 9), (b"cart", 5), (b"rare", 2), (b"rarer", 1)):
+        keys = [b":1:%s:%d" % (prefix, index) for index in range(number)]
+        call_counts.count_call(counts, ("get_many", 0, keys), lambda database, key: True)
+    rows = call_counts.report([], counts)[0]["contents"]
+    assert [(row["prefix"], row["misses"]) for row in rows] == [(b":1:search:", 9), (b":1:cart:", 5), (b"...", 3)]
 
 
 def test_connected_clients(busy: Place) -> None:
@@ -126,11 +176,12 @@ def test_counting_stops_after_watching(request: pytest.FixtureRequest) -> None:
         (1, "get", 0, [b"k"]),
         (1, "once", 1),
         (1, "set_many", 0, 7),
+        (1, "changes", 0, b"", 0, [7], ()),
     ],
 )
 def test_non_requests_are_not_counted(message: Any) -> None:
     counts: dict[tuple[int, bytes], list[int]] = {}
-    count_keys(counts, message)
+    count_keys(counts, message, lambda database, key: True)
     assert counts == {}
 
 

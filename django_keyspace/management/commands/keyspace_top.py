@@ -1,4 +1,4 @@
-"""``manage.py keyspace_top``: what a store holds by prefix, and which keys are used most."""
+"""``manage.py keyspace_top``: what a store holds by prefix, which prefixes miss, and which keys are used most."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from django_keyspace.management.targets import add_target_arguments, target_from
 from django_keyspace.management.top import Top, measure_top, window_of
 
 HEADS: Final = ("db", "prefix", "keys", "bytes", "largest", "of key", "reads/s", "writes/s")
+MISS_HEADS: Final = ("db", "prefix", "keys", "reads/s", "misses/s", "hit ratio")
 KEY_HEADS: Final = ("db", "key", "reads/s", "writes/s")
 KEY_CHARACTERS: Final = 48
 
@@ -21,8 +22,8 @@ class Command(KeyspaceCommand):
     """Surveys a store in short steps, and counts its calls for a short time."""
 
     help = (
-        "Show the size and call rate of each key prefix, the most used keys, the hit ratio and evictions. Calls "
-        "are counted only while the command runs. With a folder, it takes two seconds longer."
+        "Show the size, call rate and misses of each key prefix, the most used keys, the hit ratio and evictions. "
+        "Calls are counted only while the command runs. With a folder, it takes two seconds longer."
     )
     example = "keyspace_top --seconds 5 --limit 10"
     json_help = "Print up to 1,000 prefixes and keys as JSON."
@@ -49,8 +50,8 @@ class Command(KeyspaceCommand):
         found = measure_top(target, window_ms)
         if options["json"]:
             self.write_json(found.as_json())
-            return
-        self.write_lines(lines_of(found, limit))
+        else:
+            self.write_lines(lines_of(found, limit))
         for sentence in found.silent:
             self.stderr.write(f"! {plain(sentence)}", self.style.WARNING)
 
@@ -58,7 +59,7 @@ class Command(KeyspaceCommand):
 def lines_of(found: Top, limit: int) -> list[str]:
     """The summary, and the tables."""
     lines = [found.summary]
-    groups = found.groups[:limit]
+    groups = found.largest[:limit]
     if groups:
         rows = [
             [
@@ -74,6 +75,19 @@ def lines_of(found: Top, limit: int) -> list[str]:
             for one in groups
         ]
         lines += ["", *table(HEADS, rows)]
+    if missing := found.missing[:limit]:
+        rows = [
+            [
+                str(one["database"]),
+                _short(one["prefix"]) or "(none)",
+                f"{one['keys']:,}",
+                _rate(one["reads_per_s"]),
+                _rate(one["misses_per_s"]),
+                f"{one['hit_ratio']:.1%}",
+            ]
+            for one in missing
+        ]
+        lines += ["", *table(MISS_HEADS, rows)]
     keys = found.keys[:limit]
     if keys:
         rows = [

@@ -18,30 +18,45 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import count
 from secrets import token_hex
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._platform import replace_file
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.exceptions import Overloaded, StorageError
-from django_keyspace.operations import BLOCKS, CHANGES, Call, unwrap
+from django_keyspace.exceptions import KeyspaceError, Overloaded, StorageError
+from django_keyspace.operations import BLOCKS, CHANGES, KEY_BYTES_MAX, MODELS_BASE, Call, unwrap
 from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.disk_space import create_with_room
 from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors, make_folders
 from django_keyspace.store.queries import READS
-from django_keyspace.store.stats.size_by_prefix import group_of
+from django_keyspace.store.record import type_and_deadline
+from django_keyspace.store.stats.size_by_prefix import GROUPS_MAX, OTHERS, group_of, prefix_of
 from django_keyspace.store.stats.slow_calls import describe
+from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGGED, is_current, is_tagged, tag_keys
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.store import Store
 
 Counts = dict[tuple[int, bytes], list[int]]
-"""``[reads, writes]`` by database and key."""
+"""The figures of :data:`COUNTED` by database and key."""
+
+IsMissing = Callable[[int, bytes], bool]
+"""Takes a database and a key, and returns whether a read of it is a miss."""
 
 Reads = dict[str, Callable[..., Any]]
 """Reading functions by the operation's name."""
 
+COUNTED: Final = ("reads", "writes", "misses")
 HOTTEST: Final = 1_000
 """The number of most used keys in a report."""
 KEYS_MAX: Final = 100_000
-"""The maximum number of keys that one process counts."""
+"""The maximum number of keys that one process counts. Further keys are counted by their prefix."""
+_SLOTS: Final = KEYS_MAX + GROUPS_MAX
+_MISSES_FROM: Final = 2 * _SLOTS
+"""A ``.counts`` file has the reads and writes of each slot, and then the misses, which earlier releases lack."""
+_LOOKUPS: Final = frozenset({"get", "get_many", "exists", "length", "ttl", "collection_read", "changes"})
+"""The operations that count for the hit ratio."""
 WATCH_FOLDER: Final = "keyspace.calls"
 _END_FILE: Final = "until"
 """This file's modification time is the end of the watch."""
@@ -51,8 +66,8 @@ _KEY_HEAD: Final = struct.Struct("=IHH")
 """The header of each key in the ``.keys`` file: the slot of its counts, its database and its length."""
 
 
-def calls_by_key(call: Any) -> Iterator[tuple[int, bytes, bool]]:
-    """Yield the database and key of each record that a call uses, and whether the call may change the record.
+def calls_by_key(call: Any, is_missing: IsMissing) -> Iterator[tuple[int, bytes, bool, bool]]:
+    """Yield the database and key of each record that a call uses, whether the call may change it, and whether it misses.
 
     Raises:
         TypeError, ValueError, LookupError: the call is malformed.
@@ -61,47 +76,86 @@ def calls_by_key(call: Any) -> Iterator[tuple[int, bytes, bool]]:
     name = call[0]
     if name in BLOCKS:
         for inner in call[-1]:
-            yield from calls_by_key(inner)
-    else:
-        database, keys = describe(call)
-        for key in keys:
-            if type(key) is not bytes or type(database) is not int:
-                return
-            yield database, key, name in CHANGES
+            yield from calls_by_key(inner, is_missing)
+        return
+    database, keys = describe(call)
+    if name == "changes":  # the wanted keys, and those that the client has read from its memory
+        keys = [*(key for key, _ in call[4]), *call[5][2]]
+    if type(database) is not int or any(type(key) is not bytes for key in keys):
+        return
+    may_miss = name in _LOOKUPS and bool(keys) and (name == "changes" or not keys[-1].startswith(RESERVED_PREFIX))
+    for key in keys:
+        yield database, key, name in CHANGES, may_miss and 0 < len(key) <= KEY_BYTES_MAX and is_missing(database, key)
 
 
-def count_call(counts: Counts, call: Any) -> None:
+def _is_missing(txn: Any, environment: Environment, now_ms: int, database: int, key: bytes) -> bool:
+    """Return whether ``queries.get`` would count a miss. This changes neither the hit ratio nor what is evicted."""
+    handle = environment.databases[database]
+    record = txn.get(key, None, handle)
+    if record is None:
+        return True
+    value_type, deadline_ms = type_and_deadline(record)
+    if 0 < deadline_ms <= now_ms:
+        return True
+    return value_type == TAGGED and not (
+        is_tagged(record) and is_current(record, [txn.get(tag, None, handle) for tag in tag_keys(record)])
+    )
+
+
+def is_missing_in(store: Store, database: int, key: bytes) -> bool:
+    """Return whether a read of a key would be a miss now; False if the store cannot be read."""
+    try:
+        return store.read_transaction("count", lambda txn, env: _is_missing(txn, env, store._now(txn), database, key))
+    except KeyspaceError:
+        return False
+
+
+def _stand_in(database: int, key: bytes) -> tuple[int, bytes]:
+    """Return the key that counts for all others with this prefix, once :data:`KEYS_MAX` keys are counted."""
+    return database, (key.partition(b"\0")[0] + b"\0" if database >= MODELS_BASE else prefix_of(key)) + OTHERS
+
+
+def count_call(counts: Counts, call: Any, is_missing: IsMissing) -> None:
     """Count the keys of a call from a client. A malformed call is ignored."""
     try:
-        for database, key, writes in list(calls_by_key(call)):
-            found = counts.get((database, key))
-            if found is None and len(counts) < KEYS_MAX:
-                found = counts[database, key] = [0, 0]
-            if found is not None:
-                found[writes] += 1
+        for database, key, writes, misses in list(calls_by_key(call, is_missing)):
+            where = (database, key)
+            if len(counts) >= KEYS_MAX and where not in counts:
+                where = _stand_in(database, key)
+            if len(counts) < _SLOTS or where in counts:
+                _add(counts, where, (not writes, writes, misses))
     except (TypeError, ValueError, LookupError, RecursionError):
         pass
+
+
+def _add(counts: Counts, where: tuple[int, bytes], figures: Sequence[int]) -> None:
+    counts[where] = [old + new for old, new in zip(counts.get(where, (0, 0, 0)), figures, strict=True)]
 
 
 def report(contents: list[dict[str, Any]], counts: Counts) -> list[dict[str, Any]]:
     """Return the report on a store's keys.
 
     Arguments:
-        contents: rows of a survey. They get the ``reads`` and ``writes`` of their prefixes.
+        contents: rows of a survey.
         counts: the calls that were counted.
     Returns:
-        First ``{"contents": contents}``, then a row for each of the hottest keys.
+        First ``{"contents": rows}``, then a row for each of the hottest keys. All rows have the figures of :data:`COUNTED`.
+        A prefix that was used gets a row even if it has no records.
     """
-    groups: dict[tuple[int, bytes], list[int]] = {}
-    for (database, key), (reads, writes) in counts.items():
-        group = groups.setdefault(group_of(database, key), [0, 0])
-        group[0] += reads
-        group[1] += writes
-    for row in contents:
-        row["reads"], row["writes"] = groups.get((row["database"], row["prefix"]), (0, 0))
-    hottest = sorted(counts.items(), key=lambda item: -sum(item[1]))[:HOTTEST]
-    names = ("database", "key", "reads", "writes")
-    return [{"contents": contents}, *(dict(zip(names, (*where, *two), strict=True)) for where, two in hottest)]
+    groups: Counts = {}
+    for (database, key), figures in counts.items():
+        _add(groups, group_of(database, key), figures)
+    rows = {(row["database"], row["prefix"]): row for row in contents}
+    for database, prefix in sorted(groups.keys() - rows.keys(), key=lambda where: -sum(groups[where])):
+        where = (database, prefix if len(rows) < len(contents) + GROUPS_MAX else OTHERS)
+        if where[1] != prefix:
+            _add(groups, where, groups[database, prefix])
+        empty = {"keys": 0, "bytes": 0, "largest_bytes": 0, "largest_key": b""}
+        rows.setdefault(where, {"database": database, "prefix": where[1], **empty})
+    counted = [row | dict(zip(COUNTED, groups.get(where, (0, 0, 0)), strict=True)) for where, row in rows.items()]
+    hottest = sorted(counts.items(), key=lambda item: -sum(item[1][:2]))[:HOTTEST]
+    names = ("database", "key", *COUNTED)
+    return [{"contents": counted}, *(dict(zip(names, (*where, *figures), strict=True)) for where, figures in hottest)]
 
 
 # --- The processes that use the folder ------------------------------------------------------------------------------------
@@ -126,31 +180,35 @@ class CountingReads(dict[str, Callable[..., Any]]):
         self._path = os.path.join(folder, f"{os.getpid()}-{token_hex(4)}")
         self._places: dict[tuple[int, bytes], int] = {}
         self._numbers = count()
-        size_bytes = 2 * 8 * KEYS_MAX
+        size_bytes = len(COUNTED) * 8 * _SLOTS
         create_with_room(f"{self._path}.counts", size_bytes)
         with open(f"{self._path}.counts", "r+b") as file:
             self._counts = memoryview(map_file(file.fileno(), size_bytes)).cast("Q")
 
     def _read(self, name: str, read: Callable[..., Any], txn: Any, store: Any, now_ms: int, *arguments: Any) -> Any:
-        self.count((name, *arguments))
+        self.count((name, *arguments), partial(_is_missing, txn, store, now_ms))
         return read(txn, store, now_ms, *arguments)
 
-    def count(self, call: Call) -> None:
+    def count(self, call: Call, is_missing: IsMissing) -> None:
         """Count a call of this process. Concurrent threads may lose a few counts, which is harmless."""
-        for database, key, writes in calls_by_key(call):
-            place = self._places.get((database, key))
+        for database, key, writes, misses in calls_by_key(call, is_missing):
+            where = (database, key)
+            if len(self._places) >= KEYS_MAX and where not in self._places:
+                where = _stand_in(database, key)
+            place = self._places.get(where)
             if place is None:
-                place = self._add(database, key)
-            if place < KEYS_MAX:
+                place = self._add(*where)
+            if place < _SLOTS:
                 self._counts[2 * place + writes] += 1
+                self._counts[_MISSES_FROM + place] += misses
 
     def _add(self, database: int, key: bytes) -> int:
         """Assign a slot to a key. Safe in concurrent threads and in signal handlers."""
-        if len(self._places) >= KEYS_MAX:
-            return KEYS_MAX
+        if len(self._places) >= _SLOTS:
+            return _SLOTS
         number = next(self._numbers)
         place = self._places.setdefault((database, key), number)
-        if place == number < KEYS_MAX:
+        if place == number < _SLOTS:
             with ignore_os_errors():  # the watch is over, or the disk is full
                 descriptor = create_file(f"{self._path}.keys", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
                 try:
@@ -186,11 +244,11 @@ def reads_for(folder: str, reads: Reads) -> Reads:
     return reads
 
 
-def count_writes(reads: Reads, calls: Sequence[Call]) -> None:
-    """Count this process's writes if the store is watched."""
+def count_writes(reads: Reads, calls: Sequence[Call], store: Store) -> None:
+    """Count this process's writes, and the reads in its blocks, if the store is watched."""
     if isinstance(reads, CountingReads):
         for call in calls:
-            reads.count(call)
+            reads.count(call, partial(is_missing_in, store))
 
 
 def _end_of_watch(path: str) -> int:
@@ -260,16 +318,15 @@ def _add_counts(found: Counts, counts: Sequence[int], keys: bytes) -> None:
         place, database, length = _KEY_HEAD.unpack_from(keys, position)
         position += _KEY_HEAD.size + length
         if position <= len(keys) and 2 * place + 1 < len(counts):
-            two = found.setdefault((database, keys[position - length : position]), [0, 0])
-            two[0] += counts[2 * place]
-            two[1] += counts[2 * place + 1]
+            misses = counts[_MISSES_FROM + place] if _MISSES_FROM + place < len(counts) else 0
+            _add(found, (database, keys[position - length : position]), (*counts[2 * place : 2 * place + 2], misses))
 
 
 def between(before: Counts, after: Counts) -> Counts:
     """Return the difference between two readings of the counts."""
     found: Counts = {}
-    for where, (reads, writes) in after.items():
-        old_reads, old_writes = before.get(where, (0, 0))
-        if reads > old_reads or writes > old_writes:
-            found[where] = [reads - old_reads, writes - old_writes]
+    for where, figures in after.items():
+        more = [new - old for old, new in zip(before.get(where, (0, 0, 0)), figures, strict=True)]
+        if max(more) > 0:
+            found[where] = more
     return found

@@ -59,11 +59,11 @@ def test_calls_are_counted_while_watched(store: Store) -> None:
         store.count_if_watched()
         use(store)
         before = counts()
-        assert before == {(0, b"news"): [4, 0], (0, b"none"): [2, 1], (0, b"visits"): [0, 1]}
+        assert before == {(0, b"news"): [4, 0, 0], (0, b"none"): [2, 1, 2], (0, b"visits"): [0, 1, 0]}
         assert got(store, b"news") == b"v"
-        assert between(before, counts()) == {(0, b"news"): [1, 0]}
+        assert between(before, counts()) == {(0, b"news"): [1, 0, 0]}
         store.count_if_watched()  # the same watch goes on
-        assert between(before, counts()) == {(0, b"news"): [1, 0]}
+        assert between(before, counts()) == {(0, b"news"): [1, 0, 0]}
     assert not os.path.exists(os.path.join(store.path, WATCH_FOLDER))
     use(store)  # nobody reads these counts
     store.count_if_watched()
@@ -81,9 +81,9 @@ def test_another_process_counts_too(store: Store) -> None:
         assert other.stdout.readline() == "done\n"
         store.count_if_watched()
         got(store, b"news")
-        assert counts() == {(0, b"news"): [8, 0]}
+        assert counts() == {(0, b"news"): [8, 0, 0]}
         other.communicate()
-        assert counts() == {(0, b"news"): [8, 0]}, "a process that has ended keeps its counts"
+        assert counts() == {(0, b"news"): [8, 0, 0]}, "a process that has ended keeps its counts"
 
 
 def test_watch_of_a_killed_process_expires(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ def test_watch_of_a_killed_process_expires(store: Store, monkeypatch: pytest.Mon
     with watch_folder(store.path, 60) as counts:  # takes the place of what was left
         store.count_if_watched()
         got(store, b"news")
-        assert counts() == {(0, b"news"): [1, 0]}
+        assert counts() == {(0, b"news"): [1, 0, 0]}
 
 
 def test_later_watch_starts_at_zero(store: Store) -> None:
@@ -109,16 +109,16 @@ def test_later_watch_starts_at_zero(store: Store) -> None:
         with watch_folder(store.path, 60) as counts:
             store.count_if_watched()
             got(store, b"news")
-            assert counts() == {(0, b"news"): [1, 0]}
+            assert counts() == {(0, b"news"): [1, 0, 0]}
 
 
-def test_full_table_keeps_counting_its_existing_keys(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_table_counts_further_keys_by_prefix(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_counts, "KEYS_MAX", 2)
     with watch_folder(store.path, 60) as counts:
         store.count_if_watched()
         for key in (b"a", b"b", b"c", b"a"):
             got(store, key)
-        assert counts() == {(0, b"a"): [2, 0], (0, b"b"): [1, 0]}
+        assert counts() == {(0, b"a"): [2, 0, 2], (0, b"b"): [1, 0, 1], (0, b"..."): [1, 0, 1]}
 
 
 def no_room(*_: object) -> None:
@@ -145,11 +145,16 @@ def test_truncated_files(store: Store, cut: Callable[[bytes], bytes]) -> None:
         assert counts() == {}
 
 
+def always(database: int, key: bytes) -> bool:
+    return True
+
+
 def test_keys_that_a_call_reads_and_writes() -> None:
     once = ("once", b"s" * 16, 1, 1, False, ("set", 0, b"a", (1, 0, b"x"), None, "always"), None)
     atomic = ("atomic", [], [("get", 1, b"b"), ("delete", 1, b"c")])
-    assert list(calls_by_key(once)) == [(0, b"a", True)]
-    assert list(calls_by_key(atomic)) == [(1, b"b", False), (1, b"c", True)]
+    assert list(calls_by_key(once, always)) == [(0, b"a", True, False)]
+    assert list(calls_by_key(atomic, always)) == [(1, b"b", False, True), (1, b"c", True, False)]
+    assert list(calls_by_key(("count", 0, b"a:"), always)) == [(0, b"a:", False, False)]
 
 
 def test_a_call_that_nests_too_deep_counts_nothing() -> None:
@@ -157,5 +162,5 @@ def test_a_call_that_nests_too_deep_counts_nothing() -> None:
     for _ in range(5_000):
         call = ("batch", [call])
     counts: Counts = {}
-    count_call(counts, call)
+    count_call(counts, call, always)
     assert counts == {}

@@ -17,7 +17,7 @@ from django_keyspace.node.server.interfaces import Client, Service
 from django_keyspace.operations import Call
 from django_keyspace.store import Store
 from django_keyspace.store.stats import fill_history
-from django_keyspace.store.stats.call_counts import Counts, count_call, report
+from django_keyspace.store.stats.call_counts import Counts, IsMissing, count_call, is_missing_in, report
 from django_keyspace.store.stats.size_by_prefix import survey
 
 _PAUSE_S: Final = 0.001
@@ -99,7 +99,7 @@ class Reports:
             work = loop.run_in_executor(None, lambda: survey(store, partial(sleep, _PAUSE_S)).rows())
             work.add_done_callback(finish)
 
-        note = partial(count_keys, counts)
+        note = partial(count_keys, counts, is_missing=partial(is_missing_in, store))
         self._watch(seconds, dict.fromkeys(self._service.connections, note), done)
 
 
@@ -116,7 +116,7 @@ def describe_client(client: Client, now_s: float, calls_per_s: float | None) -> 
     }
 
 
-def count_keys(counts: Counts, message: Any) -> None:
+def count_keys(counts: Counts, message: Any, is_missing: IsMissing) -> None:
     """Count the keys in a client's request, whose first item is its id."""
     if isinstance(message, list | tuple):
-        count_call(counts, message[1:])
+        count_call(counts, message[1:], is_missing)
