@@ -44,6 +44,7 @@ class UnusedStore(CommandError):
 
     def __init__(self, path: str) -> None:
         super().__init__(f"There is no store in {path} yet. The site creates it when it first uses this cache.")
+        self.path = path
 
 
 @dataclass(frozen=True, slots=True)

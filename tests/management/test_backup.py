@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -278,6 +279,44 @@ def test_a_damaged_cache_value_stops_no_backup_or_restore(settings: Any, tmp_pat
     caches["orders"].delete("7")
     assert run("keyspace_restore", folder, "--all", "--replace", "--yes").error is None
     assert caches["orders"].get("7") == 7
+
+
+def test_a_lost_store_fails_the_backup_and_keeps_the_earlier_file(settings: Any, tmp_path: Path) -> None:
+    folder, file = tmp_path / "records", tmp_path / "backups" / "records.keyspace"
+    settings.CACHES = {name: alias_at(tmp_path / name) for name in ("default", "records", "unused")}
+
+    def back_up() -> str | None:
+        return run("keyspace_backup", "--all", "--to", file.parent).error
+
+    cache.set("page", 1)
+    caches["records"].set_many({"order:1": 1, "order:2": 2, "order:3": 3})
+    assert back_up() is None
+    caches["records"].delete("order:3")
+    assert back_up() is None, "a store may shrink"
+    good = file.read_bytes()
+    caches["records"].shutdown()  # type: ignore[attr-defined]
+    shutil.rmtree(folder)
+    assert f"store in {folder} is missing" in (back_up() or "")
+    assert caches["records"].get("order:1") is None
+    assert "holds far less" in (back_up() or "")
+    for number in range(5):
+        caches["records"].set("order:4", number)
+    assert f"move {file}.new over it" in (back_up() or "") and file.read_bytes() == good
+    assert run("keyspace_restore", file.parent, "--all", "--yes").error is None
+    assert back_up() is None and Path(f"{file}.old").read_bytes() == good != file.read_bytes()
+    assert back_up() is None and Path(f"{file}.old").read_bytes() == good
+
+
+@pytest.mark.slow
+def test_an_emptied_node_does_not_replace_its_backup(tmp_path: Path) -> None:
+    file, listen = tmp_path / "node.keyspace", f"127.0.0.1:{_free_ports(1)[0]}"
+    with running_node(listen=listen) as node:
+        assert run("keyspace_set", "order", "1", "--location", node.location).error is None
+        assert run("keyspace_backup", "--location", node.location, "--to", file).error is None
+    good = file.read_bytes()
+    with running_node(listen=listen) as node:
+        assert "holds far less" in (run("keyspace_backup", "--location", node.location, "--to", file).error or "")
+    assert file.read_bytes() == good
 
 
 def test_a_file_beside_the_backup_stays(backup: Path, tmp_path: Path) -> None:

@@ -7,6 +7,8 @@ from argparse import ArgumentParser
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import asdict
+from hashlib import blake2b
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -19,7 +21,7 @@ from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import size
 from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
 from django_keyspace.management.transfer.backup import Backup, make_backup, source_of
-from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of
+from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of, description_in
 from django_keyspace.store.files.file_ownership import make_folders
 
 
@@ -84,7 +86,13 @@ class Command(KeyspaceCommand):
             try:
                 backups.append(self._back_up(target_from({"using": alias}), path, options))
             except UnusedStore as error:
-                self.stderr.write(f"Skipped {alias}: {error}", self.style.WARNING)
+                if earlier := _file_with(alias, options["to"]):
+                    failures.append(
+                        f"The alias {alias!r} was not backed up: its store in {error.path} is missing. Check LOCATION and "
+                        f"the volume, or restore {earlier}. If the store is no longer needed, delete that file."
+                    )
+                else:
+                    self.stderr.write(f"Skipped {alias}: {error}", self.style.WARNING)
             except (CommandError, KeyspaceError) as error:  # one store's outage must not cost the others their backups
                 failures.append(f"The alias {alias!r} was not backed up: {error}")
         if options["json"]:
@@ -101,7 +109,12 @@ class Command(KeyspaceCommand):
             progress = Progress(self.stderr, "Copied", "bytes", total=total_bytes, quiet=quiet)
             return shown.enter_context(progress).advance
 
-        site = Description(database=target.database if target.names_database else None, aliases=target.aliases())
+        location = target.store.path if target.store else target.name
+        site = Description(
+            database=target.database if target.names_database else None,
+            aliases=target.aliases(),
+            location_id=blake2b(os.fsencode(location), digest_size=8).hexdigest(),
+        )
         source = source_of(target, options["node"], may_be_stale=options["stale"])
         with shown:
             backup = make_backup(source, path, begun, site)
@@ -109,7 +122,16 @@ class Command(KeyspaceCommand):
             self.stdout.write("\n".join(sentences(backup)))
         if backup.damage and backup.damage.is_harmless:
             self.stderr.write(f"{backup.damage.sentence} {_remedy(backup)}", self.style.WARNING)
+        if backup.earlier and not _failure(backup):
+            moved = f"{backup.read_from} is not the store of the earlier backup, which was kept as {backup.earlier}."
+            self.stderr.write(moved, self.style.WARNING)
         return backup
+
+
+def _file_with(alias: str, folder: str) -> Path | None:
+    """Return an earlier backup of an alias. Its name may be that of another alias in the same store."""
+    files = Path(folder).glob(f"*{SUFFIX}")
+    return next((file for file in files if (found := description_in(str(file))) and alias in found.aliases), None)
 
 
 def _remedy(backup: Backup) -> str:
@@ -119,7 +141,12 @@ def _remedy(backup: Backup) -> str:
 
 
 def _failure(backup: Backup) -> str:
-    """Return the error for a backup with damaged non-evictable records, or else an empty string."""
+    """Return the error for a backup that has not replaced the earlier one, or else an empty string."""
+    if backup.has_less:
+        return (
+            f"{backup.read_from} is a new store, and holds far less than {backup.earlier}, so that backup was kept. Check the "
+            f"location and the volume, or restore it. If the loss is intended, move {backup.path} over it."
+        )
     if backup.damage is None or backup.damage.is_harmless:
         return ""
     return (

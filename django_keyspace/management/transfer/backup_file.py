@@ -52,6 +52,9 @@ class Description:
         used_bytes: bytes of the store's pages that held data.
         database: the database that the alias or URL named, if any. The backup holds all databases.
         aliases: the site's aliases that used the store, each with its database.
+        kept_records: how many of ``records`` are not evictable; None from releases up to 0.4.0.
+        store_id: the random name of a folder's or a single node's store; empty for a cluster, whose members' names differ.
+        location_id: a digest of the location, which recognizes a store without aliases.
     """
 
     format: int = FORMAT
@@ -67,6 +70,9 @@ class Description:
     used_bytes: int = 0
     database: int | None = None
     aliases: dict[str, int] = field(default_factory=dict)
+    kept_records: int | None = None
+    store_id: str = ""
+    location_id: str = ""
 
     @property
     def used_databases(self) -> list[int]:
@@ -78,6 +84,21 @@ class Description:
     def model_records(self) -> int:
         """Records of key-value models."""
         return sum(self.model_records_by_database)
+
+    def supplants(self, earlier: Description) -> bool:
+        """Return whether this is a copy of another store, which has taken the place of the earlier backup's."""
+        is_same_place = bool(self.aliases.keys() & earlier.aliases.keys()) or self.location_id == earlier.location_id
+        has_other_id = bool(self.store_id and earlier.store_id) and self.store_id != earlier.store_id
+        return is_same_place and (has_other_id or self.revision < earlier.revision)
+
+    def has_less_than(self, earlier: Description) -> bool:
+        """Return whether this copy is empty unlike an earlier one, or has at most half of its non-evictable records."""
+        now, before = self.model_records, earlier.model_records
+        if self.kept_records is not None and earlier.kept_records is not None and self.records + now:
+            now, before = now + self.kept_records, before + earlier.kept_records
+        elif self.kept_records != 0 or not self.records:
+            now, before = now + self.records, before + earlier.records
+        return before > 0 and now <= before / 2
 
     def to_bytes(self) -> bytes:
         """Return the description as it is stored in the file."""
@@ -209,16 +230,21 @@ class BackupWriter:
         """Add a piece of the store."""
         self._writer.write(data)
 
-    def finish(self) -> tuple[str, Damage | None]:
+    def finish(self, earlier_path: str | None = None) -> tuple[str, Damage | None]:
         """Sync the backup, :func:`verify` it, and rename it into place. Returns its path, and the damage in it.
 
         With damaged non-evictable records, it gets another name, because an earlier backup may still have them.
+
+        Arguments:
+            earlier_path: move the earlier backup to this file in its folder, instead of replacing it.
         """
         temporary, path, name = self._writer.finish(), self._path, self._name
         damage = verify(self._disk.path(temporary))
         if damage and not damage.is_harmless:
             name += ".damaged"
             require_target(path := self._disk.path(name))
+        elif earlier_path is not None:
+            self._disk.rename(name, os.path.basename(earlier_path))
         give_to_owner(self._disk.path(temporary))
         self._disk.rename(temporary, name)
         self._disk.sync_folder()
@@ -253,6 +279,15 @@ def require_target(path: str) -> None:
             raise ConfigurationError(
                 f"{path} exists and is not a backup. Nothing was written. Choose another name."
             ) from error
+
+
+def description_in(path: str) -> Description | None:
+    """Return the description of a backup; None if the file is missing, has none, or is no backup."""
+    try:
+        with open_backup(path) as (description, _):
+            return description
+    except (ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore):
+        return None
 
 
 @contextmanager
