@@ -157,7 +157,8 @@ class NodeConfig:
             )
         if host in ("0.0.0.0", "::"):
             raise ConfigurationError(
-                f"Other nodes cannot connect to {host}. Pass --advertise HOST:PORT with an address that they can reach."
+                f"Other nodes cannot connect to {host}. Restart the node with --advertise HOST:{port}, where HOST is an "
+                "address of its host that they can reach."
             )
 
     def _check_without_secret(self) -> None:

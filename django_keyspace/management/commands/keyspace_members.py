@@ -127,6 +127,8 @@ class Command(KeyspaceCommand):
         give_up_s = monotonic() + REFUSALS_S
         while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
             sleep(POLL_INTERVAL_S)
+        if answers.leader is None:
+            raise CommandError(f"{node.name} was converted, but does not lead its cluster yet. Check its log.")
         self._print_success(
             f"{node.name} is the first member of a cluster. To add another node, run:\n"
             f"  {adding_command([node.name], options['location'] or '', options)}"
