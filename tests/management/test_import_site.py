@@ -201,3 +201,50 @@ def test_what_the_site_will_not_find_is_explained(site: Site) -> None:
     assert "use --strip 'shop:1:'" in site.run("--strip", "shop:")
     site.url = site.url.replace("/3", "/0")
     assert "These databases have keys: 3." in site.run()
+
+
+def test_a_second_import_says_what_it_replaces(site: Site) -> None:
+    site.start(default={})
+    site.switch()
+    assert "Would import 13" in site.run("--dry-run") and not (site.folder / "default").exists()
+    first = site.run()
+    assert "Replaced" not in first and "Changed" not in first and "--non-evictable" in first
+    assert cache.incr("number") == 8 and cache.client.get_client().hincrby("cart:7", "pear") == 3
+    cache.delete("off")
+    misses = cache.status()["misses"]
+    assert "Would replace 12 records" in site.run("--dry-run")
+    assert "Would import 1 record." in site.run("--dry-run", "--keep-existing")
+    assert cache.status()["misses"] == misses
+    assert "Replaced" not in site.run("--keep-existing") and cache.get("number") == 8
+    last = site.run().splitlines()[-1]
+    assert last.startswith("Replaced 13 records") and "--keep-existing" in last
+    site.assert_moved()
+
+
+def test_an_import_from_a_folder_says_what_it_replaces(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {name: alias_at(tmp_path / name) for name in ("default", "old")}
+    caches["old"].set_many({"invoice": 5, "order": 1})
+    assert "Replaced" not in run("keyspace_import", tmp_path / "old").out
+    cache.delete("order")
+    assert run("keyspace_import", tmp_path / "old").out.splitlines()[-1].startswith("Replaced 1 record that")
+
+
+def test_changed_types_are_counted(site: Site) -> None:
+    site.start(default={})
+    cache.set_many({"long": 2**70, "pair": (1, 2), "nested": {1: "a"}, "longest": 2**63 - 1})
+    cache.sadd("ids", 1, -(2**70))
+    site.client.set("digits of a client", 2**70)
+    site.switch(OPTIONS={"serializer": "json"})
+    out = site.run()
+    assert "Changed the type of 2 values" in out and "tuple became list" in out and "contents of a dict" in out, out
+    site.switch()
+    out = site.run()
+    assert "Changed the type of 2 values" in out and ":1:long'" in out and ":1:ids'" in out, out
+
+
+def test_non_evictable_records(site: Site) -> None:
+    site.start(default={})
+    site.switch()
+    assert "--non-evictable" not in site.run("--non-evictable")
+    cache.clear()
+    site.assert_moved()

@@ -26,6 +26,7 @@ from django_keyspace.management.transfer.copy_plan import (
     without_bystanders,
 )
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
+from django_keyspace.management.transfer.record_pages import replaced_sentence
 from django_keyspace.protocol.locations import parse_store_location
 
 
@@ -77,7 +78,9 @@ class Command(KeyspaceCommand):
             done = mark.records if mark else 0
             total_known = None if plan.prefix else total
             with Progress(self.stderr, "Copied", "records", total=total_known, done=done, quiet=quiet) as progress:
-                number = RecordCopy(source, target, plan, progress.advance, marks, warnings=warnings).run()
+                copy = RecordCopy(source, target, plan, progress.advance, marks, warnings=warnings)
+                copy.replaced = 0 if there and not plan.keeps_existing else None
+                number = copy.run()
         except KeyspaceError as error:
             more_words = f" To resume, run the command again with --mark {options['mark']}." if options["mark"] else ""
             raise CommandError(f"{error}{more_words}") from error
@@ -87,7 +90,7 @@ class Command(KeyspaceCommand):
             self.stdout.write(
                 f"{counted(number, 'record')} copied from {source.name} to {target.name}{plan.renumbering}."
             )
-            self.write_warnings(warnings)
+            self.write_warnings([*warnings, replaced_sentence(copy.replaced)] if copy.replaced else warnings)
 
 
 def _target(name: str, options: Options, *, makes_folder: bool = False) -> Target:

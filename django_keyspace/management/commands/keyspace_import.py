@@ -21,6 +21,7 @@ from django_keyspace.management.importers.values import PICKLED, VALUES
 from django_keyspace.management.importers.writer import DJANGO_HEAD, WITHOUT_PREFIX, Importer, ImportOptions, Tally
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted, plain
+from django_keyspace.management.transfer.record_pages import replaced_sentence
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.protocol.addresses import is_remote
 from django_keyspace.protocol.locations import holds_store, parse_store_location
@@ -32,6 +33,7 @@ _FLAGS: Final = {
     "raw": "--raw",
     "values": "--values",
     "alias": "--alias",
+    "non_evictable": "--non-evictable",
 }
 """The flags that must not change when an import resumes, by their names in a mark."""
 
@@ -81,7 +83,14 @@ class Command(KeyspaceCommand):
             help="Load pickled values instead of skipping them, and sign them with SECRET_KEY. Anyone who can write to "
             "the source can then run code here.",
         )
-        flag("--keep-existing", action="store_true", help="Skip keys that exist in the alias.")
+        flag(
+            "--keep-existing", action="store_true", help="Skip keys that exist in the alias, instead of replacing them."
+        )
+        flag(
+            "--non-evictable",
+            action="store_true",
+            help="Store all records so that neither a full store nor cache.clear() removes them, whatever the alias says.",
+        )
         flag("--mark", metavar="FILE", help="Save progress in this file, and resume from it.")
         flag("--dry-run", action="store_true", help="Read and count everything, write nothing.")
         flag("--no-input", "--noinput", action="store_false", dest="interactive", help="Do not prompt for input.")
@@ -110,7 +119,11 @@ class Command(KeyspaceCommand):
                 self.write_warnings(_why_nothing(source, importer.tally, marks.strip))
         except KeyspaceError as error:
             done = importer.tally.imported if importer else 0
-            raise CommandError(f"{printable(error)}\nImported before that: {counted(done, 'record')}.") from error
+            if options["dry_run"]:
+                raise
+            more = f" {replaced_sentence(importer.tally.replaced)}" if importer and importer.tally.replaced else ""
+            sentence = f"Imported before that: {counted(done, 'record')}.{more}"
+            raise CommandError(f"{printable(error)}\n{sentence}") from error
         finally:
             source.close()
 
@@ -124,6 +137,7 @@ class Command(KeyspaceCommand):
             trusts_pickles=options["trust_pickles"],
             keeps_existing=options["keep_existing"],
             dry_run=options["dry_run"],
+            non_evictable=options["non_evictable"],
         )
         alias = options["alias"] if options["names_alias"] or options["raw"] else None
         if options["raw"]:
@@ -182,10 +196,20 @@ class Command(KeyspaceCommand):
         if unnamed > 0:
             self.stdout.write(f"  and {unnamed:,} more")
         self.write_lines(map(plain, importer.notes()))
+        if tally.retyped:
+            changed = "Would change" if options["dry_run"] else "Changed"
+            self.write_warnings([f"{changed} the type of {counted(tally.retyped, 'value')}, such as:"])
+            self.write_lines(f"  {printable(line, 400)}" for line in tally.retyped_named)
+        if tally.unchecked:
+            self.write_warnings([f"The records that would be replaced were not counted: {tally.unchecked}"])
+        if tally.replaced:
+            self.write_warnings(
+                [replaced_sentence(tally.replaced, "Would replace" if options["dry_run"] else "Replaced")]
+            )
 
     def _copy(self, options: Options) -> None:
         """Delegate to the command that copies between stores of this package."""
-        for name in ("strip", "key_prefix", "key_version", "raw", "trust_pickles", "dry_run"):
+        for name in ("strip", "key_prefix", "key_version", "raw", "trust_pickles", "dry_run", "non_evictable"):
             if options[name]:
                 raise CommandError(
                     f"--{name.replace('_', '-')} does not apply to a django-keyspace source, whose records are copied "

@@ -155,7 +155,8 @@ class SiteImporter:
         self._keys, self._options, self._is_redis = keys, options, is_redis
         self.tally = Tally()
         self._is_for_client = is_redis and keys.has_client and not options.raw
-        self._others = Importer(keys.main.cache, replace(options, keeps_names=self._is_for_client), self.tally)
+        plain = replace(options, keeps_names=self._is_for_client, is_for_client=self._is_for_client or options.raw)
+        self._others = Importer(keys.main.cache, plain, self.tally)
         self._caches: dict[str, Importer] = {}
         self._versions: defaultdict[_Alias, set[bytes]] = defaultdict(set)
         self._has_sessions = False
@@ -237,6 +238,8 @@ class SiteImporter:
             others = counted(self._others.imported, "key")
             if self._is_for_client or self._options.raw:
                 yield f"Kept {others} unchanged, for Redis clients."
+                if self._others.is_evictable:
+                    yield "Unlike Redis, a full store evicts them. If they must stay, import with --non-evictable."
             else:
                 yield f"Added the alias's prefix to {others} that had none. For a Redis client, use --raw or DjangoRedisCache."
         yield from self._others.notes()

@@ -8,12 +8,13 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.collections.encoding import encode_item, encode_member
-from django_keyspace.exceptions import LocalError, NoSpace, ValueTooLarge
+from django_keyspace.backend.collections.encoding import decode_item, encode_item, encode_member, item_of
+from django_keyspace.backend.values.codec import Unreadable
+from django_keyspace.exceptions import KeyspaceError, LocalError, NoSpace, ValueTooLarge
 from django_keyspace.management.importers.base import Page, Row
 from django_keyspace.management.importers.values import SkippedRecord, is_packed_pickle, value_of
 from django_keyspace.management.output.tables import counted
@@ -21,16 +22,19 @@ from django_keyspace.management.transfer.collection_copy import CollectionWriter
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Call, Value, check_key, value_too_large
 from django_keyspace.operations.collections import MEMBER_BYTES_MAX
-from django_keyspace.store.plain_values import tag_of
+from django_keyspace.protocol.locations import holds_store
+from django_keyspace.store.plain_values import is_integer, tag_of
 from django_keyspace.store.record import TYPE_AT, Flag, ValueType
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 WITHOUT_PREFIX: Final = "without the prefix"
+_THERE_ALREADY: Final = "there already"
 _BATCH_BYTES_MAX: Final = 1024 * 1024
 _NAMED_MAX: Final = 10
 _SAMPLE_KEYS: Final = 100_000
 DJANGO_HEAD: Final = re.compile(rb"[^:\x00-\x20]*:\d+:")
 _HEADS_NAMED_MAX: Final = 3
+_LONG_INTEGER: Final = re.compile(rb"-?[1-9][0-9]{18,}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +43,7 @@ class ImportOptions:
 
     Attributes:
         keeps_names: the keys are stored ones already.
+        is_for_client: a Redis client reads the records, and the cache does not.
     """
 
     strip: str = ""
@@ -49,6 +54,8 @@ class ImportOptions:
     keeps_existing: bool = False
     dry_run: bool = False
     keeps_names: bool = False
+    non_evictable: bool = False
+    is_for_client: bool = False
 
 
 @dataclass(slots=True)
@@ -59,11 +66,19 @@ class Tally:
         imported: how many records were written, or would be.
         left_out: how many were not, by reason.
         named: some of those that were refused or left out, for display.
+        replaced: how many of the imported records took the place of existing ones.
+        retyped: how many have a value that the cache returns with another type than the source did.
+        retyped_named: some of those, for display.
+        unchecked: why a dry run could not look for existing records, if it could not.
     """
 
     imported: int = 0
     left_out: Counter[str] = field(default_factory=Counter)
     named: list[str] = field(default_factory=list)
+    replaced: int = 0
+    retyped: int = 0
+    retyped_named: list[str] = field(default_factory=list)
+    unchecked: str = ""
 
 
 class Importer:
@@ -85,10 +100,31 @@ class Importer:
         self._sample: list[bytes] = []
         self._lasting = self.imported = 0
         self._heads: Counter[bytes] = Counter()
+        self._retyped: dict[bytes, str] = {}  # how the values of a page have changed, by their keys in the source
+        self._target = Database(cache._alias_state.safe_engine.execute, cache._database)
+        self._flag_mask = ~int(Flag.EVICTABLE) if options.raw or options.non_evictable else ~0
+        self._flags = cache._alias_state.codec.flags & self._flag_mask
 
-    def _count(self, records: int) -> None:
-        self.imported += records
-        self.tally.imported += records
+    @property
+    def is_evictable(self) -> bool:
+        """Whether a full store may evict the imported records."""
+        return bool(self._flags & Flag.EVICTABLE)
+
+    def _count(self, row: Row, key: bytes, *, existed: bool) -> None:
+        """Count a record that was written, or that a dry run would write."""
+        tally = self.tally
+        if existed and self._options.dry_run and self._options.keeps_existing:
+            tally.left_out[_THERE_ALREADY] += 1
+            return
+        self.imported += 1
+        tally.imported += 1
+        tally.replaced += existed and not self._options.keeps_existing
+        if change := self._retyped.get(row.key):
+            tally.retyped += 1
+            if len(tally.retyped_named) < _NAMED_MAX:
+                tally.retyped_named.append(f"{shown(row.key, 60)}: {change}")
+        if row.deadline_ms is None and not self._options.dry_run:
+            self._note(key)
 
     def notes(self) -> Iterator[str]:
         """Yield a sentence for each group of keys that look like Django's, and that the alias will not read."""
@@ -109,33 +145,42 @@ class Importer:
     def add(self, page: Page) -> None:
         """Write a page. Raises :class:`KeyspaceError` if the store is full or unreachable."""
         self.tally.left_out.update(page.skipped)
+        self._retyped.clear()
         for calls, rows in self._batches(page):
-            if self._options.dry_run:
-                self._count(len(calls))
-            else:
-                self._write(calls, rows)
+            self._write(calls, rows)
         self._add_collections([row for row in page.rows if row.words and row.key.startswith(self._prefix)])
 
+    def _existing(self, keys: list[bytes]) -> set[bytes]:
+        """Return the keys that the alias has. A dry run creates no folder, and needs no running node."""
+        if not self._options.dry_run:
+            return self._target.existing(keys)
+        config = self._cache._alias_state.config
+        try:
+            if not self.tally.unchecked and (config.is_remote or holds_store(config.location)):
+                return self._target.existing(keys)
+        except KeyspaceError as error:
+            self.tally.unchecked = str(error)
+        return set()
+
     def _add_collections(self, rows: list[Row]) -> None:
-        cache, options = self._cache, self._options
-        target = Database(cache._alias_state.safe_engine.execute, cache._database)
-        writer, lasting = CollectionWriter(target, keeps_existing=options.keeps_existing), set()
+        options, by_key = self._options, {}
         for row in rows:
             with self._leaving_out(row):
-                key, words = self._key(row.key[len(self._prefix) :]), self._words(row)
-                if options.dry_run:
-                    self._count(sum(1 for _ in words) > 0)
-                    continue
-                writer.put(key, row.form, words, 0 if options.raw else cache._alias_state.codec.flags, row.deadline_ms)
-                if row.deadline_ms is None:
-                    lasting.add(key)
+                by_key[self._key(row.key[len(self._prefix) :])] = row
+        existing = self._existing(list(by_key))
+        writer = CollectionWriter(self._target, keeps_existing=options.keeps_existing)
+        for key, row in by_key.items():
+            with self._leaving_out(row):
+                if not options.dry_run:
+                    writer.put(key, row.form, self._words(row), self._flags, row.deadline_ms)
+                elif sum(1 for _ in self._words(row)):
+                    self._count(row, key, existed=key in existing)
         writer.flush()
-        self._count(len(writer.stored))
         self.tally.left_out.update(
-            {"there already": writer.existing, "evicted, because the store is full": writer.evicted}
+            {_THERE_ALREADY: writer.existing, "evicted, because the store is full": writer.evicted}
         )
-        for key in lasting.intersection(writer.stored):
-            self._note(key)
+        for key in writer.stored:
+            self._count(by_key[key], key, existed=key in existing)
 
     def _words(self, row: Row) -> Iterator[bytes]:
         """Yield the words of a collection, unchanged unless django-redis has serialized them."""
@@ -152,9 +197,29 @@ class Importer:
                         is_djangos=self._is_djangos,
                     )
                     word = encode_item(codec, value) if has_items else encode_member(value)
+                    self._compare(row, value, word, is_serialized=has_items)
+                else:
+                    self._note_long_integer(row, word)
             if len(word) > (codec.limit_bytes if has_items and not is_name_or_score else MEMBER_BYTES_MAX):
                 raise ValueTooLarge(f"One of its members has {len(word):,} bytes, which is too many.")
             yield word
+
+    def _compare(self, row: Row, value: Any, item: bytes, *, is_serialized: bool = True) -> None:
+        """Note a value that its stored form does not give back, as JSON turns a tuple into a list."""
+        state = self._cache._alias_state
+        if not (is_serialized and state.config.serializer == "pickle"):
+            try:
+                stored = decode_item(state.codec, item)
+            except Unreadable as error:
+                raise SkippedRecord("values that the alias's serializer cannot load again") from error
+            if repr(stored) != repr(value):
+                old, new = type(value).__name__, type(stored).__name__
+                self._retyped[row.key] = f"{old} became {new}" if old != new else f"the contents of a {old} changed"
+
+    def _note_long_integer(self, row: Row, data: bytes) -> None:
+        """Note digits that stay text, although shorter ones become an integer."""
+        if _LONG_INTEGER.fullmatch(data) and not is_integer(data) and not self._options.is_for_client:
+            self._retyped[row.key] = "an integer beyond 64 bits became text"
 
     def gone(self) -> tuple[int, bool]:
         """Return how many of the imported records were evicted meanwhile, and whether that is exact.
@@ -226,7 +291,8 @@ class Importer:
         if row.is_plain:
             if len(row.value) > (limit := self._cache._alias_state.codec.limit_bytes):
                 raise value_too_large(len(row.value), limit)
-            return tag_of(row.value), self._cache._alias_state.codec.flags, row.value
+            self._note_long_integer(row, row.value)
+            return tag_of(row.value), self._flags, row.value
         # Clients that read the raw records unpickle them themselves.
         values = "bytes" if self._options.raw and self._options.values == "auto" and row.value[:1] == b"\x80" else None
         if self._options.raw and self._would_hide_value(row):
@@ -238,7 +304,11 @@ class Importer:
             is_djangos=self._is_djangos,
         )
         value_type, flags, encoded = self._cache._encode(value)
-        return (value_type, flags & ~Flag.EVICTABLE if self._options.raw else flags, encoded)
+        if not isinstance(value, str | bytes):
+            self._compare(row, value, item_of((value_type, flags, encoded)))
+        elif self._options.values == "auto" and not row.form:
+            self._note_long_integer(row, row.value)
+        return value_type, flags & self._flag_mask, encoded
 
     def _would_hide_value(self, row: Row) -> bool:
         """Return whether a raw pickle would replace a value that the cache can read."""
@@ -249,18 +319,17 @@ class Importer:
         return record is not None and record[TYPE_AT] != ValueType.BYTES
 
     def _write(self, calls: list[Call], rows: Iterable[Row]) -> None:
-        answers = self._cache._execute(("batch", calls))
+        existing = self._existing([call[2] for call in calls])
+        answers = [("ok", True)] * len(calls) if self._options.dry_run else self._cache._execute(("batch", calls))
         for call, row, (word, answer) in zip(calls, rows, answers, strict=True):
             if word == "no-space":
                 raise NoSpace(answer)
             if word != "ok":
                 self._leave_out(row, "refused", answer)
             elif not answer:
-                self.tally.left_out["there already"] += 1
+                self.tally.left_out[_THERE_ALREADY] += 1
             else:
-                self._count(1)
-                if row.deadline_ms is None:
-                    self._note(call[2])
+                self._count(row, call[2], existed=call[2] in existing)
 
     def _note(self, key: bytes) -> None:
         """Keep a random sample of the keys, to check at the end whether they were evicted."""

@@ -103,6 +103,7 @@ class RecordCopy:
         copies_locks: False for a backup, whose locks have no holders any more.
         skip_ids: how many automatic ids to skip, because they may have been handed out after the source's state.
         warnings: problems that the operator has to resolve; filled by :meth:`run`.
+        replaced: how many of the target's keys were overwritten, models aside; None to spare the reads that count them.
     """
 
     source: Target
@@ -113,6 +114,7 @@ class RecordCopy:
     copies_locks: bool = True
     skip_ids: int = 0
     warnings: list[str] = field(default_factory=list)
+    replaced: int | None = None
 
     def run(self) -> int:
         """Return the number of records copied, including those of an interrupted run. An error undoes nothing."""
@@ -157,6 +159,8 @@ class RecordCopy:
             wanted = [row for row in intact(rows, self.warnings) if not belongs_to_tags(*row)]
             locks = [row for row in wanted if is_lease(row[1])]
             values = [row for row in wanted if not is_lease(row[1])]
+            if self.replaced is not None:
+                self.replaced += len(target.existing([key for key, _ in values]))
             self._count(
                 target.put(
                     [row for row in values if not is_collection(row[1])], keeps_existing=self.plan.keeps_existing

@@ -8,10 +8,11 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, error_from_code
+from django_keyspace.management.output.tables import counted
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call, payload_bytes_of
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, Flag, ValueType, payload_of, unchanged, unpack_header
-from django_keyspace.store.tag_records import RESERVED_PREFIX, is_tagged
+from django_keyspace.store.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is_tagged
 
 BATCH_BYTES_MAX: Final = 1024 * 1024
 _OVERLAID: Final = int(Flag.OVERLAID)
@@ -31,6 +32,11 @@ class Database:
         """Return the record of a key."""
         record: bytes | None = self.execute("get", self.number, key)
         return record
+
+    def existing(self, keys: Sequence[bytes]) -> set[bytes]:
+        """Return the keys that have a record. This does not change the hit ratio."""
+        records = self.execute("get_many", self.number, [*keys, UNCOUNTED_KEY]) if keys else []
+        return {key for key, record in zip(keys, records, strict=False) if record is not None}
 
     def has_prefix(self, prefix: bytes) -> bool:
         """Return True if a key begins with the prefix."""
@@ -83,6 +89,11 @@ def fingerprint(record: bytes) -> bytes:
         b"%d %d %d %d " % (value_type, flags & ~_OVERLAID, checksum, deadline_ms) + record[HEADER_BYTES:],
         digest_size=16,
     ).digest()
+
+
+def replaced_sentence(records: int, verb: str = "Replaced") -> str:
+    """Return the last line of a command that has overwritten records."""
+    return f"{verb} {counted(records, 'record')} that existed already. To keep such records, use --keep-existing."
 
 
 def damage_warning(key: bytes) -> str:
