@@ -237,7 +237,7 @@ def test_changed_types_are_counted(site: Site) -> None:
     site.switch(OPTIONS={"serializer": "json"})
     out = site.run()
     assert "Changed the type of 2 values" in out and "tuple became list" in out and "contents of a dict" in out, out
-    site.switch()
+    site.settings.CACHES = {"default": {**site.settings.CACHES["default"], "OPTIONS": {}}}
     out = site.run()
     assert "Changed the type of 2 values" in out and ":1:long'" in out and ":1:ids'" in out, out
 

@@ -54,7 +54,10 @@ KEYS_MAX: Final = 100_000
 """The maximum number of keys that one process counts. Further keys are counted by their prefix."""
 _SLOTS: Final = KEYS_MAX + GROUPS_MAX
 _MISSES_FROM: Final = 2 * _SLOTS
-"""A ``.counts`` file has the reads and writes of each slot, and then the misses, which earlier releases lack."""
+"""A ``.counts`` file has each slot's other reads and writes, and then the misses, which earlier releases lack.
+
+A call raises one number, so that a file that is read meanwhile shows no hit for a key that always misses.
+"""
 _LOOKUPS: Final = frozenset({"get", "get_many", "exists", "length", "ttl", "collection_read", "changes"})
 """The operations that count for the hit ratio."""
 WATCH_FOLDER: Final = "keyspace.calls"
@@ -199,8 +202,7 @@ class CountingReads(dict[str, Callable[..., Any]]):
             if place is None:
                 place = self._add(*where)
             if place < _SLOTS:
-                self._counts[2 * place + writes] += 1
-                self._counts[_MISSES_FROM + place] += misses
+                self._counts[_MISSES_FROM + place if misses else 2 * place + writes] += 1
 
     def _add(self, database: int, key: bytes) -> int:
         """Assign a slot to a key. Safe in concurrent threads and in signal handlers."""
@@ -319,7 +321,8 @@ def _add_counts(found: Counts, counts: Sequence[int], keys: bytes) -> None:
         position += _KEY_HEAD.size + length
         if position <= len(keys) and 2 * place + 1 < len(counts):
             misses = counts[_MISSES_FROM + place] if _MISSES_FROM + place < len(counts) else 0
-            _add(found, (database, keys[position - length : position]), (*counts[2 * place : 2 * place + 2], misses))
+            figures = counts[2 * place] + misses, counts[2 * place + 1], misses
+            _add(found, (database, keys[position - length : position]), figures)
 
 
 def between(before: Counts, after: Counts) -> Counts:
