@@ -19,9 +19,13 @@ from typing import Any, cast
 from django_keyspace._platform.features import require_unix_sockets
 from django_keyspace.client.errors import closed_before_hello, connection_broke, time_is_over
 from django_keyspace.client.retry_limits import Answer, Failure, Link
-from django_keyspace.client.sync_connection import HEAVY_FRAME_BYTES, patience_s, prepare_socket
+from django_keyspace.client.sync_connection import patience_s, prepare_socket
+from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import KeyspaceError, NoConnection, Overloaded
 from django_keyspace.protocol.addresses import Endpoint
+
+_Waiting = tuple[asyncio.Future[Answer | Failure], float, str, Sequence[Any]]
+"""A call's future, deadline, name and arguments."""
 
 
 class LoopConnection(asyncio.Protocol):
@@ -51,7 +55,7 @@ class LoopConnection(asyncio.Protocol):
         self._replace = replace
         self._transport: asyncio.Transport | None = None
         self._greeted: asyncio.Future[None] = loop.create_future()
-        self._waiting: dict[int, tuple[asyncio.Future[Answer | Failure], float]] = {}
+        self._waiting: dict[int, _Waiting] = {}
         self._output: list[bytes] = []
         self._sent_id = 0
         self._flush_scheduled = False
@@ -60,7 +64,8 @@ class LoopConnection(asyncio.Protocol):
         self._patience_s = patience_s(timeout_ms) / 2  # halved, because the check may run right after a reply
         self._listener: asyncio.TimerHandle | None = None
         self._has_heard = self._has_answered = self._is_asked = False
-        self._heavy_id = self._unsent_bytes = 0
+        self._unsent_bytes = 0
+        self._silent_s = 0.0
         self._writable: asyncio.Event | None = None
         self._closer: AsyncGenerator[None] | None = None
 
@@ -135,15 +140,13 @@ class LoopConnection(asyncio.Protocol):
         link = self.link
         frame = link.request(name, arguments)
         future: asyncio.Future[Answer | Failure] = self.loop.create_future()
-        self._waiting[link.last_id] = (future, deadline_at_s)
+        self._waiting[link.last_id] = (future, deadline_at_s, name, arguments)
         self._output.append(frame)
         if not self._flush_scheduled:
             self.loop.call_soon(self._flush)
             self._flush_scheduled = True
         if self._listener is None:
             self._listener = self.loop.call_later(self._patience_s, self._listen)
-        if len(frame) >= HEAVY_FRAME_BYTES:
-            self._heavy_id = link.last_id
         if deadline_at_s < self._timer_at_s:
             self._set_timer(deadline_at_s)
         return future
@@ -180,10 +183,12 @@ class LoopConnection(asyncio.Protocol):
         if not self._waiting or self._transport is None:
             return
         unsent_bytes = self._transport.get_write_buffer_size()
-        if self._has_heard or unsent_bytes != self._unsent_bytes or self._heavy_id in self._waiting:
+        if self._has_heard or unsent_bytes != self._unsent_bytes:
             self._has_answered = self._has_answered or self._has_heard
             self._has_heard = self._is_asked = False
-            self._unsent_bytes = unsent_bytes
+            self._unsent_bytes, self._silent_s = unsent_bytes, 0.0
+        elif self._silent_s + self._patience_s < max(work_s(call[2:]) for call in self._waiting.values()):
+            self._silent_s += self._patience_s  # the node is at work
         elif self._is_asked:
             self._replace(self.loop)
         elif self._has_answered and not self.link.endpoint.path:
@@ -213,13 +218,13 @@ class LoopConnection(asyncio.Protocol):
         """Fail the calls that have timed out. Late replies to them are ignored."""
         # A timer may run a clock tick early.
         now_s = monotonic() + 0.001
-        overdue = [request_id for request_id, (_, deadline_at_s) in self._waiting.items() if deadline_at_s <= now_s]
+        overdue = [request_id for request_id, call in self._waiting.items() if call[1] <= now_s]
         error = time_is_over(self.link.endpoint, self._timeout_ms)
         for request_id in overdue:
-            future, _ = self._waiting.pop(request_id)
+            future = self._waiting.pop(request_id)[0]
             if not future.done():
                 future.set_result(Failure(error, request_id <= self._sent_id, reached=True))
-        self._set_timer(min((deadline_at_s for _, deadline_at_s in self._waiting.values()), default=math.inf))
+        self._set_timer(min((call[1] for call in self._waiting.values()), default=math.inf))
 
     def _end(self, error: KeyspaceError) -> None:
         """Mark the connection as unusable, and fail all waiting calls."""
@@ -227,7 +232,7 @@ class LoopConnection(asyncio.Protocol):
         # A goodbye from the node means that it has not applied the requests that it did not answer.
         undone = error is self.link.ended_by and isinstance(error, NoConnection | Overloaded)
         waiting, self._waiting = self._waiting, {}
-        for request_id, (future, _) in waiting.items():
+        for request_id, (future, *_) in waiting.items():
             if not future.done():
                 future.set_result(Failure(error, request_id <= self._sent_id and not undone, reached=True))
         if not self._greeted.done():

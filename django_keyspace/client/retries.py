@@ -25,6 +25,7 @@ from django_keyspace.client.deduplication import Request
 from django_keyspace.client.errors import time_is_over, unknown_outcome
 from django_keyspace.client.retry_limits import ATTEMPTS_MAX, Answer, Failure, RetryLimits, shape_result
 from django_keyspace.client.topology import Cluster
+from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import (
     DeadlineExceeded,
     KeyspaceError,
@@ -48,14 +49,8 @@ ATTEMPT_S_LEAST: Final = 1.0
 ATTEMPT_S_MOST: Final = 2.0
 """A node that does not reply within this time may be frozen or partitioned, so other nodes are tried.
 
-The limit doubles for the next attempt, because the call may simply be slow.
+A large call gets its ``work_s`` on top. The limit doubles for the next attempt, because the call may simply be slow.
 """
-LARGE_BYTES_PER_S: Final = 5_000_000
-"""A large value gets more time per attempt.
-
-Otherwise it would be sent to one node after another, and keep them all busy.
-"""
-_SETS: Final = ("set", "set_tagged")
 _ANYWHERE: Final = frozenset({"session", "dirty"})
 """Levels of reads that any node may answer."""
 _OTHER_WAYS: Final = frozenset({"members", "script"})
@@ -312,8 +307,6 @@ class Route(RetryLimits):
         self._request = request
         self._now_s = begin_s
         self._attempt_s = attempt_s(timeout_ms)
-        if request.name in _SETS and type(record := request.arguments[2]) is tuple and type(record[-1]) is bytes:
-            self._attempt_s = max(self._attempt_s, min(len(record[-1]) / LARGE_BYTES_PER_S, timeout_ms / 2000))
         # A client's position refers to the leader's list of changes.
         self._prefers_leader = prefers_leader or (request.name == "at" and request.arguments[3][0] == "changes")
         self._asked: set[Endpoint] = set()  # in this round
@@ -462,9 +455,9 @@ class Route(RetryLimits):
 
     def _attempt(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], attempt_s: float) -> Ask:
         """Return an attempt that begins now."""
-        until_s = min(self._now_s + attempt_s, self.deadline_at_s)
+        until_s = min(self._now_s + attempt_s + work_s((name, arguments)), self.deadline_at_s)
         # After a broken connection, use a short connect timeout to learn quickly whether the node is still up.
-        connect_by_s = self._now_s + attempt_s / 2 if self._broke else until_s
+        connect_by_s = self._now_s + (attempt_s / 2 if self._broke else attempt_s)
         return Ask(endpoint, name, arguments, until_s, min(connect_by_s, until_s, self.connect_by_s), self._is_new)
 
     def _take(self, endpoint: Endpoint, name: str, outcome: Answer | Failure | None) -> bool:

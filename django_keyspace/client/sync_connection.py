@@ -1,8 +1,8 @@
 """A blocking connection to a node: sends a request on a socket, and waits for its reply.
 
 Firewalls, NAT and load balancers may drop a connection without telling either side. So a call that receives nothing for
-a while sends a small probe on the same connection. A node answers the probe at once, however long the call takes. If
-the probe gets no reply either, the call continues on a new connection.
+a while sends a small probe on the same connection. If the probe gets no reply either, the call continues on a new
+connection. A node that works on a large call may answer nothing, so the probe waits for the call's ``work_s``.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from django_keyspace._platform.sockets import enable_keepalive, readiness_check,
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
 from django_keyspace.client.retry_limits import Answer, Failure, Link
+from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import (
     KeyspaceError,
     LocalError,
@@ -33,8 +34,7 @@ from django_keyspace.protocol.security import Security
 
 RECEIVE_BYTES: Final = 64 * 1024
 SMALL_FRAME_BYTES: Final = 64 * 1024
-HEAVY_FRAME_BYTES: Final = 8 * 1024 * 1024
-"""A node may stop reading while it works on a request of this size, so silence is not a sign of failure."""
+SEND_BYTES: Final = 8 * 1024 * 1024
 PATIENCE_S_MOST: Final = 1.0
 
 _sockets: WeakValueDictionary[int, socket.socket] = WeakValueDictionary()
@@ -171,7 +171,7 @@ class BlockingConnection:
             size = self._socket.recv_into(self._buffer)
         except (BlockingIOError, TimeoutError) as error:
             reraise_interrupt(error)
-            return self._receive_rest(b"", deadline_at_s, may_be_silent=len(frame) < HEAVY_FRAME_BYTES)
+            return self._receive_rest(b"", deadline_at_s, probe_from_s=monotonic() + work_s((name, arguments)))
         if size == HEADER_BYTES + length_at(self._buffer)[0]:
             message = link.decode(self._buffer[HEADER_BYTES:size])
             if type(message) is tuple and len(message) == 3 and message[0] == link.last_id and message[1] == OK:
@@ -208,7 +208,7 @@ class BlockingConnection:
             if monotonic() >= deadline_at_s:
                 raise TimeoutError
             try:
-                sent_bytes = self._socket.send(rest[:HEAVY_FRAME_BYTES])
+                sent_bytes = self._socket.send(rest[:SEND_BYTES])
             except (BlockingIOError, TimeoutError) as error:
                 reraise_interrupt(error)
                 if monotonic() >= deadline_at_s:
@@ -216,18 +216,18 @@ class BlockingConnection:
                 raise self._forgotten() from None
             rest = rest[sent_bytes:]
 
-    def _receive_rest(self, data: bytes, deadline_at_s: float, *, may_be_silent: bool = True) -> Answer:
+    def _receive_rest(self, data: bytes, deadline_at_s: float, *, probe_from_s: float = 0) -> Answer:
         """Receive an answer that comes in pieces, or late.
 
         Arguments:
             data: the bytes received so far.
             deadline_at_s: the call's deadline.
-            may_be_silent: whether silence can mean that the connection is gone.
+            probe_from_s: until then, silence only means that the node is at work.
         """
         link = self.link
         awaited = link.last_id
         # Unix sockets are never dropped silently, and a new connection has just proved itself with the hello.
-        may_be_silent = may_be_silent and awaited > 1 and not link.endpoint.path
+        may_be_silent = awaited > 1 and not link.endpoint.path
         questions, is_asked, found = 0, False, None
         self.is_hurried = True
         while True:
@@ -248,7 +248,7 @@ class BlockingConnection:
                 reraise_interrupt(error)
                 if is_asked:
                     raise self._forgotten() from None
-                if may_be_silent and left_s > self._patience_s:
+                if may_be_silent and left_s > self._patience_s and monotonic() >= probe_from_s:
                     self._socket.sendall(link.request("members", ()))
                     questions, is_asked = questions + 1, True
                 data = b""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
+import time
 from dataclasses import replace
 from typing import Any
 
@@ -13,6 +14,7 @@ from django_keyspace.protocol.frames import Decoder, Encoder, FrameReader, NodeH
 LOG_MS = 1_700_000_000_000
 HELLO = NodeHello(1, "?", "c1", 16, 1_000_000, 2_000_000, log_ms=LOG_MS)
 FRAME_BYTES = 2_000_000
+BUSY_S = 1.3
 
 
 class FakeNode:
@@ -21,7 +23,8 @@ class FakeNode:
     Arguments:
         name: its name.
         script: what it does with one call after the other; the last word goes on for ever. ``ok``; ``silent`` (takes the call
-            and says nothing), ``break`` (takes it and closes the connection), ``->name``, ``->``, or an error's code.
+            and says nothing), ``busy`` (reads nothing for ``BUSY_S``, then ``ok``),
+            ``break`` (takes it and closes the connection), ``->name``, ``->``, or an error's code.
         cluster: the cluster it says it belongs to.
         greets: whether it says hello.
 
@@ -89,6 +92,9 @@ class FakeNode:
             return None
         if word == "break":
             return word
+        if word == "busy":
+            time.sleep(BUSY_S)
+            word = "ok"
         if word.startswith("->"):
             return number, "not-leader", ("not me", self.peers[word[2:]].address if word[2:] else None)
         if word != "ok":

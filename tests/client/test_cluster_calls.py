@@ -95,6 +95,15 @@ def test_write_is_retried_at_the_next_leader_with_the_same_sequence(
     assert (first[4], last[4]) == (False, True)
 
 
+@pytest.mark.slow
+@every_way
+def test_a_large_call_is_sent_once_to_a_leader_that_is_busy_with_it(make: Any, engine_of: Any, do: Do) -> None:
+    cluster = make(a="busy")
+    engine = engine_of(cluster.addresses, timeout_ms=4_000)
+    assert do(engine, "set_many", 0, [(b"k", SET[3])] * 100_000, None) is True
+    assert cluster.asked() == {"a": 1, "b": 0, "c": 0}
+
+
 @every_way
 def test_expired_session_is_renewed_with_a_new_hello(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(a="session-expired ok")

@@ -554,11 +554,28 @@ def test_every_call_ends_in_time_with_a_result_or_a_fitting_error(
             assert call[0] in CHANGES
 
 
-@pytest.mark.parametrize(
-    ("size_bytes", "attempt_s"), [(1, 2.0), (10_000_000, 2.0), (30_000_000, 6.0), (64_000_000, 10.0)]
-)
-def test_large_value_is_not_resent_while_it_is_being_uploaded(size_bytes: int, attempt_s: float) -> None:
-    cluster = Cluster(list(AT.values()))
-    request = Request(Sessions(), "set", (0, b"k", (1, 0, bytes(size_bytes)), None, "always"))
-    route = Route(cluster, request, START_S, 20_000)
-    assert route._attempt_s == attempt_s
+PUSH = ("collection_write", 0, "lpush", (b"feed", b"1"), 0, None)
+SLOW_CALLS = {
+    "value": (*SET[:3], (1, 0, bytes(15_000_000)), *SET[4:]),
+    "values": ("set_many", 0, [(b"k", (1, 0, bytes(1_000_000)))] * 15, None),
+    "keys": ("set_many", 0, [(b"k", (1, 0, b"v"))] * 100_000, None),
+    "pipeline": ("atomic", [], [PUSH] * 24_000),
+    "reads": ("at", "safe", 0, None, ("batch", [GET] * 24_000)),
+    "union": ("collection_write", 0, "sunionstore", (b"all", b"a", b"b"), 0, None),
+    "prune": ("prune", 0, b"k"),
+}
+
+
+@pytest.mark.parametrize("name", SLOW_CALLS)
+def test_a_slow_call_gets_more_time_for_its_answer_but_not_for_connecting(name: str) -> None:
+    world, (operation, *arguments) = World().know(), SLOW_CALLS[name]
+    ask = Route(world.cluster, Request(world.sessions, operation, arguments), START_S, 5_000).first()
+    assert ask is not None and START_S + 3 < ask.until_s <= START_S + 5
+    assert ask.connect_by_s == START_S + 1.25
+
+
+@pytest.mark.parametrize("call", [SET, GET, ("batch", [PUSH] * 100), ("get_many", 0, [b"k"] * 1_000)])
+def test_a_small_call_soon_leaves_a_frozen_leader(call: tuple[Any, ...]) -> None:
+    world = World().know()
+    ask = Route(world.cluster, Request(world.sessions, call[0], call[1:]), START_S, 5_000).first()
+    assert ask is not None and ask.until_s < START_S + 1.3
