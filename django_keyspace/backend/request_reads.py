@@ -8,9 +8,12 @@ it was sent. A read is served from memory if it belongs to a running request, an
 - this process's last write to any alias, since any write can acquire a lock or announce a claim;
 - the request's last read that bypassed the held records, since it may have shown a later state.
 
+These count as they are when the read begins. A read that lacks only a confirmation waits for the fetch in flight. If that was
+sent too early, one of the waiting reads sends the next for all of them.
+
 With the option ``request_check``, a request's fetches trust the leader's lease in place of a majority.
 
-No call waits for a lock, because a signal handler may use the cache at any line.
+No call waits for a lock or for its own thread, because a signal handler may use the cache at any line.
 """
 
 from __future__ import annotations
@@ -22,13 +25,14 @@ from typing import Any, Final
 from django_keyspace._platform.process_id import process_id
 from django_keyspace.backend import running_requests
 from django_keyspace.backend.conf import REQUEST, Config
+from django_keyspace.backend.shared_check import Check, Wait
 from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
 from django_keyspace.client.own_writes import last_write, note_now
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call, ops
-from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.store.clock import boot_ns
 from django_keyspace.store.record import type_and_deadline
 from django_keyspace.store.tag_records import PLACEHOLDER, RESERVED_PREFIX, UNCOUNTED_KEY, is_placeholder
@@ -39,6 +43,9 @@ _KEYS_MAX: Final = 1_000
 _REPORT_INTERVAL_NS: Final = 200_000_000
 _OLD_NODE_RETRY_NS: Final = 600 * 10**9
 _MS: Final = 1_000_000
+_WAIT_MS_MOST: Final = 250
+"""A read waits this long for the checks of others, and at most a twentieth of ``timeout_ms``. Then it sends its own."""
+_NEVER_NS: Final = 2**63
 _ABSENT: Final = b""
 """Held for a key without a record."""
 
@@ -60,7 +67,7 @@ class _Copy:
         self.position = self.confirmed_ns = self.log_offset_ms = 0
 
 
-class RequestEngine(Steppable):
+class RequestEngine:
     """Serves ``get`` and ``get_many`` from memory where it may. All other operations pass through, and are safe.
 
     Arguments:
@@ -83,25 +90,32 @@ class RequestEngine(Steppable):
         self._copy = _Copy()
         self._updates = 0  # odd while the copy is being changed
         self._locks: dict[int, threading.Lock] = {}  # by process, since a fork may copy a held one
+        self._checks: dict[int, Check] = {}  # by process, too
+        self._wait_ns = min(config.timeout_ms * _MS // 20, _WAIT_MS_MOST * _MS)
         self._used: set[bytes] = set()
         self._hits = self._misses = self._report_at_ns = self._ask_from_ns = 0
         running_requests.watch()
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises KeyspaceError."""
-        if name == "get" and arguments[0] == self._database and (records := self._from_memory(arguments[1:2])):
-            return records[0]  # Fast path: saves the generators.
-        return self._run(self._steps((name, *arguments)))
+        if name == "get" and arguments[0] == self._database:
+            if records := self._from_memory(arguments[1:2], self._needed_ns()):
+                return records[0]  # Fast path: saves the generators.
+        # Steps get every exception, so that an interrupted or cancelled check wakes those who wait for it.
+        return run_steps(self._steps((name, *arguments)), self._step, (BaseException,))
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
-        return await self._arun(self._steps((name, *arguments)))
+        return await arun_steps(self._steps((name, *arguments)), self._astep, (BaseException,))
+
+    def _step(self, call: Call) -> Any:
+        return call.block() if isinstance(call, Wait) else self._execute(call)
+
+    async def _astep(self, call: Call) -> Any:
+        return await (call.suspend() if isinstance(call, Wait) else self.engine.aexecute(*call))
 
     def _execute(self, call: Call) -> Any:
         return self.engine.execute(*call)
-
-    async def _aexecute(self, call: Call) -> Any:
-        return await self.engine.aexecute(*call)
 
     def _steps(self, call: Call) -> Steps[Any]:
         if call[0] == "get" and call[1] == self._database:
@@ -111,7 +125,7 @@ class RequestEngine(Steppable):
         if call[0] == "at" and call[1] == REQUEST:
             return (yield from self._steps(call[4])), self._copy.position, 0, self._copy.node
         if call[0] == "status" and (self._hits or self._misses):
-            yield from self._fetch([])  # reports them
+            yield from self._fetch([], self._needed_ns())  # reports them
         return (yield from self._bypass(call))
 
     def _bypass(self, call: Call) -> Steps[Any]:
@@ -122,23 +136,46 @@ class RequestEngine(Steppable):
 
     def _records(self, keys: Sequence[bytes]) -> Steps[Sequence[bytes | None]]:
         if keys and len(keys) <= _KEYS_MAX and boot_ns() >= self._ask_from_ns:
-            records = self._from_memory(keys) or (yield from self._fetch(keys))
+            needed_ns = self._needed_ns()
+            records = self._from_memory(keys, needed_ns) or (yield from self._checked(keys, needed_ns))
             if records is not None:
                 return records
         found: Sequence[bytes | None] = yield from self._bypass(("get_many", self._database, keys))
         return found
 
-    def _is_confirmed(self, copy: _Copy, now_ns: int) -> bool:
-        request, confirmed_ns = running_requests.current(), copy.confirmed_ns
-        if request is None or confirmed_ns <= request.fresh_from[0] or confirmed_ns <= now_ns - self._staleness_ns:
-            return False
-        return confirmed_ns > last_write[0]
+    def _needed_ns(self) -> int:
+        """Return the moment after which the records must have been confirmed, for a read that begins now."""
+        request = running_requests.current()
+        if request is None:
+            return _NEVER_NS
+        return max(request.fresh_from[0], last_write[0], boot_ns() - self._staleness_ns)
 
-    def _from_memory(self, keys: Sequence[bytes]) -> _Records | None:
-        """Return the records if all of them are held and current."""
-        updates, copy, now_ns = self._updates, self._copy, boot_ns()
-        if updates & 1 or not self._is_confirmed(copy, now_ns):
+    def _checked(self, keys: Sequence[bytes], needed_ns: int) -> Steps[_Records | None]:
+        """Return the records after the check of another read, or else after a fetch, for which others may wait."""
+        until_ns, process = boot_ns() + self._wait_ns, process_id()
+        while (copy := self._copy).confirmed_ns <= needed_ns < _NEVER_NS:
+            now_ns = boot_ns()
+            mine = Check(now_ns + self._wait_ns)
+            check = self._checks.setdefault(process, mine)
+            if check is mine or now_ns >= check.overdue_ns:
+                try:
+                    self._checks[process] = mine
+                    return (yield from self._fetch(keys, needed_ns))
+                finally:
+                    if self._checks.get(process) is mine:
+                        self._checks.pop(process, None)
+                    mine.end()
+            lacks_records = bool(self._held_records(copy, keys, now_ns)[1])
+            if lacks_records or now_ns >= until_ns or not (yield Wait(check, min(until_ns, check.overdue_ns))):
+                break
+        return self._from_memory(keys, needed_ns) or (yield from self._fetch(keys, needed_ns))
+
+    def _from_memory(self, keys: Sequence[bytes], needed_ns: int) -> _Records | None:
+        """Return the records if all of them are held, and were confirmed after ``needed_ns``."""
+        updates, copy = self._updates, self._copy
+        if updates & 1 or copy.confirmed_ns <= needed_ns:
             return None
+        now_ns = boot_ns()
         records, lacking, hits = self._held_records(copy, keys, now_ns)
         if lacking or updates != self._updates:
             return None
@@ -170,7 +207,7 @@ class RequestEngine(Steppable):
             self._hits += hits
             self._misses += len(keys) - hits
 
-    def _fetch(self, keys: Sequence[bytes]) -> Steps[_Records | None]:
+    def _fetch(self, keys: Sequence[bytes], needed_ns: int) -> Steps[_Records | None]:
         """Ask for the changes, and for the records that are not held or have changed.
 
         Returns None if the node cannot list them.
@@ -184,7 +221,7 @@ class RequestEngine(Steppable):
         call = ("changes", self._database, copy.identity, position, wanted, self._report(sent_ns))
         try:
             # Once the copy is confirmed, its node need not ask a majority for each further record.
-            is_safe = not self._is_confirmed(copy, sent_ns)
+            is_safe = copy.confirmed_ns <= needed_ns
             level = "safe" if running_requests.current() is None else self._check_level
             answer, _, _, node = yield from ops.at(level if is_safe else "dirty", 0, None, call)
             if not is_safe and answer[0] != copy.identity:  # another node has answered

@@ -33,7 +33,7 @@ from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, request_rea
 from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.backend.tagging import computations
 from django_keyspace.client import own_writes
-from django_keyspace.exceptions import KeyspaceError, UnknownOperation
+from django_keyspace.exceptions import KeyspaceError, NoConnection, UnknownOperation
 from django_keyspace.keyspace import Client
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.store import forget_store, open_store, recent_changes
@@ -394,6 +394,100 @@ def test_only_the_checks_of_a_request_use_the_lease_and_only_on_demand(address: 
     running_requests._finish()
     cache.get("outside")
     assert levels == [check, "dirty", "safe", "safe"]
+
+
+class SlowAnswer:
+    """Keeps back the answer to a cache's next call, whose state is older than any write that follows."""
+
+    def __init__(self, cache: KeyspaceCache, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.engine, self.trips, self.may_arrive = cache._alias_state.engine, 0, threading.Event()
+        self.engine._wait_ns = 60 * 10**9
+        self.error: BaseException | None = None
+        inner = self.engine.engine
+        execute, aexecute = inner.execute, inner.aexecute
+
+        def send(call: Any) -> Any:
+            answer = execute(*call)
+            self.trips += 1
+            if self.trips == 1 and self.may_arrive.wait(60) and self.error:
+                raise self.error
+            return answer
+
+        async def asend(*call: Any) -> Any:
+            self.trips += 1
+            return await aexecute(*call)
+
+        self.engine._execute = send
+        monkeypatch.setattr(inner, "aexecute", asend)
+
+    def await_waiters(self, count: int) -> None:
+        await_condition(lambda: self.trips and sum(len(c._wakers) for c in self.engine._checks.values()) == count)
+
+
+def read_in_request(cache: KeyspaceCache, way: str = "thread") -> Any:
+    begin_request()
+    return cache.get("k") if way == "thread" else asyncio.run(cache.aget("k"))
+
+
+@pytest.mark.parametrize(
+    "error", [None, NoConnection("gone"), Interrupted()], ids=["answered", "failed", "interrupted"]
+)
+def test_threads_and_tasks_share_a_check_that_is_sent_after_they_began(
+    address: str, monkeypatch: pytest.MonkeyPatch, error: BaseException | None
+) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    other.set("k", "old")
+    cache.get_many(["k", "held"])
+    slow = SlowAnswer(cache, monkeypatch)
+    slow.error = error
+
+    def read(way: str) -> Any:
+        begin_request()
+        return cache.get("held") if way == "thread" else asyncio.run(cache.aget("held")), slow.engine._copy.position
+
+    with ThreadPoolExecutor(7) as pool:
+        first = pool.submit(read_in_request, cache)
+        slow.await_waiters(0)
+        position = slow.engine._copy.position
+        other.set("k", "new")
+        later = [pool.submit(read, way) for way in ["thread", "task"] * 3]
+        slow.await_waiters(6)
+        slow.may_arrive.set()
+        assert all(read.result()[1] > position for read in later)
+        assert first.exception() is error
+    assert slow.trips == 2
+
+
+@pytest.mark.parametrize("way", ["thread", "task"])
+def test_a_read_does_not_wait_long_for_a_check_that_hangs(
+    address: str, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    cache.get("k")
+    slow = SlowAnswer(cache, monkeypatch)
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(read_in_request, cache)
+        slow.await_waiters(0)
+        other.set("k", "new")
+        slow.engine._wait_ns = 10**7
+        assert read_in_request(cache, way) == "new" and not first.done()
+        slow.may_arrive.set()
+
+
+async def test_a_tasks_check_holds_up_no_blocking_call_on_its_loop_and_no_task_once_cancelled(address: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    engine = cache._alias_state.engine
+    engine._wait_ns = 3600 * 10**9
+    cache.get("k")
+    begin_request()
+    first, second = (asyncio.create_task(cache.aget("k")) for _ in range(2))
+    await asyncio.sleep(0)
+    assert [len(check._wakers) for check in engine._checks.values()] == [1]
+    other.set("k", "new")
+    assert read_in_request(cache) == "new"
+    first.cancel()
+    assert await second == "new"
+    await asyncio.wait([first])
 
 
 def test_a_folder_accepts_the_option(store_folder: Path) -> None:
