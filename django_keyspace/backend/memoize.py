@@ -5,12 +5,17 @@ in every process. A method that is called on a subclass gets ``@module.Subclass`
 
 Texts longer than 150 characters, or with spaces or unprintable characters, are replaced by a digest:
 ``module.qualname#0f3c...``.
+
+A member of choices is written as its value, and the key then ends in ``~`` and a digest of the members' classes. So each class
+has its own result, and ``invalidate`` finds all results for equal values by their common prefix.
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
+import re
+import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -31,9 +36,10 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
+from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.signatures import signature_of
 from django_keyspace.backend.primary_keys import loaded_key
-from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.exceptions import InvalidArgument, NotSupported
 
 if TYPE_CHECKING:
     from django_keyspace.backend.cache import KeyspaceCache
@@ -48,6 +54,9 @@ _PLAIN: Final = frozenset(
 _ZONED: Final = frozenset({datetime, time})
 _ZONES: Final = frozenset({type(None), timezone, ZoneInfo})
 _MISSING: Final = object()
+_CLASSES_MARK: Final = "~"
+_CLASS_NOTE: Final = re.compile("\0.*?\0")
+"""Follows the value of a member of choices in an argument's text. No ``repr`` contains this character."""
 
 
 class Memoized(Protocol[P, R_co]):
@@ -70,7 +79,7 @@ class Memoized(Protocol[P, R_co]):
         """Return the cache key for these arguments."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Forget the result for these arguments. Returns True if there was one."""
+        """Forget the result for these arguments, and those for equal members of choices. Returns True if there was one."""
 
     async def ainvalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Async version of :meth:`invalidate`."""
@@ -115,6 +124,15 @@ class Memoize:
         cache = caches[self._alias] if self._alias in caches.settings else DummyCache("", {})
         return cast("KeyspaceCache", cache) if hasattr(cache, "aprune") else _ForeignCache(cache, self._foreign_keys)
 
+    def _can_list(self) -> bool:
+        """Return False if the alias cannot find keys by a prefix, because of its ``KEY_FUNCTION``."""
+        if not isinstance(cache := self._cache(), _ForeignCache):
+            try:
+                cache._prefix_key("", self._version)
+            except NotSupported:
+                return False
+        return True
+
     def __call__(self, function: Callable[P, R_co]) -> Memoized[P, R_co]:
         """Decorate a function.
 
@@ -123,7 +141,8 @@ class Memoize:
         """
         cache, options, version = self._cache, self._options_for, self._version
         stem = self._stem(function)
-        make_key = self._key_maker(function, stem)
+        keys = _Keys(function, stem, self._key, self._can_list)
+        make_key = keys.of_call
         prefixes = (f"{stem}(", f"{stem}#")
 
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -136,10 +155,20 @@ class Memoize:
             return await cache().aget_or_set(make_key(*args, **kwargs), compute, **options(args, kwargs))
 
         def invalidate(*args: Any, **kwargs: Any) -> bool:
-            return cache().delete(make_key(*args, **kwargs), version)
+            keys.check_receiver(args, kwargs)
+            plain, own = keys.both(args, kwargs)
+            others = self._can_list() and cache().prune(plain + _CLASSES_MARK, version)
+            return any([cache().delete(key, version) for key in {plain, own}] + [others])
 
         async def ainvalidate(*args: Any, **kwargs: Any) -> bool:
-            return await cache().adelete(make_key(*args, **kwargs), version)
+            keys.check_receiver(args, kwargs)
+            plain, own = keys.both(args, kwargs)
+            others = self._can_list() and await cache().aprune(plain + _CLASSES_MARK, version)
+            return any([await cache().adelete(key, version) for key in {plain, own}] + [others])
+
+        def cache_key(*args: Any, **kwargs: Any) -> str:
+            keys.check_receiver(args, kwargs)
+            return make_key(*args, **kwargs)
 
         def invalidate_all() -> int:
             return sum(cache().prune(prefix, version) for prefix in prefixes)
@@ -149,7 +178,7 @@ class Memoize:
 
         wrapper = functools.wraps(function)(acall if inspect.iscoroutinefunction(function) else call)
         vars(wrapper).update(
-            cache_key=make_key,
+            cache_key=cache_key,
             invalidate=invalidate,
             ainvalidate=ainvalidate,
             invalidate_all=invalidate_all,
@@ -182,25 +211,72 @@ class Memoize:
             )
         return stem
 
-    def _key_maker(self, function: Callable[..., Any], stem: str) -> Callable[..., str]:
-        """Return the function that makes a key from a call's arguments."""
-        signature, key = signature_of(function), self._key
-        first = next(iter(signature.parameters), "")
-        owner = _full_name(function).rpartition(".")[0]
 
-        def cache_key(*args: Any, **kwargs: Any) -> str:
-            if key is not None:
-                subclass = _subclass_text(args[0] if args else kwargs.get(first), owner)
-                return legible_key(stem, f"({argument_text(key(*args, **kwargs), stem)}){subclass}")
-            bound = signature.bind(*args, **kwargs)
-            bound.apply_defaults()
-            texts = [f"{word}={argument_text(value, stem)}" for word, value in bound.arguments.items()]
-            receiver = bound.arguments.get(first)
-            hides_class = isinstance(receiver, Enum) or _is_proxy_instance(receiver)
-            subclass = _subclass_text(receiver, owner) if hides_class else ""
-            return legible_key(stem, f"({','.join(texts)}){subclass}")
+class _Keys:
+    """Makes the keys of one function.
 
-        return cache_key
+    Arguments:
+        key: the argument ``key`` of ``memoize``.
+        can_list: tells whether ``invalidate`` could find keys by a prefix. If not, equal members have to share a key.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], stem: str, key: Callable[..., Any] | None, can_list: Callable[[], bool]
+    ) -> None:
+        self._function, self._stem, self._key, self._can_list = function, stem, key, can_list
+        self._signature = signature_of(function)
+        self._first = next(iter(self._signature.parameters), "")
+        self._owner = _full_name(function).rpartition(".")[0]
+
+    def of_call(self, /, *args: Any, **kwargs: Any) -> str:
+        """Return the key of a call's result."""
+        return self.both(args, kwargs)[1]
+
+    def both(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, str]:
+        """Return the key of a call with plain values instead of members of choices, and the call's own key."""
+        text = self._text(args, kwargs)
+        plain = legible_key(self._stem, _without_classes(text))
+        if "\0" not in text or not self._can_list():
+            return plain, plain
+        return plain, plain + _CLASSES_MARK + blake2b(text.encode(errors="surrogatepass"), digest_size=8).hexdigest()
+
+    def _text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        if self._key is not None:
+            subclass = _subclass_text(args[0] if args else kwargs.get(self._first), self._owner)
+            return f"({argument_text(self._key(*args, **kwargs), self._stem)}){subclass}"
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        texts = [f"{word}={argument_text(value, self._stem)}" for word, value in bound.arguments.items()]
+        receiver = bound.arguments.get(self._first)
+        hides_class = isinstance(receiver, Enum) or _is_proxy_instance(receiver)
+        return f"({','.join(texts)}){_subclass_text(receiver, self._owner) if hides_class else ''}"
+
+    def check_receiver(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Raise InvalidArgument if a method's helper has got the first ordinary argument in the place of ``self``."""
+        *path, name = self._function.__qualname__.split(".")
+        if self._first not in ("self", "cls") or not path or path[-1] == "<locals>" or not args:
+            return
+        try:
+            self._signature.bind(None, *args, **kwargs)
+        except TypeError:  # there is no room for another receiver
+            return
+        if not self._may_be_receiver(args[0], path):
+            raise InvalidArgument(
+                f"{path[-1]}.{name} is a method, but {shown(args[0], 80)} was passed as {self._first}. Its helpers are not "
+                f"bound to an object, so pass that first: {path[-1]}.{name}.invalidate({self._first}, ...)."
+            )
+
+    def _may_be_receiver(self, value: object, path: list[str]) -> bool:
+        if self._key is not None and (value is None or type(value) not in _PLAIN):
+            return True  # key= may ignore the receiver, or accept a stand-in
+        cls = value if isinstance(value, type) and self._first == "cls" else value.__class__
+        if self._owner in map(_full_name, cls.__mro__):
+            return True
+        # A proxy's objects have the keys of the concrete model's, and members those of their values.
+        owner: object = sys.modules.get(self._function.__module__)
+        for name in path:
+            owner = getattr(owner, name, None)
+        return isinstance(owner, type) and cls in owner.__mro__
 
 
 class _ForeignCache:
@@ -264,18 +340,20 @@ def argument_text(value: Any, name: str) -> str:
     """
     kind = type(value)
     if kind is not str and kind is not int:
-        value = _canonical(value)
-        kind = type(value)
+        if issubclass(kind, Enum) and type(value.value) in _PLAIN | _ZONED and value == value.value:
+            return f"{argument_text(value.value, name)}\0{_full_name(kind)}\0"
+        if kind in _ZONED and type(value.tzinfo) is ZoneInfo and value.tzinfo.key == "UTC":
+            value = value.replace(tzinfo=UTC)  # as the database returns it
     if kind in _PLAIN or (kind in _ZONED and type(value.tzinfo) in _ZONES):
         return repr(value)
     if kind is tuple or kind is list:
         texts = ",".join(argument_text(item, name) for item in value)
         return f"({texts}{',' if value else ''})" if kind is tuple else f"[{texts}]"
     if kind is set or kind is frozenset:
-        return f"set({','.join(sorted(argument_text(item, name) for item in value))})"
+        return f"set({','.join(sorted((argument_text(item, name) for item in value), key=_without_classes))})"
     if kind is dict:
         pairs = [f"{argument_text(word, name)}:{argument_text(item, name)}" for word, item in value.items()]
-        return f"{{{','.join(sorted(pairs))}}}"
+        return f"{{{','.join(sorted(pairs, key=_without_classes))}}}"
     if isinstance(value, LazyObject | Promise):
         return argument_text(_evaluated(value), name)
     if _is_proxy_instance(value):
@@ -283,14 +361,8 @@ def argument_text(value: Any, name: str) -> str:
     return f"{_full_name(kind)}({argument_text(_identity(value, name), name)})"
 
 
-def _canonical(value: Any) -> Any:
-    """Return one form for equal values that differ by whether they come from the code, a form or the database."""
-    kind = type(value)
-    if issubclass(kind, Enum) and type(value.value) in _PLAIN | _ZONED and value == value.value:
-        return _canonical(value.value)
-    if kind in _ZONED and type(value.tzinfo) is ZoneInfo and value.tzinfo.key == "UTC":
-        return value.replace(tzinfo=UTC)
-    return value
+def _without_classes(text: str) -> str:
+    return _CLASS_NOTE.sub("", text) if "\0" in text else text
 
 
 def _is_proxy_instance(value: Any) -> bool:

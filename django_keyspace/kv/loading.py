@@ -43,10 +43,7 @@ class Loading:
         if "from_db" in overridden and not _is_from_db(model):
             overridden.remove("from_db")
             self.from_db = vars(root)["from_db"].__get__(None, model)
-        descriptors = [type(inspect.getattr_static(model, field.attname, None)) for field in model._meta.fields]
-        self._has_hooks = bool(overridden) or any(
-            hasattr(each, "__set__") and not each.__module__.startswith("django.") for each in descriptors
-        )
+        self._has_hooks = bool(overridden) or any(has_setter(model, field.attname) for field in model._meta.fields)
 
     def is_plain(self) -> bool:
         """Return True if the values can be put into an object directly. Receivers may be connected at any time."""
@@ -54,6 +51,12 @@ class Loading:
         if not (self._has_hooks or post_init.receivers or pre_init.receivers) or model._meta.plain_loading:
             return True
         return not (self._has_hooks or own_receivers(post_init, model) or own_receivers(pre_init, model))
+
+
+def has_setter(model: type, name: str) -> bool:
+    """Return True if assigning to a field runs a descriptor that is not Django's."""
+    descriptor = type(inspect.getattr_static(model, name, None))
+    return hasattr(descriptor, "__set__") and not descriptor.__module__.startswith("django.")
 
 
 def _is_from_db(model: Any) -> bool:

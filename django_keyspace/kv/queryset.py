@@ -17,7 +17,7 @@ from django_keyspace.backend.effects import CallMethod
 from django_keyspace.kv.django_internals import QuerySetBase
 from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError, warn_if_database
 from django_keyspace.kv.persistence import bulk_writes
-from django_keyspace.kv.persistence.indexed_writes import UNSET, attempts, written_models
+from django_keyspace.kv.persistence.indexed_writes import UNSET, attempts, partial_write, written_models
 from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, PartialSave, Storage
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.lookups import NOTHING, SEPARATOR, joined
@@ -598,7 +598,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     def _update(self, /, **changes: Any) -> Steps[int]:
         """Set fields of all objects to values or expressions. Returns the number of objects."""
         storage, query = self._own_storage(), self.__to_write("update")
-        checked = yield from storage.changes(changes, query.annotations)
+        checked = yield from storage.changes(changes, query.annotations, refuse_parts=True)
         results = yield from self.__start(query)
         # Read all objects first: a change could move one to where the query would find it again.
         found = (yield from results.cursor.all()) if checked else []
@@ -609,19 +609,20 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     def _delete(self) -> Steps[tuple[int, dict[str, int]]]:
         """Delete all objects, with signals but without calling their ``delete``. Returns ``(number, {label: number})``."""
-        storage, number = self._own_storage(), 0
+        storage = self._own_storage()
         results = yield from self.__start(self.__to_write("delete").unordered())
         has_receivers = pre_delete.has_listeners(self.model) or post_delete.has_listeners(self.model)
         self._answers = None
         # A condition may fail for some object, and must do so before anything is deleted.
         read = results.cursor.all if results.where.children or has_receivers else results.cursor.next_page
-        while found := (yield from read()):
-            if has_receivers:
-                for _, record in found:
-                    number += yield from storage.delete(storage.instance(record), self)
-            else:
-                number += yield from bulk_writes.delete_found(storage, found, results.where)
-        return number, {self.model._meta.label: number} if number else {}
+        with partial_write(storage) as progress:
+            while found := (yield from read()):
+                if has_receivers:
+                    for _, record in found:
+                        progress.done += yield from storage.delete(storage.instance(record), self)
+                else:
+                    progress.done += yield from bulk_writes.delete_found(storage, found, results.where)
+        return progress.done, {self.model._meta.label: progress.done} if progress.done else {}
 
     delete, adelete = model_twins(_delete, alters_data=True)
 

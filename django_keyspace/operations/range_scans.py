@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, PAGE_ROWS_MAX, Call, ops
+from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps
 
 SLICE_KEYS: Final = 1000
@@ -126,7 +127,6 @@ def delete_range(
         matches: selects some of these keys, which are then always deleted in slices.
         atomic: True for one transaction, False for slices. None: one transaction, up to the size of an atomic block.
     """
-    deleted: int = 0
     if matches is None and atomic is not False:
         size = RangeCount(database, prefix, limit=0 if atomic else BATCH_OPERATIONS_MAX + 1)
         for call in size:
@@ -138,7 +138,8 @@ def delete_range(
             if atomic:
                 raise
     scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
-    for call in scan:
-        if keys := list(filter(matches, scan.take((yield call)))):
-            deleted += yield from ops.delete_many(database, keys)
-    return deleted
+    with PartialWrite("Keys deleted") as progress:
+        for call in scan:
+            if keys := list(filter(matches, scan.take((yield call)))):
+                progress.done += yield from ops.delete_many(database, keys)
+    return progress.done

@@ -131,9 +131,45 @@ class Landing(date, Choices):
     ],
     ids=lambda value: "lazy" if type(value) is SimpleLazyObject else repr(value),
 )
-def test_equal_arguments_share_a_key(given: object, loaded: object) -> None:
+def test_equal_arguments_invalidate_each_other(given: object, loaded: object) -> None:
     function = counter()
-    assert [function(given), function(loaded), function.invalidate(loaded), function(given)] == [1, 1, True, 2]
+    assert [function(given), function.invalidate(loaded), function(loaded)] == [1, True, 2]
+    assert [asyncio.run(function.ainvalidate(given)), function.invalidate(given), function(loaded)] == [True, False, 3]
+
+
+@pytest.mark.parametrize("options", [{}, {"key": lambda argument: argument}])
+@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: {each: "long " * 50, 10: 0}, lambda each: {each, 10}])
+def test_each_class_of_choices_has_its_own_result(wrap: Any, options: dict[str, Any]) -> None:
+    function, equals = counter(**options), [wrap(each) for each in (Rank.LOW, IntegerChoices("Status", "PAID").PAID, 1)]
+    assert [*map(function, equals * 2), function(wrap(Rank.HIGH))] == [1, 2, 3, 1, 2, 3, 4]
+    assert function.invalidate(wrap(1))
+    assert [*map(function, equals), function(wrap(Rank.HIGH)), function.invalidate_all()] == [5, 6, 7, 4, 4]
+
+
+def test_a_value_invalidates_its_member_if_keys_cannot_be_listed(settings: Any) -> None:
+    settings.CACHES = {"default": settings.CACHES["default"] | {"KEY_FUNCTION": lambda key, prefix, version: key[::-1]}}
+    function = counter()
+    assert [function(Rank.LOW), function.invalidate(1), function(Rank.LOW)] == [1, True, 2]
+
+
+def test_a_helper_of_a_method_refuses_an_argument_in_the_place_of_self() -> None:
+    class Report:
+        @cache.memoize(prefix="total", key=lambda self, year=2000: year)
+        def total(self, year: int = 2000) -> int:
+            return year
+
+        @classmethod
+        @cache.memoize(prefix="rate")
+        def rate(cls, year: int = 2000) -> int:
+            return year
+
+    report = Report()
+    for method, receivers in ((report.total, (report, None)), (Report.rate, (Report,))):
+        for helper in (method.invalidate, method.cache_key, lambda year: asyncio.run(method.ainvalidate(year))):  # noqa: B023
+            with pytest.raises(InvalidArgument, match="2024 was passed as"):
+                helper(2024)
+        for receiver in receivers:
+            assert method(2024) == 2024 and method.invalidate(receiver, 2024)
 
 
 def test_arguments_that_a_function_can_tell_apart_keep_their_own_keys() -> None:

@@ -107,9 +107,7 @@ def test_a_unique_field_that_is_no_longer_null(has_layout: bool) -> None:
     assert len(model.objects.order_by("x")) == 2
     with pytest.raises(CommandError, match="Not ready"):
         reindex(model)
-    with pytest.raises(CommandError, match="Not ready"):
-        reindex(model := define(x=f.IntegerField(unique=True, default=5)))
-    reindex(model, "--narrow", "x")
+    reindex(model := define(x=f.IntegerField(unique=True, default=5)))
     assert [each.x for each in model.objects.order_by("x")] == [1, 5]
 
 
@@ -241,7 +239,6 @@ def cents(places: int, **options: Any) -> Any:
         (f.TextField(), ["007", "8"], f.IntegerField(), 7),
         (f.DateTimeField(), ["2024-01-02T03:00Z", "2024-01-02T00:00Z"], f.DateField(db_index=True), "2024-01-02"),
         (f.DateTimeField(), ["2024-01-02T03:00Z"], f.TimeField(), "03:00:00"),
-        (f.IntegerField(null=True), [None, 1], f.IntegerField(default=5, db_index=True), 5),
         (f.JSONField(), ["123", "text"], f.TextField(db_index=True), "123"),
         (f.JSONField(), [123], f.TextField(), "123"),
         (f.JSONField(), [{"a": 1}], f.TextField(), '{"a": 1}'),
@@ -260,7 +257,7 @@ def test_values_are_narrowed_only_on_request(wide: Any, values: list[Any], narro
 
 def test_none_is_kept_in_a_field_without_a_default() -> None:
     store(f.IntegerField(null=True), [None, 1])
-    assert "keeping 1 value of x" in reindex(model := define(x=f.IntegerField(db_index=True)))
+    assert "keeping None in x of 1 object" in reindex(model := define(x=f.IntegerField(db_index=True)))
     assert [each.x for each in model.objects.order_by("x")] == [None, 1]
 
 
@@ -436,6 +433,15 @@ def test_one_value_that_does_not_fit_stops_all_changes(before: Any, stored: Any,
     with pytest.raises(CommandError, match="Not ready"):
         call_command("keyspace_reindex", "--narrow", "x", verbosity=0, stderr=errors)
     assert "Item 2:" in errors.getvalue() and reason in errors.getvalue() and records(model) == unchanged
+
+
+@pytest.mark.parametrize("flags", [(), ("--narrow", "x")])
+def test_none_becomes_the_default_once_there_is_one(flags: tuple[str, ...]) -> None:
+    store(f.IntegerField(null=True), [None, 1])
+    assert "keeping None in x of 1 object, so save() fails" in reindex(define(x=f.IntegerField()))
+    model = define(x=f.IntegerField(default=5, db_index=True))
+    assert "no field" not in reindex(model, *flags)
+    model.objects.get(x=5).save()
 
 
 def test_backfilled_values_match_a_migration() -> None:

@@ -19,6 +19,7 @@ from django_keyspace.kv.persistence.indexed_writes import (
     Writer,
     attempts,
     note_write,
+    partial_write,
 )
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.records import Data, Found
@@ -109,13 +110,13 @@ def delete_found(storage: Storage, found: list[Found], where: Term) -> Steps[int
             calls = [_deletion(storage, state, block) for block in blocks]
     if calls is None:
         return (yield from change_found(storage, found, where, DELETE))
-    number = 0
-    for block, call in zip(blocks, calls, strict=True):
-        done, _ = yield call
-        if done:
-            note_write(storage)
-        number += len(block) if done else (yield from change_found(storage, block, where, DELETE))
-    return number
+    with partial_write(storage) as progress:
+        for block, call in zip(blocks, calls, strict=True):
+            done, _ = yield call
+            if done:
+                note_write(storage)
+            progress.done += len(block) if done else (yield from change_found(storage, block, where, DELETE))
+    return progress.done
 
 
 def _deletion(storage: Storage, state: IndexState, found: list[Found]) -> Call:

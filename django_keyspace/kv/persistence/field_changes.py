@@ -48,6 +48,7 @@ It lasts until the field record has the new type, so that a run that was interru
 _KEPT_JSON: Final = "@json"
 """The entry of an object with the scalars that were kept from a JSONField, by field. If it returns, they are not parsed."""
 FILLED, CONVERTED, MOVED, NARROWED, REMOVED = "filled", "converted", "moved", "narrowed", "removed"
+LEFT_NONE: Final = "left None"
 
 
 class Definition(NamedTuple):
@@ -69,7 +70,7 @@ class Consent(NamedTuple):
 
     Attributes:
         discard: the former fields whose values are deleted.
-        narrow: the fields whose values are rounded or cut, whose None becomes the default, or whose JSON becomes text.
+        narrow: the fields whose values are rounded or cut, or whose JSON becomes text.
     """
 
     discard: Collection[str] = ()
@@ -269,8 +270,7 @@ class FieldChanges:
                 value = plan.stored(plan.stamp()) if plan.is_automatic else self._storage.default(plan)
                 new[name] = self._for_none(plan) if value is None else plan.restored(value)
             elif data[name] is None:
-                is_kept = plan.field.null or name in self._meta.key_names or not self._narrows(plan, None, findings)
-                new[name] = None if is_kept else self._for_none(plan)
+                new[name] = None if self._keeps_none(plan, findings) else self._for_none(plan)
             else:
                 new[name] = self._restored(plan, data, new, findings)
         for name in data.keys() - self._present.keys() - {VERSION_NAME, _DONE, _KEPT_JSON}:
@@ -279,6 +279,16 @@ class FieldChanges:
             if name not in findings.consent.discard:
                 new[name] = data[name]
         return new
+
+    def _keeps_none(self, plan: FieldPlan, findings: Findings) -> bool:
+        """Return True if a stored None stays. A missing default must not stop the deploy script of a rollback."""
+        if plan.field.null or plan.name in self._meta.key_names:
+            return True
+        is_unique = any(index.unique and plan in index.plans for index in self._meta.indexes.values())
+        if plan.replaces_none or is_unique or plan.name in findings.consent.narrow:
+            return False
+        findings.values[LEFT_NONE, plan.name] += 1
+        return True
 
     def _for_none(self, plan: FieldPlan) -> Any:
         if plan.field.null:
@@ -300,7 +310,7 @@ class FieldChanges:
         if self._lacks_conversion(plan, data):
             if plan.stored(plan.loaded(value)) != plan.stored(plan.loaded(value)):
                 raise ModelChanged(f"{plan.label} cannot be a key: it stores a value differently each time.")
-            self._narrows(plan, value, findings)
+            self._narrows(plan, findings)
             findings.has_marks = True  # moving the object converts the key
         elif is_done and not self.recorded:
             marks.setdefault(_DONE, []).append(name)
@@ -313,25 +323,20 @@ class FieldChanges:
         is_same = _is_same(restored, value)
         if was_json and plan.kind is not Json and not isinstance(value, dict | list):
             is_ambiguous = type(value) is str and _cast_text(str.__name__, Json, value) is not value
-            if (is_ambiguous or not is_same) and not self._narrows(plan, value, findings):
+            if (is_ambiguous or not is_same) and not self._narrows(plan, findings):
                 marks.setdefault(_KEPT_JSON, {})[name] = value
                 return value
-        elif not is_same and plan.narrows(value, restored) and not self._narrows(plan, value, findings):
+        elif not is_same and plan.narrows(value, restored) and not self._narrows(plan, findings):
             return value
         return self._for_none(plan) if restored is None else restored
 
-    def _narrows(self, plan: FieldPlan, value: Any, findings: Findings) -> bool:
+    def _narrows(self, plan: FieldPlan, findings: Findings) -> bool:
         """Count a value that would change irreversibly. Returns True if it may. Raises ModelChanged if it cannot stay."""
         findings.values[NARROWED, plan.name] += 1
         if plan.name in findings.consent.narrow:
             return True
         if plan.name in self._meta.key_names:
             raise ModelChanged(f"Its key has to change irreversibly. Pass --narrow {plan.name} to allow that.")
-        if value is None and any(index.unique and plan in index.plans for index in self._meta.indexes.values()):
-            raise ModelChanged(
-                f"{plan.label} is in a unique index, and no longer allows None. Pass --narrow {plan.name} to store its "
-                "default, or give it null=True."
-            )
         return False
 
     def _convert(self, record: bytes, findings: Findings) -> Data | None:

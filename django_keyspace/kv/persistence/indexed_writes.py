@@ -8,12 +8,12 @@ only itself.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._platform import steady_s
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.errors import Conflict, ModelChanged
@@ -21,6 +21,7 @@ from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.persistence.rollbacks import warn_on_rollback
 from django_keyspace.kv.records import Data
 from django_keyspace.operations import Call, Expire, Value
+from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import ValueType, pack_header, payload_of, unchanged, unpack_header
 
@@ -66,10 +67,15 @@ def note_write(storage: Storage) -> None:
     warn_on_rollback(storage.meta.label)
 
 
+def partial_write(storage: Storage) -> PartialWrite:
+    """Return the counter for a call that writes objects in several blocks."""
+    return PartialWrite(f"Objects of {storage.meta.label} written or deleted")
+
+
 def attempts(storage: Storage) -> Iterator[None]:
     """Allow retries for the alias's ``timeout_ms``, and at least 100 attempts, then raise Conflict."""
-    end_s, number = time.monotonic() + storage.runtime.config.timeout_ms / 1000, 0
-    while number < _ATTEMPTS_MIN or time.monotonic() < end_s:
+    end_s, number = steady_s() + storage.runtime.config.timeout_ms / 1000, 0
+    while number < _ATTEMPTS_MIN or steady_s() < end_s:
         yield
         number += 1
     raise Conflict(
@@ -127,10 +133,15 @@ class Writer:
             blocks = list(_blocks((yield from self._refreshed(state, writes, only_new=True)), size))
         else:
             self._assign_owners(state, writes, {})
-        number = 0
-        for block in blocks:
-            number += yield from self._write(state, block)
-        return number
+        return (yield from self._write_blocks(state, blocks))
+
+    def _write_blocks(self, state: IndexState, blocks: list[list[Write]]) -> Steps[int]:
+        if len(blocks) == 1:  # Fast path: a single save needs no count.
+            return (yield from self._write(state, blocks[0]))
+        with partial_write(self.storage) as progress:
+            for block in blocks:
+                progress.done += yield from self._write(state, block)
+        return progress.done
 
     def _plan(self, state: IndexState, key: bytes, old: bytes | None) -> Write | None:
         storage = self.storage
@@ -217,7 +228,7 @@ class Writer:
                 break
             if len(writes) > 1 and not is_outdated and any(write.old for write in writes):
                 half = len(writes) // 2
-                return (yield from self._write(state, writes[:half])) + (yield from self._write(state, writes[half:]))
+                return (yield from self._write_blocks(state, [writes[:half], writes[half:]]))
         return len(writes)
 
     def _block(self, state: IndexState, writes: list[Write]) -> Call:

@@ -34,8 +34,9 @@ from django_keyspace.kv.errors import (
 )
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import FieldPlan
-from django_keyspace.kv.loading import Loading
+from django_keyspace.kv.loading import Loading, has_setter
 from django_keyspace.kv.meta_options import VERSION_NAME
+from django_keyspace.kv.persistence.composite_values import whole_value
 from django_keyspace.kv.persistence.index_status import Schema
 from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer
 from django_keyspace.kv.persistence.key_layout import Index
@@ -254,8 +255,14 @@ class Storage(EffectRunner):
             )
         return plan
 
-    def changes(self, values: Mapping[str, object], annotations: Mapping[str, Term] | None = None) -> Steps[Data]:
-        """Check the arguments of an update. Values become stored values, and expressions functions of the old data."""
+    def changes(
+        self, values: Mapping[str, object], annotations: Mapping[str, Term] | None = None, refuse_parts: bool = False
+    ) -> Steps[Data]:
+        """Check the arguments of an update. Values become stored values, and expressions functions of the old data.
+
+        Arguments:
+            refuse_parts: refuse a value of which a part belongs in a field that is not named.
+        """
         changes = {}
         for name, value in values.items():
             plan = self.changeable(name)
@@ -264,6 +271,8 @@ class Storage(EffectRunner):
                 changes[plan.name] = self.evaluator(term)
             else:
                 changes[plan.name] = plan.stored(value)
+                if refuse_parts and has_setter(self.model, plan.attname):
+                    changes[plan.name] = whole_value(self.model, plan, value, values.keys())
         return changes
 
     def changed(self, data: Data, changes: Data) -> Data:
@@ -508,7 +517,7 @@ class Storage(EffectRunner):
         self, obj: Model, values: Mapping[str, object], timeout: object = UNSET, reload: bool = False
     ) -> Steps[bool]:
         """Store some fields, or only the timeout. Returns False if the object is gone. See :meth:`note_change`."""
-        changes = yield from self.changes(values)
+        changes = yield from self.changes(values, refuse_parts=reload)
 
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record, reload)

@@ -11,8 +11,9 @@ from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.persistence import field_changes, index_repair, index_status, key_migration
-from django_keyspace.kv.persistence.field_changes import NARROWED, REMOVED, Consent, Findings
+from django_keyspace.kv.persistence.field_changes import FILLED, LEFT_NONE, NARROWED, REMOVED, Consent, Findings
 from django_keyspace.kv.persistence.index_repair import DUPLICATE, Drift
+from django_keyspace.kv.persistence.indexed_writes import partial_write
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.kv.records import Found
 from django_keyspace.management.base import KeyspaceCommand, Options
@@ -31,8 +32,8 @@ class Command(KeyspaceCommand):
 
     help = (
         "Update stored objects after a change of a key-value model, as migrate does for tables: store new defaults, convert "
-        "values, build indexes, and move objects to a new key. Values are deleted only with --discard, and rounded, cut or "
-        "replaced only with --narrow. The site can keep running, except that a model is unavailable until its objects have their "
+        "values, build indexes, and move objects to a new key. Values are deleted only with --discard, and rounded or "
+        "cut only with --narrow. The site can keep running, except that a model is unavailable until its objects have their "
         "new key."
     )
     json_help = None
@@ -55,7 +56,7 @@ class Command(KeyspaceCommand):
             action="append",
             default=[],
             metavar="FIELD",
-            help="Round or cut the stored values of a field to fit its new type, and replace None. May be repeated.",
+            help="Round or cut the stored values of a field to fit its new type. May be repeated.",
         )
         parser.add_argument("--dry-run", action="store_true", help="Print what would be done, and change nothing.")
         parser.add_argument("--mark", metavar="FILE", help="Save the progress in this file, and resume from it.")
@@ -76,7 +77,7 @@ class Command(KeyspaceCommand):
                 self._print_problems(storage, problems)
         for name in sorted(name for name in consent.discard if (REMOVED, name) not in losses):
             self.stdout.write(f"--discard {name}: no object has a removed field of this name.")
-        for name in sorted(name for name in consent.narrow if (NARROWED, name) not in losses):
+        for name in sorted(name for name in consent.narrow if losses.isdisjoint({(NARROWED, name), (FILLED, name)})):
             self.stdout.write(f"--narrow {name}: no field of this name has values to round or cut.")
         if failed:
             raise CommandError(
@@ -123,9 +124,10 @@ class Command(KeyspaceCommand):
         fields, consent = storage.schema.fields, findings.consent
 
         def rewrite() -> int:
-            return sum(
-                storage._run(fields.rewrite(rows, consent)) for rows in self._pages(storage, "Converted", options)
-            )
+            with partial_write(storage) as progress:
+                for rows in self._pages(storage, "Converted", options):
+                    progress.done += storage._run(fields.rewrite(rows, consent))
+            return progress.done
 
         def move(is_needed: bool = False) -> None:
             storage.schema.forget()
@@ -243,6 +245,11 @@ def _kept(storage: Storage, findings: Findings) -> Iterator[str]:
                 f"keeping {counted(number, 'value')} of {name} that its type cannot hold in full. "
                 f"Pass --narrow {name} to round, cut or replace them."
             )
+    for name, number in findings.counts(LEFT_NONE).items():
+        yield (
+            f"keeping None in {name} of {counted(number, 'object')}, so save() fails until the field gets a value. "
+            "Give the field a default and run the command again, or give it null=True."
+        )
 
 
 def _plan(storage: Storage, findings: Findings, is_moving: bool, ready: frozenset[str]) -> Iterator[str]:
@@ -252,7 +259,7 @@ def _plan(storage: Storage, findings: Findings, is_moving: bool, ready: frozense
         yield f"move {total} to their new keys"
     yield f"convert {findings.outdated:,} of {total}"
     for change, sentence, allowed in (
-        (field_changes.FILLED, "store the default as {values} of {name}", None),
+        (FILLED, "store the default as {values} of {name}", None),
         (field_changes.MOVED, "move {values} of {name} to its new name", None),
         (field_changes.CONVERTED, "convert {values} of {name}", None),
         (NARROWED, "round or cut {values} of {name}", findings.consent.narrow),

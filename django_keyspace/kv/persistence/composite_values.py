@@ -1,0 +1,49 @@
+"""Guards ``update()`` of a field that keeps a part of its value in another field, such as an amount with its currency.
+
+``update()`` writes only the fields that it names, so it would store the new amount with the old currency.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.field_hooks import HOOK_ERRORS
+from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.records import Data, ModelState
+
+
+def whole_value(model: Any, plan: FieldPlan, value: object, named: Collection[str]) -> Callable[[Data], object]:
+    """Return a function from an object's data to its new value, which raises InvalidValue if a part would be lost.
+
+    Arguments:
+        named: the fields that the update writes.
+    """
+
+    def checked(data: Data) -> object:
+        try:
+            others = _fields_with_parts(model, plan, value, data).difference(named)
+        except (*HOOK_ERRORS, ModelChanged) as error:  # the descriptor may need an object that __init__ has made
+            reraise_interrupt(error)
+            return value
+        if others:
+            names = " and ".join(sorted(others))
+            raise plan.refusal(value, f"a part of the value belongs in {names}. Pass {names} to update(), too")
+        return value
+
+    return checked
+
+
+def _fields_with_parts(model: Any, plan: FieldPlan, value: object, data: Data) -> set[str]:
+    """Return the other fields that assigning a value changes, if the field reads as another value without that."""
+    old = {each.attname: each.loaded(data[name]) for name, each in model._meta.plans.items()}
+    assigned, updated = model.__new__(model), model.__new__(model)
+    vars(assigned).update(old, _state=ModelState())
+    setattr(assigned, plan.attname, value)
+    others = {name for name in old.keys() - {plan.attname} if vars(assigned).get(name) != old[name]}
+    if not others:
+        return others
+    vars(updated).update(old | {plan.attname: plan.loaded(plan.stored(value))}, _state=ModelState())
+    return others if getattr(updated, plan.attname) != getattr(assigned, plan.attname) else set()
