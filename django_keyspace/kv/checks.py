@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 from collections.abc import Sequence
 from functools import partial
@@ -10,13 +9,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django.apps import AppConfig, apps
 from django.conf import settings
-from django.core.checks import WARNING, CheckMessage, Tags, Warning, register
+from django.core.checks import WARNING, CheckMessage, Info, Tags, Warning, register
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.backend.aliases import valid_configs
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv import signals
 from django_keyspace.kv.django_internals import ModelHooks, check_own_fields
+from django_keyspace.kv.earlier_releases.code_inspection import extends_check
+from django_keyspace.kv.earlier_releases.reliance import hook_that_lacks_to_python
 from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.registry import get_models
@@ -84,9 +85,9 @@ def check_fields(app_configs: Apps = None, **kwargs: object) -> list[CheckMessag
     found: list[CheckMessage] = []
     for model in _models(app_configs):
         managers: list[Any] = [
-            each for each in vars(model).values() if isinstance(each, Manager) and _extends_check(each)
+            each for each in vars(model).values() if isinstance(each, Manager) and extends_check(each)
         ]
-        checks: list[Any] = [model.check if _extends_check(model) else partial(check_own_fields, model)]
+        checks: list[Any] = [model.check if extends_check(model) else partial(check_own_fields, model)]
         for check in checks + [manager.check for manager in managers]:
             try:
                 messages = check()
@@ -98,11 +99,6 @@ def check_fields(app_configs: Apps = None, **kwargs: object) -> list[CheckMessag
                 CheckMessage(min(each.level, WARNING), each.msg, each.hint, each.obj, each.id) for each in messages
             ]
     return found
-
-
-def _extends_check(owner: Any) -> bool:
-    """Return True if ``check`` is a method that calls the inherited one. A site may use the name for something else."""
-    return inspect.ismethod(owner.check) and {"super", "check"} <= set(inspect.unwrap(owner.check).__code__.co_names)
 
 
 @register(Tags.models)
@@ -154,6 +150,23 @@ def check_custom_fields(app_configs: Apps = None, **kwargs: object) -> list[Chec
         for model in _models(app_configs)
         for plan in model._meta.plans.values()
         if (problem := field_problem(plan))
+    ]
+
+
+@register(Tags.models)
+def check_to_python(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Name the fields that rely on ``to_python`` running before a save. They work, so ``--fail-level WARNING`` passes."""
+    return [
+        Info(
+            f"{type(plan.field).__name__} relies on to_python() running before a save, which the ORM does not do. Key-value "
+            "models do it only in some cases, so even a line of logging there can change what is stored.",
+            hint=f"Begin the field's {hook}() with: value = self.to_python(value)",
+            obj=plan.field,
+            id="keyspace.I131",
+        )
+        for model in _models(app_configs)
+        for plan in model._meta.plans.values()
+        if (hook := hook_that_lacks_to_python(plan))
     ]
 
 

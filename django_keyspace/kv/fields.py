@@ -202,8 +202,11 @@ class FieldPlan:
     is_custom = False
 
     def __new__(cls, field: models.Field[Any, Any]) -> FieldPlan:
-        is_custom = _kind_of(type(field)).python is object or overrides(field, *PYTHON_HOOKS, *DATABASE_HOOKS)
-        return super().__new__(CustomFieldPlan if is_custom else cls)
+        if _kind_of(type(field)).python is not object and not overrides(field, *PYTHON_HOOKS, *DATABASE_HOOKS):
+            return super().__new__(cls)
+        from django_keyspace.kv.earlier_releases.plans import LenientFieldPlan  # it derives from CustomFieldPlan
+
+        return super().__new__(LenientFieldPlan)
 
     def __reduce__(self) -> tuple[type, tuple[object]]:
         return FieldPlan, (self.field,)
@@ -436,10 +439,11 @@ class CustomFieldPlan(FieldPlan):
     """The plan of a field that converts its own values. It stores what the hooks return, and reads that as its column's type."""
 
     is_custom = True
+    _hooks_class = FieldHooks
 
     def __init__(self, field: models.Field[Any, Any]) -> None:
         super().__init__(field)
-        self._hooks, self._declared, self.plain = FieldHooks(field), column_kind(field), None
+        self._hooks, self._declared, self.plain = self._hooks_class(field), column_kind(field), None
         self._encoding, self._base_kind = super().encoding, self.kind
         self._prepares = overrides(field, "get_prep_value")
         if self.kind is object or overrides(field, *PYTHON_HOOKS):
@@ -456,24 +460,13 @@ class CustomFieldPlan(FieldPlan):
 
     def stored(self, value: Any) -> Any:
         if type(value) is Computed:
-            stored = self._convert(value := value.value, _plain_form)
+            stored = self._convert(value := value.value, plain_form)
         else:
             stored = self._convert(value, self._for_saving)
         return self._none(value) if stored is None else self._limited(stored)
 
     def _for_saving(self, value: Any) -> Any:
-        stored = _plain_form(self._for_column(value, self._hooks.for_saving))
-        if value is None and stored is not None and self.field.null and self._reads_as_none(stored):
-            return None  # such as the "null" of json.dumps()
-        if not self._hooks.converters:
-            self._python(stored)  # raises unless to_python() accepts it
-        return stored
-
-    def _reads_as_none(self, stored: Any) -> bool:
-        try:
-            return self.loaded(stored) in (None, "None")
-        except ModelChanged:
-            return True
+        return plain_form(self._for_column(value, self._hooks.for_saving))
 
     def _for_column(self, value: Any, adapt: Function) -> Any:
         hooks = self._hooks
@@ -485,25 +478,25 @@ class CustomFieldPlan(FieldPlan):
             is_packed = isinstance(adapted, bytes) and self._base_kind not in (str, bytes, object, Json)
             if is_packed and not hooks.converters and not hooks.parses:
                 is_readable = False
-            if is_readable or (not is_packed and type(_typed(self.kind, _plain_form(adapted))) is self.kind):
+            if is_readable or (not is_packed and type(typed(self.kind, plain_form(adapted))) is self.kind):
                 return adapted
             # Nothing converts it back, so it only suits a column type, such as a UUID as 16 bytes.
         if self.kind is not Json:
-            prepared = hooks.prepare(value)
-            is_unconverted = isinstance(value, str) and prepared is value and not hooks.converters
-            if is_unconverted and self._declared in (object, datetime.timedelta):  # it loads by to_python(), too
-                prepared = hooks.prepare(self.field.to_python(value))
+            prepared = self._prepare(value)
             return None if self._is_address and self.field.null and not prepared else prepared
         prepared = None if value is None else hooks.prepare(value)
         encoder = getattr(self.field, "encoder", None)
         return prepared if _is_json(prepared) else json.loads(json.dumps(prepared, cls=encoder))
+
+    def _prepare(self, value: Any) -> Any:
+        return self._hooks.prepare(value)
 
     def _limited(self, stored: Any) -> Any:
         """Apply the column's range and precision to a stored value."""
         kind = self._declared
         if kind in (int, Decimal, datetime.datetime) and type(value := self.column(stored)) is kind:
             value = self._refiners[kind](value)
-            if kind is int or (limited := _plain_form(value)) == stored:
+            if kind is int or (limited := plain_form(value)) == stored:
                 return stored
             # The field may store times without an offset, in a zone that only it knows.
             is_shifted = kind is datetime.datetime and self._prepares and self.loaded(limited) != self.loaded(stored)
@@ -512,76 +505,15 @@ class CustomFieldPlan(FieldPlan):
 
     def restored(self, stored: Any) -> Any:
         self.loaded(stored)
-        return self._limited(self._adapted(stored, may_narrow=True))
+        return self._limited(stored)
 
     def narrows(self, stored: Any, restored: Any) -> bool:
-        is_cut = self._adapted(stored, may_narrow=True) is not stored and self._adapted(stored) is stored
-        return is_cut or (self._declared is Decimal and bool(self.column(stored) != self.column(restored)))
-
-    def lacks_conversion(self, stored: Any) -> bool:
-        if not self._hooks.adapts or self._adapted(stored, may_narrow=True) is not stored:
-            return False
-        value = self.loaded(stored)
-        if not self._is_form_of(value, stored):
-            return False
-        saved = self.stored(value)
-        # Release 0.3.0 may have stored it, and hashing a digest again would lose the key.
-        may_be_digest = isinstance(saved, str | bytes) and type(saved) is type(stored) and len(saved) == len(stored)
-        return not may_be_digest and bool(self.column(saved) != self.column(stored))
-
-    def _adapted(self, stored: Any, may_narrow: bool = False) -> Any:
-        """Return the saved form of a value that was stored before 0.3.0, if both forms load as the same value.
-
-        Arguments:
-            may_narrow: also apply one that normalizes values, such as to lower case.
-        """
-        hooks = self._hooks
-        if hooks.adapts and (self._prepares or not hooks.converters):  # release 0.2.0 refused other fields
-            try:
-                value = self._python(stored)
-                if self._is_form_of(value, stored):
-                    # A key must have one form. Other values stay as they are if lookups find them so.
-                    other = hooks.for_saving if self._is_key else hooks.for_lookup
-                    saved = self._for_column(value, hooks.for_saving)
-                    if saved == self._for_column(value, other) and (new := _plain_form(saved)) != stored:
-                        again = self._python(new)
-                        if again == value or (may_narrow and self._for_column(again, hooks.for_saving) == saved):
-                            return new
-            except HOOK_ERRORS as error:
-                reraise_interrupt(error)
-        return stored
-
-    def _is_form_of(self, value: Any, stored: Any) -> bool:
-        """Return True if ``get_prep_value`` makes a stored value from a Python value."""
-        try:
-            return bool(
-                _typed(self._declared, _plain_form(self._hooks.prepare(value))) == _typed(self._declared, stored)
-            )
-        except HOOK_ERRORS as error:
-            reraise_interrupt(error)
-            return False
+        return self._declared is Decimal and bool(self.column(stored) != self.column(restored))
 
     def prepared(self, value: Any) -> Any:
         if value is None:
             return None if self.field.null and self.stored(None) is None else self._for_lookup(None)
         return self._convert(value, self._for_lookup)
-
-    def other_forms(self, value: Any) -> list[Any]:
-        if self._hooks.saves and self._prepares and self.kind is not Json:  # release 0.2.0 found these by their values
-            try:
-                return self._saved_forms(value)
-            except Exception as error:  # the hook may refuse, in any way, a value that is only looked up
-                reraise_interrupt(error, lambda: self._saved_forms(value))
-        return []
-
-    def _saved_forms(self, value: Any) -> list[Any]:
-        hooks = self._hooks
-        saved, sought = (_plain_form(self._for_column(value, each)) for each in (hooks.for_saving, hooks.for_lookup))
-        if saved in (None, sought):
-            return []
-        loaded = self._python(saved)
-        is_alike = not isinstance(sought, int | float) or self._python(sought) == loaded  # text may be unsafe to load
-        return [self.column(saved)] if is_alike and self._is_form_of(loaded, sought) else []
 
     def _for_lookup(self, value: Any) -> Any:
         found = self._for_column(value, self._hooks.for_lookup)
@@ -591,7 +523,7 @@ class CustomFieldPlan(FieldPlan):
                 return self.column(found)
         if found is None or self.kind is Json or (self.kind is object and not self._hooks.adapts):
             return found
-        return _typed(type(self._hooks.prepare(value)) if is_own_type else self.kind, _plain_form(found))
+        return typed(type(self._hooks.prepare(value)) if is_own_type else self.kind, plain_form(found))
 
     def loaded(self, stored: Any) -> Any:
         try:
@@ -601,31 +533,26 @@ class CustomFieldPlan(FieldPlan):
             raise self._misfit(stored) from error
 
     def _python(self, stored: Any) -> Any:
-        forms = _typed(self._declared, stored), stored
+        return self._hooks.load(self._as_from_database(stored))
+
+    def _as_from_database(self, stored: Any) -> Any:
+        """Return a stored value as the ORM passes it to ``from_db_value``."""
         if self._declared is Json and stored is not None and self._hooks.converters:
-            forms = (json.dumps(stored), stored) if self._hooks.parses_json else (stored, json.dumps(stored))
-        value = self._hooks.load(*forms)
-        if self._prepares and forms[0] is not stored and not self._is_form_of(value, stored):
-            # The field may have a form of its own, such as seconds for a duration, and expect to get that back.
-            try:
-                if self._is_form_of(other := self._hooks.load(stored), stored):
-                    return other
-            except HOOK_ERRORS as error:
-                reraise_interrupt(error)
-        return value
+            return json.dumps(stored)
+        return typed(self._declared, stored)
 
     def column(self, stored: Any) -> Any:
-        if stored is None or type(stored := self._adapted(stored)) is self.kind:
+        if stored is None or type(stored) is self.kind:
             return stored
         if self._is_untyped and self.kind is not str:
-            return _typed(type(self._hooks.prepare(self.loaded(stored))), stored)
-        return _typed(self.kind, stored)
+            return typed(type(self._hooks.prepare(self.loaded(stored))), stored)
+        return typed(self.kind, stored)
 
     def from_column(self, value: Any) -> Any:
-        return self._python(_plain_form(value))
+        return self._python(plain_form(value))
 
 
-def _plain_form(value: Any) -> Any:
+def plain_form(value: Any) -> Any:
     """Return the stored form of what a custom field's hooks have made. Raises NotSupportedError if there is none."""
     if type(value) is bytes or _is_json(value):
         return value
@@ -637,7 +564,7 @@ def _plain_form(value: Any) -> Any:
     raise NotSupportedError(f"the field makes a {type(value).__name__}, which has no stored form")
 
 
-def _typed(kind: type, stored: Any) -> Any:
+def typed(kind: type, stored: Any) -> Any:
     """Return a stored value as a column of some type would. Like SQLite, a column keeps what it cannot convert."""
     if kind in (object, bytes, type(stored)) or kind not in STOCK_PLANS or isinstance(stored, bytes | dict | list):
         return stored

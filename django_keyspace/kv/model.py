@@ -16,8 +16,8 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.signatures import signature_of
 from django_keyspace.backend.effects import CallMethod
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv import loading
-from django_keyspace.kv.django_internals import ModelHooks, send_to_own_receivers
+from django_keyspace.kv.django_internals import ModelHooks, own_receivers, send_to_own_receivers
+from django_keyspace.kv.earlier_releases import constructors
 from django_keyspace.kv.errors import unknown_field, warn_if_database
 from django_keyspace.kv.expressions import F, is_expression
 from django_keyspace.kv.manager import Manager
@@ -62,7 +62,7 @@ class Model(ModelHooks, metaclass=ModelBase):
         vars(self)["_state"] = ModelState()
         # Fast path: Model.__setattr__ has nothing to note yet.
         assign = super().__setattr__ if type(self).__setattr__ is Model.__setattr__ else self.__setattr__
-        if stored := vars(self).pop(loading.STORED, None):  # an override's keywords are meant for new objects
+        if stored := vars(self).pop(constructors.STORED, None):  # an override's keywords are meant for new objects
             given = dict(zip(stored, ordered, strict=True)) if len(ordered) == len(stored) else stored
             ordered, values = (), values | given
         if ordered:
@@ -80,8 +80,11 @@ class Model(ModelHooks, metaclass=ModelBase):
     @classmethod
     def from_db(cls, db: str, field_names: Sequence[str], values: Sequence[Any], **kwargs: Any) -> Self:
         """Make the object of a record, as in Django. An overridden ``__init__`` runs if it takes ``*args``."""
-        stored = dict(zip(field_names, values, strict=True))
-        obj: Self = loading.constructor_of(cls, cls.__init__, tuple(field_names))(stored)
+        names = tuple(field_names)
+        if cls.__init__ is Model.__init__ and names == cls._meta.field_names and not own_receivers(pre_init, cls):
+            obj = cls(*values)
+        else:  # the site's code sees the arguments
+            obj = constructors.constructor_of(cls, cls.__init__, names)(dict(zip(names, values, strict=True)))
         obj._state.adding, obj._state.db = False, db
         return obj
 

@@ -18,6 +18,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
+from django.core.checks import WARNING
 from django.core.exceptions import ValidationError
 from django.core.management import CommandError, call_command
 from django.db import models as f
@@ -25,6 +26,7 @@ from django.utils.functional import SimpleLazyObject, cached_property
 from django.utils.translation import gettext_lazy
 
 from django_keyspace import kv
+from django_keyspace.kv import checks
 from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.persistence import key_migration
@@ -481,3 +483,32 @@ def test_an_index_of_numbers_as_text_is_rebuilt(monkeypatch: pytest.MonkeyPatch)
 )
 def test_fields_that_need_a_database(methods: dict[str, Any], problem: str | None) -> None:
     assert field_problem(FieldPlan(custom(f.TextField, **methods)())) == problem
+
+
+@pytest.mark.parametrize(
+    ("base", "to_python", "prepare"),
+    [
+        (f.TextField, str.lower, str),
+        (f.Field, str.strip, str),
+        (f.IntegerField, lambda value: int(str(value).replace(",", "")), int),
+        (f.FloatField, lambda value: round(float(value), 2), float),
+        (f.JSONField, sorted, list),
+    ],
+)
+def test_a_check_names_a_field_that_relies_on_to_python(base: Any, to_python: Any, prepare: Any) -> None:
+    tidy = {"to_python": lambda self, value: to_python(value)}
+    model = define(x=custom(base, prepare, **tidy)(), y=custom(base, lambda value: prepare(to_python(value)), **tidy)())
+    (message,) = checks.check_to_python()
+    assert (message.id, message.obj) == ("keyspace.I131", model._meta.get_field("x"))
+    assert "get_prep_value() with: value = self.to_python(value)" in message.hint and message.level < WARNING
+
+
+def test_the_check_accepts_a_to_python_that_parses_or_decodes() -> None:
+    define(
+        stock=f.DecimalField(max_digits=9, decimal_places=2),
+        inherited=custom(f.TextField, to_python=lambda self, value: value.lower())(),
+        parsed=custom(f.TextField, ",".join, to_python=lambda self, value: value.split(","))(),
+        decoded=custom(f.TextField, lambda value: value[::-1], to_python=lambda self, value: value[::-1])(),
+        member=custom(f.IntegerField, lambda value: value.value, to_python=lambda self, value: Size(value))(),
+    )
+    assert checks.check_to_python() == []

@@ -53,6 +53,7 @@ class Offer(kv.Model):
 @pytest.mark.parametrize("blocks", [0, 2])
 @pytest.mark.parametrize("call", ["bulk_create", "bulk_update", "delete"])
 def test_an_error_between_blocks_counts_the_objects(call: str, blocks: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    Offer.objects.create().delete()  # the first write also stores the schema
     offers = [Offer() for _ in range(7)]
     if call != "bulk_create":
         Offer.objects.bulk_create(offers)
@@ -64,7 +65,6 @@ def test_an_error_between_blocks_counts_the_objects(call: str, blocks: int, monk
             raise NoSpace(FULL)
         return send(name, *arguments)
 
-    storage._run(storage.schema.for_writing())
     monkeypatch.setattr(storage, "_send_operation", fill_up)
     monkeypatch.setattr(bulk_writes, "BLOCK_OBJECTS", 2)
     arguments = {"bulk_create": [offers, 2], "bulk_update": [offers, ["slug"], 2], "delete": []}[call]

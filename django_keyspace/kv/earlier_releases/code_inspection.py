@@ -1,4 +1,4 @@
-"""Answers two questions about a site's code without running it. Where the code is unclear, the answer is the cautious one."""
+"""Answers questions about a site's code without running it. Where the code is unclear, the answer is the cautious one."""
 
 from __future__ import annotations
 
@@ -104,3 +104,14 @@ def reads_keywords(function: object) -> bool:
         name in (each.argval if type(each.argval) is tuple else (each.argval,)) and following.opname != "DICT_MERGE"
         for each, following in pairwise(steps)
     )
+
+
+def parses_json(from_db_value: object) -> bool:
+    """Return True if a ``from_db_value`` evidently takes JSON text: it calls ``json.loads`` or the method that it overrides."""
+    code = getattr(from_db_value, "__code__", None)
+    return code is None or not {"loads", "from_db_value"}.isdisjoint(code.co_names)
+
+
+def extends_check(owner: Any) -> bool:
+    """Return True if ``check`` is a method that calls the inherited one. A site may use the name for something else."""
+    return inspect.ismethod(owner.check) and {"super", "check"} <= set(inspect.unwrap(owner.check).__code__.co_names)

@@ -1,0 +1,151 @@
+"""Loads the objects of a model whose constructor may expect keywords, or may not expect to be called at all."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+import itertools
+from collections.abc import Callable
+from typing import Any, Final, Literal, NamedTuple
+
+from django.db.models.signals import post_init
+
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.signatures import signature_of
+from django_keyspace.kv.django_internals import ModelHooks, send_to_own_receivers
+from django_keyspace.kv.earlier_releases.code_inspection import reads_keywords
+from django_keyspace.kv.records import Data, ModelState
+
+Passing = Literal["positions", "keywords", "nothing"]
+"""How a constructor gets the values of a record."""
+STORED: Final = "_stored_values"
+"""The attribute that has the values of a record until ``Model.__init__`` takes them."""
+
+
+def is_from_db(model: Any) -> bool:
+    """Return True if a model's ``from_db`` can be called like Django's. The name was free in release 0.1.0."""
+    is_of_class = isinstance(inspect.getattr_static(model, "from_db"), classmethod | staticmethod)
+    return is_of_class and _accepts(signature_of(model.from_db), None, None, None)
+
+
+class _Attempt(NamedTuple):
+    """One call of a constructor.
+
+    Attributes:
+        replaced: the values that it has put in the place of stored ones, by field.
+    """
+
+    obj: Any
+    replaced: Data
+    error: Exception | None
+
+
+class Constructor:
+    """Calls a model's ``__init__`` for loaded objects.
+
+    It gets positional values, as from the ORM. Earlier releases passed keywords, or did not call it. If a constructor that
+    reads its keywords fails or replaces stored values, it is therefore tried with keywords, too.
+    """
+
+    def __init__(self, model: Any, names: tuple[str, ...]) -> None:
+        self._model, self._init = model, model.__init__
+        self._ways = _ways_to_call(self._init, names)
+        self._may_need_keywords = len(self._ways) > 1 and any(map(reads_keywords, _overrides_of_init(model)))
+
+    def __call__(self, stored: Data) -> Any:
+        """Return the object that has some stored values."""
+        if not (ways := self._ways):
+            return self._bare(stored)
+        best = self._attempt(ways[0], stored)
+        is_refused = best.error is not None and STORED in vars(best.obj)  # before Model.__init__ ran
+        if len(ways) > 1 and (is_refused or (self._may_need_keywords and (best.error or best.replaced))):
+            attempts = {ways[0]: best, ways[1]: self._attempt(ways[1], _copied(stored))}
+            by_position, by_keyword = attempts["positions"], attempts["keywords"]
+            if by_position.error or by_keyword.error:  # this object's values may be the cause, so the order stays
+                best = by_position if by_keyword.error and not by_position.error else by_keyword
+            elif self._needs_keywords(by_position.replaced, by_keyword.replaced, stored):
+                best, self._ways = by_keyword, ("keywords", "positions")
+            else:
+                best, self._ways = by_position, ("positions", "keywords")
+        if best.error is None:
+            return best.obj
+        if isinstance(best.error, KeyError) and STORED in vars(best.obj):  # it needs a keyword that is not a field
+            return self._bare(stored)
+        raise best.error
+
+    def _needs_keywords(self, by_position: Data, by_keyword: Data, stored: Data) -> bool:
+        """Return True if a constructor has replaced values for lack of keywords, rather than because of ``args``."""
+        if not by_keyword.keys() <= by_position.keys() or not _differences(by_position, by_keyword):
+            return False
+        by_nothing = self._attempt("nothing", _copied(stored)).replaced
+        if by_keyword.keys() < by_position.keys():
+            return by_position.keys() <= by_nothing.keys()
+        return not _differences(by_position, by_nothing)
+
+    def _attempt(self, passing: Passing, stored: Data) -> _Attempt:
+        obj = self._model.__new__(self._model)
+        vars(obj).update({"_state": ModelState(), STORED: stored})
+        try:
+            self._init(
+                obj, *(stored.values() if passing == "positions" else ()), **(stored if passing == "keywords" else {})
+            )
+        except Exception as error:
+            reraise_interrupt(error)
+            return _Attempt(obj, {}, error)
+        return _Attempt(obj, _differences(stored, vars(obj)) if self._may_need_keywords else {}, None)
+
+    def _bare(self, stored: Data) -> Any:
+        obj = self._model.__new__(self._model)
+        vars(obj).update(stored, _state=ModelState())
+        send_to_own_receivers(post_init, self._model, instance=obj)
+        return obj
+
+
+def _differences(old: Data, new: Data) -> Data:
+    """Return the new values of the fields in ``old`` that have changed."""
+    return {
+        name: other
+        for name, value in old.items()
+        if (other := new.get(name)) is not value and (other == value) is not True
+    }
+
+
+def _overrides_of_init(model: type) -> list[object]:
+    """Return the constructors that run before that of ``kv.Model``."""
+    bases = itertools.takewhile(lambda base: ModelHooks not in base.__bases__, model.__mro__)
+    return [vars(base)["__init__"] for base in bases if "__init__" in vars(base)]
+
+
+def _copied(stored: Data) -> Data:
+    """Return values that a constructor may change in place."""
+    return {name: copy.copy(value) if type(value) in (list, dict) else value for name, value in stored.items()}
+
+
+@functools.lru_cache(maxsize=1024)
+def constructor_of(model: type, init: object, names: tuple[str, ...]) -> Constructor:
+    """Return the caller of a model's constructor. ``init`` is part of the cache's key, since tests patch it."""
+    return Constructor(model, names)
+
+
+def _ways_to_call(init: Callable[..., None], names: tuple[str, ...]) -> tuple[Passing, ...]:
+    """Return how a constructor can get stored values, best first. There is no way if it was not written for loading."""
+    signature = signature_of(init)
+    kinds = [parameter.kind for parameter in signature.parameters.values()]
+    if inspect.Parameter.VAR_POSITIONAL not in kinds:
+        return ()
+    if inspect.Parameter.VAR_KEYWORD not in kinds:
+        return ("positions",) if _accepts(signature, None, *names) else ()
+    if not _accepts(signature, None, **dict.fromkeys(names)):
+        return ()
+    if kinds.index(inspect.Parameter.VAR_POSITIONAL) > 1:  # its own arguments would get the first values
+        return ("keywords",)
+    return ("positions", "keywords")
+
+
+def _accepts(signature: inspect.Signature, /, *args: object, **kwargs: object) -> bool:
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True

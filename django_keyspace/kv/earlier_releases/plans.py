@@ -1,0 +1,136 @@
+"""Reads and finds the values that earlier releases stored for a custom field, by trying the field's hooks on them."""
+
+from __future__ import annotations
+
+import datetime
+import functools
+from typing import Any
+
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.kv.earlier_releases.code_inspection import parses_json
+from django_keyspace.kv.earlier_releases.hooks import LenientHooks
+from django_keyspace.kv.errors import ModelChanged
+from django_keyspace.kv.field_hooks import HOOK_ERRORS
+from django_keyspace.kv.fields import CustomFieldPlan, plain_form, typed
+from django_keyspace.kv.queries.terms import Json
+
+
+class LenientFieldPlan(CustomFieldPlan):
+    """The plan of every custom field: the ORM's rules, and the exceptions that fields of earlier releases need."""
+
+    _hooks_class = LenientHooks
+
+    def _for_saving(self, value: Any) -> Any:
+        stored = super()._for_saving(value)
+        if value is None and stored is not None and self.field.null and self._reads_as_none(stored):
+            return None  # such as the "null" of json.dumps()
+        if not self._hooks.converters:
+            self._python(stored)  # raises unless to_python() accepts it
+        return stored
+
+    def _prepare(self, value: Any) -> Any:
+        prepared = super()._prepare(value)
+        is_unconverted = isinstance(value, str) and prepared is value and not self._hooks.converters
+        if is_unconverted and self._declared in (object, datetime.timedelta):  # it loads by to_python(), too
+            return super()._prepare(self.field.to_python(value))
+        return prepared
+
+    def _python(self, stored: Any) -> Any:
+        """Load a value. Earlier releases passed the stored form, so a field that rejects the ORM's form gets that."""
+        first, second = self._as_from_database(stored), stored
+        if first is stored:
+            return super()._python(stored)
+        if self._declared is Json and self._hooks.converters and not self._parses_json:
+            first, second = second, first
+        try:
+            value = self._hooks.load(first)
+        except HOOK_ERRORS as error:
+            reraise_interrupt(error)
+            value = self._hooks.load(second)
+        if self._prepares and first is not stored and not self._is_form_of(value, stored):
+            # The field may have a form of its own, such as seconds for a duration, and expect to get that back.
+            try:
+                if self._is_form_of(other := self._hooks.load(stored), stored):
+                    return other
+            except HOOK_ERRORS as error:
+                reraise_interrupt(error)
+        return value
+
+    @functools.cached_property
+    def _parses_json(self) -> bool:
+        return parses_json(getattr(self.field, "from_db_value", None))
+
+    def column(self, stored: Any) -> Any:
+        return None if stored is None else super().column(self._adapted(stored))
+
+    def restored(self, stored: Any) -> Any:
+        self.loaded(stored)  # raises if the value does not fit
+        return super().restored(self._adapted(stored, may_narrow=True))
+
+    def narrows(self, stored: Any, restored: Any) -> bool:
+        is_cut = self._adapted(stored, may_narrow=True) is not stored and self._adapted(stored) is stored
+        return is_cut or super().narrows(stored, restored)
+
+    def _reads_as_none(self, stored: Any) -> bool:
+        try:
+            return self.loaded(stored) in (None, "None")
+        except ModelChanged:
+            return True
+
+    def lacks_conversion(self, stored: Any) -> bool:
+        if not self._hooks.adapts or self._adapted(stored, may_narrow=True) is not stored:
+            return False
+        value = self.loaded(stored)
+        if not self._is_form_of(value, stored):
+            return False
+        saved = self.stored(value)
+        # Release 0.3.0 may have stored it, and hashing a digest again would lose the key.
+        may_be_digest = isinstance(saved, str | bytes) and type(saved) is type(stored) and len(saved) == len(stored)
+        return not may_be_digest and bool(self.column(saved) != self.column(stored))
+
+    def _adapted(self, stored: Any, may_narrow: bool = False) -> Any:
+        """Return the saved form of a value that was stored before 0.3.0, if both forms load as the same value.
+
+        Arguments:
+            may_narrow: also apply one that normalizes values, such as to lower case.
+        """
+        hooks = self._hooks
+        if hooks.adapts and (self._prepares or not hooks.converters):  # release 0.2.0 refused other fields
+            try:
+                value = self._python(stored)
+                if self._is_form_of(value, stored):
+                    # A key must have one form. Other values stay as they are if lookups find them so.
+                    other = hooks.for_saving if self._is_key else hooks.for_lookup
+                    saved = self._for_column(value, hooks.for_saving)
+                    if saved == self._for_column(value, other) and (new := plain_form(saved)) != stored:
+                        again = self._python(new)
+                        if again == value or (may_narrow and self._for_column(again, hooks.for_saving) == saved):
+                            return new
+            except HOOK_ERRORS as error:
+                reraise_interrupt(error)
+        return stored
+
+    def _is_form_of(self, value: Any, stored: Any) -> bool:
+        """Return True if ``get_prep_value`` makes a stored value from a Python value."""
+        try:
+            return bool(typed(self._declared, plain_form(self._hooks.prepare(value))) == typed(self._declared, stored))
+        except HOOK_ERRORS as error:
+            reraise_interrupt(error)
+            return False
+
+    def other_forms(self, value: Any) -> list[Any]:
+        if self._hooks.saves and self._prepares and self.kind is not Json:  # release 0.2.0 found these by their values
+            try:
+                return self._saved_forms(value)
+            except Exception as error:  # the hook may refuse, in any way, a value that is only looked up
+                reraise_interrupt(error, lambda: self._saved_forms(value))
+        return []
+
+    def _saved_forms(self, value: Any) -> list[Any]:
+        hooks = self._hooks
+        saved, sought = (plain_form(self._for_column(value, each)) for each in (hooks.for_saving, hooks.for_lookup))
+        if saved in (None, sought):
+            return []
+        loaded = self._python(saved)
+        is_alike = not isinstance(sought, int | float) or self._python(sought) == loaded  # text may be unsafe to load
+        return [self.column(saved)] if is_alike and self._is_form_of(loaded, sought) else []

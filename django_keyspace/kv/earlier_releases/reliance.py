@@ -1,0 +1,70 @@
+"""Finds the fields that rely on ``to_python`` running before a save, for a system check."""
+
+from __future__ import annotations
+
+import copy
+import datetime
+import warnings
+from collections.abc import Callable
+from decimal import Decimal
+from typing import Any, Final
+
+from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.kv.earlier_releases.hooks import LenientHooks
+from django_keyspace.kv.field_hooks import overrides
+from django_keyspace.kv.fields import FieldPlan, column_kind
+from django_keyspace.kv.queries.terms import Json
+
+_NUMBERS: Final = ("1,000", "1 000", "$5", "5%")
+_UNTIDY: Final[dict[type, tuple[object, ...]]] = {
+    str: (" Some,  <b>téxt</b>! ", " Ada@Example.org ", "+1 (555) 010-0000", "ab-12 Cd", "Long text. " * 100),
+    bytes: (b" Some, text! ",),
+    int: (1_234_567, -7, *_NUMBERS),
+    float: (1234.56789, -7.5, *_NUMBERS),
+    Decimal: (Decimal("1234.56789"), Decimal("-7.5"), *_NUMBERS),
+    datetime.datetime: (datetime.datetime(2000, 2, 3, 4, 5, 6, 7, datetime.UTC),),
+    datetime.date: (datetime.date(2000, 2, 3),),
+    datetime.time: (datetime.time(4, 5, 6, 7),),
+    datetime.timedelta: (datetime.timedelta(1, 2, 3),),
+    Json: ([" b", "A", " b"], {" Key": " Value"}),
+}
+"""Values that a field might tidy up, by the type of its column."""
+_FAILED: Final = object()
+
+
+def hook_that_lacks_to_python(plan: FieldPlan) -> str | None:
+    """Return the method that should call ``to_python``, if that tidies a sample which would otherwise be stored differently.
+
+    A ``to_python`` that makes objects from text, or that undoes the field's encoding, does what the ORM asks of it.
+    """
+    field = plan.field
+    if not overrides(field, "to_python"):
+        return None
+    hooks, kind = LenientHooks(field), column_kind(field)
+    kind = str if kind is object else kind
+    save = hooks.for_saving_uncleaned if hooks.adapts else field.get_prep_value
+    with warnings.catch_warnings(action="ignore"):
+        for sample in _UNTIDY.get(kind, ()):
+            tidy = _tried(field.to_python, sample)
+            is_tidied = type(tidy) is (type(sample) if kind is Json else kind) and tidy != sample
+            if is_tidied and _tried(field.to_python, tidy) == tidy and _needs_tidying(hooks, save, sample, tidy):
+                own = ("get_db_prep_save", "get_db_prep_value")
+                return next((hook for hook in own if overrides(field, hook)), "get_prep_value")
+    return None
+
+
+def _needs_tidying(hooks: LenientHooks, save: Callable[[Any], Any], sample: object, tidy: object) -> bool:
+    saved, wanted = _tried(save, sample), _tried(save, tidy)
+    if wanted is _FAILED or saved == wanted:
+        return False
+    if wanted != _tried(save, tidy):  # encrypted, so only loading tells the two apart
+        return bool(_tried(hooks.load, saved) != _tried(hooks.load, wanted))
+    return True
+
+
+def _tried(hook: Callable[[Any], Any], value: object) -> Any:
+    try:
+        return hook(copy.copy(value))  # a hook may change a list in place
+    except Exception as error:
+        reraise_interrupt(error)
+        return _FAILED
