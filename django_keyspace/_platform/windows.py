@@ -21,8 +21,6 @@ from typing import Any, Final, TypeVar
 _T = TypeVar("_T")
 
 SYSTEM: Final[str] = "Windows"
-_T = TypeVar("_T")
-
 IS_WINDOWS: Final[bool] = True
 
 _kernel32: Final = ctypes.WinDLL("kernel32", use_last_error=True)
