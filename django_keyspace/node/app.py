@@ -200,8 +200,10 @@ async def _listen_for_redis(server: Server) -> list[tuple[str, str]]:
         logger.warning(
             "Redis clients send the secret in plain text, and %s has no TLS. Use --tls-cert.", config.redis[0]
         )
-    address = await server.listen_for(redis_factory(server, asyncio.get_running_loop()), config.redis, "--redis")
-    return [("redis", f"{'rediss' if config.tls_cert else 'redis'}://{address}/0")]
+    factory = redis_factory(server, asyncio.get_running_loop(), evictable=config.redis_evictable)
+    address = await server.listen_for(factory, config.redis, "--redis")
+    keys = "evicted from a full store, unless --redis-evictable is false" if config.redis_evictable else "never evicted"
+    return [("redis", f"{'rediss' if config.tls_cert else 'redis'}://{address}/0"), ("redis keys", keys)]
 
 
 async def _finishes_before(work: Coroutine[object, object, None], event: asyncio.Event) -> bool:

@@ -12,7 +12,7 @@ import contextlib
 import os
 import sys
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -41,6 +41,7 @@ from django_keyspace.store.options import DURABILITIES, MAX_BYTES_DEFAULT
 
 ETCD_PASSWORD_VARIABLE: Final = "KEYSPACE_ETCD_PASSWORD"
 LISTEN_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
+_BOOLEANS: Final = ("true", "false")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,8 +73,10 @@ class Flag:
     is_first: bool = False
 
     @property
-    def kind(self) -> type:
-        """The type of its value."""
+    def kind(self) -> Callable[[str], object]:
+        """Converts its value on the command line."""
+        if self.choices == _BOOLEANS:
+            return str.lower
         return int if self.is_number else float if self.is_fraction else str
 
     @property
@@ -231,6 +234,14 @@ _OTHER_PROTOCOLS: Final = (
         "Address for Redis clients. Their password is the node's secret, which is required except on loopback.",
     ),
     Flag(
+        "redis_evictable",
+        "WORD",
+        "true",
+        "Whether a full store may evict the keys that Redis clients write. With false it refuses writes instead, as Redis "
+        "does by default. Use false for queues, locks and settings.",
+        choices=_BOOLEANS,
+    ),
+    Flag(
         "kyoto",
         "HOST:PORT",
         None,
@@ -369,6 +380,7 @@ def config_from(
         tls_ca=_path(values["tls_ca"]),
         http=parse_listen(str(values["http"])) if values["http"] else None,
         redis=parse_listen(str(values["redis"])) if values["redis"] else None,
+        redis_evictable=str(values["redis_evictable"]).lower() == "true",
         kyoto=parse_listen(str(values["kyoto"])) if values["kyoto"] else None,
         tyrant=parse_listen(str(values["tyrant"])) if values["tyrant"] else None,
         http_token=environment.get("KEYSPACE_HTTP_TOKEN", "").strip() or None,
@@ -432,6 +444,8 @@ def _paths(value: Any) -> tuple[str, ...]:
 
 
 def _check_value(row: Flag, value: Any) -> None:
+    if row.choices == _BOOLEANS:  # TOML and the settings have booleans
+        value = str(value).lower()
     if row.choices and value not in row.choices:
         raise ConfigurationError(f"{row.word} must be one of {', '.join(row.choices)}, not {value!r:.80}.")
     if row.is_number and type(value) is not int:

@@ -52,6 +52,7 @@ class NodeConfig:
         tls_ca: file with the authorities of clients' certificates, None if clients need none.
         http: address for the health, metrics and status pages, or None.
         redis: address for clients that speak Redis' protocol, or None.
+        redis_evictable: whether the keys that those clients write may be evicted.
         kyoto: address for clients of Kyoto Tycoon, or None. Except on loopback, they need certificates.
         tyrant: the same for clients of Tokyo Tyrant.
         http_token: the token that requests for metrics and status must carry, except on loopback.
@@ -109,6 +110,7 @@ class NodeConfig:
     log: EtcdAddress | None = None
     etcd: EtcdOptions = field(default_factory=EtcdOptions)
     shared_snapshots: str | None = None
+    redis_evictable: bool = True
 
     def __post_init__(self) -> None:
         if not _ID.fullmatch(self.node_id):

@@ -203,6 +203,19 @@ def configured(flags: list[str], defaults: dict[str, Any] | None = None, **envir
     return config_from(vars(parser.parse_args(flags)), defaults, environment)
 
 
+def test_a_boolean_flag() -> None:
+    assert configured([]).redis_evictable and not configured([], {"REDIS_EVICTABLE": False}).redis_evictable
+    assert configured(["--redis-evictable", "True"], {"REDIS_EVICTABLE": False}).redis_evictable
+    with pytest.raises(ConfigurationError, match="one of true, false"):
+        configured([], {"REDIS_EVICTABLE": "never"})
+
+
+def test_a_member_on_all_interfaces_needs_a_restart() -> None:
+    config = configured(["--listen", "0.0.0.0:7080"], KEYSPACE_SECRET="a secret in the environment")
+    with pytest.raises(ConfigurationError, match="Restart the node with --advertise HOST:7080"):
+        config.require_reachable()
+
+
 def test_flags_win_over_the_file_and_the_file_over_the_settings(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('listen = "127.0.0.1:2"\nmax_bytes = "2G"\ndatabases = 4\n')

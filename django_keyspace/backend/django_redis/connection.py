@@ -14,6 +14,7 @@ import redis
 
 from django_keyspace.backend.django_redis.client import EncodedItem
 from django_keyspace.backend.django_redis.errors import as_redis_error
+from django_keyspace.backend.django_redis.eviction_warning import warn_if_write
 from django_keyspace.client import own_writes
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.dialects.redis.blocking import Waiter
@@ -50,7 +51,7 @@ from django_keyspace.store.collections.words import score_text
 from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.interface import CacheCore
+    from django_keyspace.backend.django_redis.cache import DjangoRedisCache
 
 _LOST: Final = (TransportError, UnknownOutcome, AuthenticationFailed)
 """Errors that redis-py's callers expect from a broken connection, and not as a reply."""
@@ -67,8 +68,9 @@ class InProcessConnection(redis.Connection):
         backend: the cache. Its alias is looked up for each command, since a test run moves caches to temporary stores.
     """
 
-    def __init__(self, backend: CacheCore, **options: Any) -> None:
+    def __init__(self, backend: DjangoRedisCache, **options: Any) -> None:
         self._cache = backend
+        self._warns = backend._given_options.keys().isdisjoint(("evictable", "EVICTABLE"))
         self._session: Session | None = None
         self._replies: deque[object] = deque()
         super().__init__(**options)
@@ -237,6 +239,8 @@ class InProcessConnection(redis.Connection):
 
     def _execute(self, call: Call) -> Any:
         state, name = self._cache._alias_state, call[0]
+        if self._warns and warn_if_write(call, state.config):
+            self._warns = False
         if name in RUNS and isinstance(state.safe_engine, EmbeddedEngine):
             result = ScriptRunner(state.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
             own_writes.note()

@@ -22,7 +22,7 @@ from django_keyspace.dialects.redis.table import (
     command,
     syntax_error,
 )
-from django_keyspace.dialects.redis.values import integer_of
+from django_keyspace.dialects.redis.values import EVICTABLE, integer_of
 from django_keyspace.exceptions import AuthenticationFailed
 from django_keyspace.operations import ops
 from django_keyspace.operations.results import StoreStatus
@@ -248,7 +248,7 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
             "maxclients": node.connections_max if node else 0,
             "blocked_clients": 0,
         },
-        "Memory": _memory(figures),
+        "Memory": _memory(session, figures),
         "Persistence": {
             "loading": 0,
             "rdb_changes_since_last_save": 0,
@@ -281,7 +281,11 @@ def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     return Verbatim("\r\n".join(parts))
 
 
-def _memory(figures: StoreStatus) -> dict[str, Any]:
+def _policy(session: Session) -> str:
+    return "allkeys-lfu" if session.flags & EVICTABLE else "noeviction"
+
+
+def _memory(session: Session, figures: StoreStatus) -> dict[str, Any]:
     sizes = {
         "used_memory": figures["used_bytes"],
         "used_memory_rss": figures["used_bytes"],
@@ -289,7 +293,7 @@ def _memory(figures: StoreStatus) -> dict[str, Any]:
         "maxmemory": figures["max_bytes"],
     }
     human = {f"{name}_human": f"{size_bytes / 2**20:.2f}M" for name, size_bytes in sizes.items()}
-    return {**sizes, **human, "maxmemory_policy": "allkeys-lfu", "mem_fragmentation_ratio": "1.00"}
+    return {**sizes, **human, "maxmemory_policy": _policy(session), "mem_fragmentation_ratio": "1.00"}
 
 
 def _stats(session: Session, figures: StoreStatus) -> dict[str, Any]:
@@ -320,7 +324,7 @@ def config(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     figures = yield from ops.status()
     facts: dict[str, Any] = {
         "maxmemory": str(figures["max_bytes"]),
-        "maxmemory-policy": "allkeys-lfu",
+        "maxmemory-policy": _policy(session),
         "databases": str(session.limits.databases),
         "proto-max-bulk-len": str(session.limits.value_bytes_max),
         "save": "",

@@ -325,7 +325,7 @@ class Importer:
             if word == "no-space":
                 raise NoSpace(answer)
             if word != "ok":
-                self._leave_out(row, "refused", answer)
+                self._leave_out(row, "refused", str(answer))
             elif not answer:
                 self.tally.left_out[_THERE_ALREADY] += 1
             else:

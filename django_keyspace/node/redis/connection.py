@@ -14,6 +14,7 @@ from django_keyspace.dialects.redis.errors import error_reply
 from django_keyspace.dialects.redis.protocol import ErrorReply, Request, RequestReader, encode, encode_in_parts
 from django_keyspace.dialects.redis.session import Listener, Session
 from django_keyspace.dialects.redis.table import Context
+from django_keyspace.dialects.redis.values import EVICTABLE
 from django_keyspace.exceptions import KeyspaceError, Overloaded, ProtocolError
 from django_keyspace.node.server.base_connection import HANDSHAKE_TIMEOUT_S, BaseConnection
 from django_keyspace.node.server.foreign_calls import StepRunner
@@ -31,11 +32,11 @@ BYTES_BEHIND_WAITER_MAX: Final = 1024 * 1024
 class RedisConnection(BaseConnection):
     """Serves one client of the Redis protocol."""
 
-    def __init__(self, service: Service, listener: Listener, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, service: Service, listener: Listener, loop: asyncio.AbstractEventLoop, flags: int) -> None:
         super().__init__(service, loop)
         self._reader = RequestReader(service.hello.frame_bytes_max)
         self._runner = StepRunner(service, self, loop)
-        context = Context(0, service.limits, service.store.log_time_ms)
+        context = Context(0, service.limits, service.store.log_time_ms, flags=flags)
         self._session = Session(listener, self.peer, context, lambda: self._input_ended)
         self._backlog: deque[Request] = deque()
         self._replies: deque[list[bytes]] = deque()  # a slot for each request, empty until its reply is ready
@@ -153,6 +154,8 @@ class RedisConnection(BaseConnection):
         return encode(ErrorReply(f"ERR Protocol error: {reason}"), 2) if isinstance(reason, ProtocolError) else b""
 
 
-def redis_factory(service: Service, loop: asyncio.AbstractEventLoop) -> Callable[[], RedisConnection]:
+def redis_factory(
+    service: Service, loop: asyncio.AbstractEventLoop, *, evictable: bool = True
+) -> Callable[[], RedisConnection]:
     """Return the protocol factory of a Redis listener."""
-    return partial(RedisConnection, service, Listener(service), loop)
+    return partial(RedisConnection, service, Listener(service), loop, EVICTABLE if evictable else 0)

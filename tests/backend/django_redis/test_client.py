@@ -38,6 +38,25 @@ def test_get_redis_connection(store_folder):
         assert client.info()["redis_mode"] == "standalone"
 
 
+@pytest.mark.parametrize("options", [{}, {"evictable": True}, {"evictable": False}, {"EVICTABLE": True}])
+def test_the_first_write_warns_unless_eviction_was_chosen(options, store_folder, caplog):
+    cache = DjangoRedisCache(store_folder, {"OPTIONS": options})
+    client = cache.client.get_client()
+    cache.set("page", 1), cache.sadd("tags", 1), cache.lock("job").acquire()
+    (
+        client.get("a"),
+        client.pipeline().get("a").execute(),
+        client.pipeline(transaction=False).get("a").get("b").execute(),
+    )
+    assert not caplog.messages
+    client.pipeline().get("a").rpush("queue", 1).execute()
+    assert len(caplog.messages) == (not options)
+    client.connection_pool.reset()
+    client.set("a", 1)
+    assert len(caplog.messages) == (not options)
+    assert all("'evictable': False" in text and "'evictable': True" in text for text in caplog.messages)
+
+
 def test_each_command_of_a_pipeline_has_its_own_result(client):
     pipeline = client.pipeline(transaction=False)
     pipeline.set("a", "x").set("k" * 2000, 1).rename("none", "b").set("b", 2).get("a").get("b").incr("a").incr("b")

@@ -49,6 +49,24 @@ def say(node: RunningNode, data: bytes) -> bytes:
         return found
 
 
+@pytest.mark.slow
+def test_a_port_whose_keys_are_not_evictable() -> None:
+    with (
+        running_node(redis="127.0.0.1:0", redis_evictable=False, max_bytes=2**21) as node,
+        redis.Redis.from_url(node.facts["redis"], protocol=2) as client,
+    ):
+        client.set("setting", 1), client.rpush("queue", 1), client.incrbyfloat("sum", 0.5), client.append("log", "a")
+        client.pipeline().setrange("bits", 1, "a").sadd("set", 1).sunionstore("union", ["set"]).execute()
+        client.eval("return redis.call('hset', 'hash', 'a', 1)", 0)
+        client.execute_command("RESET"), client.setex("lock", 600, 1)
+        assert client.info("keyspace")["db0"]["kept"] == 9
+        with pytest.raises(redis.ResponseError, match="maxmemory"):
+            for number in range(100):
+                client.set(f"page:{number}", os.urandom(100_000))
+        assert client.get("setting") == b"1" and client.info()["evicted_keys"] == 0
+        assert client.config_get("maxmemory-policy") == {"maxmemory-policy": "noeviction"}
+
+
 def test_strings(client: Any) -> None:
     assert client.set("a", "1", ex=100, nx=True) is True
     assert client.set("a", "2", nx=True) is None
