@@ -262,6 +262,9 @@ class IncomingHandshake:
         """See :meth:`OutgoingHandshake.take`."""
         if self.peer is None:
             return [self._meet(PeerHello.parse(message)).message()]
+        refusal = connection_error(message)
+        if refusal is not None:  # for example, it has given up while this node was busy
+            raise refusal
         if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
             raise AuthenticationFailed("The other node sent a request before authenticating.")
         if self._expected is not None and self._secret is not None:
