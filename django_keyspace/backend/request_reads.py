@@ -8,8 +8,8 @@ it was sent. A read is served from memory if it belongs to a running request, an
 - this process's last write to any alias, since any write can acquire a lock or announce a claim;
 - the request's last read that bypassed the held records, since it may have shown a later state.
 
-These count as they are when the read begins. A read that lacks only a confirmation waits for the fetch in flight. If that was
-sent too early, one of the waiting reads sends the next for all of them.
+These count as they are when the read begins. A read that lacks a confirmation waits for the check in flight. If that was
+sent too early, one of the waiting reads sends the next, with the keys of all of them.
 
 With the option ``request_check``, a request's fetches trust the leader's lease in place of a majority.
 
@@ -25,7 +25,7 @@ from typing import Any, Final
 from django_keyspace._platform.process_id import process_id
 from django_keyspace.backend import running_requests
 from django_keyspace.backend.conf import REQUEST, Config
-from django_keyspace.backend.shared_check import Check, Wait
+from django_keyspace.backend.shared_check import Check, Fetched, Wait
 from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
@@ -91,6 +91,7 @@ class RequestEngine:
         self._updates = 0  # odd while the copy is being changed
         self._locks: dict[int, threading.Lock] = {}  # by process, since a fork may copy a held one
         self._checks: dict[int, Check] = {}  # by process, too
+        self._wanted: set[bytes] = set()  # by the reads that wait for the next check
         self._wait_ns = min(config.timeout_ms * _MS // 20, _WAIT_MS_MOST * _MS)
         self._used: set[bytes] = set()
         self._hits = self._misses = self._report_at_ns = self._ask_from_ns = 0
@@ -151,24 +152,43 @@ class RequestEngine:
         return max(request.fresh_from[0], last_write[0], boot_ns() - self._staleness_ns)
 
     def _checked(self, keys: Sequence[bytes], needed_ns: int) -> Steps[_Records | None]:
-        """Return the records after the check of another read, or else after a fetch, for which others may wait."""
-        until_ns, process = boot_ns() + self._wait_ns, process_id()
-        while (copy := self._copy).confirmed_ns <= needed_ns < _NEVER_NS:
-            now_ns = boot_ns()
-            mine = Check(now_ns + self._wait_ns)
+        """Return the records after the check of another read, or else after a fetch of its own."""
+        began_ns, process = boot_ns(), process_id()
+        while self._copy.confirmed_ns <= needed_ns < _NEVER_NS:
+            mine = Check(boot_ns())
             check = self._checks.setdefault(process, mine)
-            if check is mine or now_ns >= check.overdue_ns:
-                try:
-                    self._checks[process] = mine
-                    return (yield from self._fetch(keys, needed_ns))
-                finally:
-                    if self._checks.get(process) is mine:
-                        self._checks.pop(process, None)
-                    mine.end()
-            lacks_records = bool(self._held_records(copy, keys, now_ns)[1])
-            if lacks_records or now_ns >= until_ns or not (yield Wait(check, min(until_ns, check.overdue_ns))):
+            if check is mine or mine.began_ns >= check.began_ns + self._wait_ns:
+                return self._answer(keys, (yield from self._check(mine, keys)))
+            if check.began_ns <= began_ns and len(self._wanted) + len(keys) <= _KEYS_MAX:
+                self._wanted.update(keys)
+            if not (yield Wait(check, min(began_ns, check.began_ns) + self._wait_ns)):
                 break
-        return self._from_memory(keys, needed_ns) or (yield from self._fetch(keys, needed_ns))
+            # The answer to an earlier check may be older than what this thread has already read.
+            if check.began_ns > began_ns and check.fetched and all(key in check.fetched[0] for key in keys):
+                return self._answer(keys, check.fetched)
+        return self._from_memory(keys, needed_ns) or self._answer(keys, (yield from self._fetch(keys, needed_ns)))
+
+    def _check(self, check: Check, keys: Sequence[bytes]) -> Steps[Fetched | None]:
+        """Fetch these keys and those of the waiting reads."""
+        process = process_id()
+        try:
+            self._checks[process] = check
+            wanted, self._wanted = self._wanted, set()
+            check.fetched = yield from self._fetch(list(wanted.union(keys)), _NEVER_NS)
+            return check.fetched
+        finally:
+            if self._checks.get(process) is check:
+                self._checks.pop(process, None)
+            check.end()
+
+    def _answer(self, keys: Sequence[bytes], fetched: Fetched | None) -> _Records | None:
+        """Return a read's part of a fetch, and count it."""
+        if fetched is None:
+            return None
+        records = [fetched[0][key] for key in keys]
+        self._note(fetched[1])
+        self._count(keys, len([record for record in records if record and not is_placeholder(record)]))
+        return records
 
     def _from_memory(self, keys: Sequence[bytes], needed_ns: int) -> _Records | None:
         """Return the records if all of them are held, and were confirmed after ``needed_ns``."""
@@ -207,7 +227,7 @@ class RequestEngine:
             self._hits += hits
             self._misses += len(keys) - hits
 
-    def _fetch(self, keys: Sequence[bytes], needed_ns: int) -> Steps[_Records | None]:
+    def _fetch(self, keys: Sequence[bytes], needed_ns: int) -> Steps[Fetched | None]:
         """Ask for the changes, and for the records that are not held or have changed.
 
         Returns None if the node cannot list them.
@@ -250,9 +270,7 @@ class RequestEngine:
             updated = None
         if updated is None:  # the caller has now seen a state that may be ahead of the copy
             note_now(last_write)
-        self._note((node, revision, 0))
-        self._count(keys, len([record for record in records if record and not is_placeholder(record)]))
-        return records
+        return dict(zip(keys, records, strict=True)), (node, revision, 0)
 
     def _update(
         self,

@@ -11,21 +11,27 @@ import threading
 from collections.abc import Callable
 from typing import NamedTuple
 
+from django_keyspace.client.consistency import ReadNote
 from django_keyspace.store.clock import boot_ns
+
+Fetched = tuple[dict[bytes, bytes | None], ReadNote]
+"""The records by key, and the state that they are from."""
 
 
 class Check:
     """A fetch in flight.
 
     Attributes:
-        overdue_ns: from this moment, no read waits for it.
+        began_ns: it was sent after this moment.
+        fetched: its result, once it has one.
         thread: the sender's thread.
     """
 
-    __slots__ = ("_has_ended", "_wakers", "overdue_ns", "thread")
+    __slots__ = ("_has_ended", "_wakers", "began_ns", "fetched", "thread")
 
-    def __init__(self, overdue_ns: int) -> None:
-        self.overdue_ns = overdue_ns
+    def __init__(self, began_ns: int) -> None:
+        self.began_ns = began_ns
+        self.fetched: Fetched | None = None
         self.thread = threading.get_ident()
         self._has_ended = False
         self._wakers: list[Callable[[], object]] = []

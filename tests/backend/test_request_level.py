@@ -437,23 +437,18 @@ def test_threads_and_tasks_share_a_check_that_is_sent_after_they_began(
 ) -> None:
     (cache, _), other = connect(address), OtherProcess(address)
     other.set("k", "old")
-    cache.get_many(["k", "held"])
+    cache.get("k")
     slow = SlowAnswer(cache, monkeypatch)
     slow.error = error
-
-    def read(way: str) -> Any:
-        begin_request()
-        return cache.get("held") if way == "thread" else asyncio.run(cache.aget("held")), slow.engine._copy.position
 
     with ThreadPoolExecutor(7) as pool:
         first = pool.submit(read_in_request, cache)
         slow.await_waiters(0)
-        position = slow.engine._copy.position
         other.set("k", "new")
-        later = [pool.submit(read, way) for way in ["thread", "task"] * 3]
+        later = [pool.submit(read_in_request, cache, way) for way in ["thread", "task"] * 3]
         slow.await_waiters(6)
         slow.may_arrive.set()
-        assert all(read.result()[1] > position for read in later)
+        assert [read.result() for read in later] == ["new"] * 6
         assert first.exception() is error
     assert slow.trips == 2
 
