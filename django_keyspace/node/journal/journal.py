@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
@@ -50,6 +51,10 @@ RESERVE_BYTES: Final = 64 * 1024
 
 PART_BYTES: Final = 2 * 1024 * 1024
 """A large batch is written and synced in parts of this size, to distinguish a slow disk from a stuck one."""
+FILL_BYTES: Final = 1024 * 1024
+"""The zeros that a small batch writes after itself, when it reaches space that was only allocated."""
+SMALL_BATCH_BYTES: Final = 128 * 1024
+"""For larger batches, writing each byte twice costs more than the flushes that it saves."""
 
 Records = list[tuple[int, bytes | LongBody]]
 
@@ -134,7 +139,7 @@ class Journal:
         self._number = max(found.begins)
         self._end, self._previous, self._batch = found.tail.end, found.tail.previous, found.tail.batch
         self._sizes = {number: self._segments.file(number).size for number in found.begins}
-        self._size = self._sizes[self._number]
+        self._size, self._filled_until = self._sizes[self._number], 0
         self.closed_well = found.closed
         if found.tail.torn:
             logger.warning(
@@ -405,6 +410,8 @@ class Journal:
         try:
             self._clear_garbage()
             self._make_room(size_bytes, may_use_reserve=may_use_reserve)
+            if size_bytes <= SMALL_BATCH_BYTES and self._end + size_bytes > self._filled_until:
+                self._fill_from(self._end + size_bytes)
             encoded = encode(records, self._number, self._batch + 1, self._previous)
             self._write_durably(self._end, encoded.parts, size_bytes)
         except DiskFailed as error:
@@ -415,6 +422,17 @@ class Journal:
         self._previous = encoded.previous
         self._batch += 1
         return [begin + offset for offset in encoded.offsets]
+
+    def _fill_from(self, offset: int) -> None:
+        """Write zeros where the next batches will go, so that each of their syncs needs only one flush.
+
+        The first write to an allocated block changes the file's metadata, which the filesystem flushes separately. The
+        space already reads as zeros, so it does not matter how much of this write survives a crash.
+        """
+        self._filled_until = min(offset + FILL_BYTES, self._size)
+        if self.has_room():  # a copy-on-write filesystem needs new space for every write
+            with suppress(NoSpace):
+                self._segments.file(self._number).write_at(offset, bytes(self._filled_until - offset))
 
     def _write_durably(self, offset: int, parts: Sequence[Buffer], size_bytes: int) -> None:
         file, begin = self._segments.file(self._number), offset
@@ -470,7 +488,7 @@ class Journal:
         self._segments.make(number, size, encoded.data)
         self._moved()
         self._begins[number] = head.next_index
-        self._number, self._size = number, size
+        self._number, self._size, self._filled_until = number, size, 0
         self._sizes[number] = size
         self._end, self._previous = len(encoded.data), encoded.previous
         self._batch += 1

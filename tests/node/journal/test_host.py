@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +16,9 @@ from django_keyspace.exceptions import DiskFailed, NoSpace
 from django_keyspace.node.io import disk as disk_module
 from django_keyspace.node.io.clock import CORRECTION, HostClock, LogClock
 from django_keyspace.node.io.disk import HostDisk, read_file, replace_file
+from django_keyspace.node.journal.journal import FILL_BYTES
 from django_keyspace.store import clock as store_clock
+from tests.node.journal.helpers import append, log_of, open_journal
 from tests.sim.clock import SimClock
 from tests.sim.disk import KINDS, Faults, SimDisk
 
@@ -55,6 +59,24 @@ def test_files_and_folders(kind: str, tmp_path: Path) -> None:
     for call in (lambda: disk.open("a/x"), lambda: disk.rename("a", "b"), lambda: disk.sync_folder("a")):
         with pytest.raises(DiskFailed):
             call()
+
+
+@pytest.mark.parametrize(("data_bytes", "fills"), [(4_000, 2), (200_000, 0)])
+def test_only_small_batches_fill_the_space_ahead(
+    disk: HostDisk, monkeypatch: pytest.MonkeyPatch, data_bytes: int, fills: int
+) -> None:
+    with closing(open_journal(disk, segment_bytes=4 * FILL_BYTES)) as journal:
+        monkeypatch.setattr(disk_module, "sync_data", syncs := Mock())
+        monkeypatch.setattr(disk_module, "pwrite", writes := Mock(wraps=disk_module.pwrite))
+        count = 3 * FILL_BYTES // 2 // data_bytes
+        for index in range(1, count + 1):
+            append(journal, index, 1, data=b"x" * data_bytes)
+        assert syncs.call_count == count
+        assert [call.args[1] for call in writes.call_args_list if call.args[1][:32] == bytes(32)] == [
+            bytes(FILL_BYTES)
+        ] * fills
+    with closing(open_journal(disk)) as journal:
+        assert [entry.data for entry in log_of(journal)] == [b"x" * data_bytes] * count
 
 
 def failing(code: int) -> Any:
