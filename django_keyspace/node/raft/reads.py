@@ -167,7 +167,9 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
         progress.round = max(progress.round, message.round)
     progress.probing = False
     # A probed peer leaves that state only by accepting an append, and an idle cluster would send none.
-    progress.check = progress.match < state.log.last_index or progress.flow is Flow.PROBE
+    # A round for reads often overtakes the reply to an append, so only a regular round suggests that an append was lost.
+    if progress.flow is Flow.PROBE or message.round <= state.reads.regular_round:
+        progress.check = progress.match < state.log.last_index or progress.flow is Flow.PROBE
     confirm_reads(state)
 
 

@@ -60,6 +60,24 @@ def test_read_asks_all_voters_while_too_few_have_answered() -> None:
     assert asked_for_a_read(bench)[1] == ["n2", "n3", "n4"]
 
 
+def test_only_a_regular_round_asks_a_lagging_follower_for_a_lost_append() -> None:
+    bench = Bench()
+    bench.lead_settled()
+    bench.tick()
+    bench.beat("n2")
+    bench.work()
+    bench.raft.propose(b"x")
+    assert asked_for_a_read(bench)[1] == ["n2"]
+    bench.beat("n2")
+    assert bench.of(AppendRequest) == []
+    bench.tick()
+    regular = bench.of(Heartbeat)[0].round
+    bench.tick()  # on a slow link, the next round begins before the answer arrives
+    bench.work()
+    bench.beat("n2", round_number=regular)
+    assert [(request.to, request.entries) for request in bench.of(AppendRequest)] == [("n2", ())]
+
+
 def test_failed_voter_delays_a_read_by_one_heartbeat() -> None:
     bench = Bench()
     bench.lead_settled()
