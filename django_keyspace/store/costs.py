@@ -7,6 +7,9 @@ Where these cannot tell, a read or a command is *rehearsed*: it runs on the pres
 the time for rehearsals is used up, a command counts like the rehearsed ones of its name, within the bounds of its own
 collections. A combination counts at its upper bound then, and also if an earlier write has changed its sources.
 So does any command whose rehearsal would take too long.
+
+The estimate of time is coarse and generous, since it only keeps one call from blocking all writes for minutes. It counts what
+a block can repeat without limit: reading and comparing. Members are removed only once, and writing them counts as copies.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import repeat
 from math import inf
 from time import thread_time_ns
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -39,20 +43,17 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-WORK_US_MAX: Final = 2_000_000
+WORK_US_MAX: Final = 10_000_000
 """The limit for the time that one call spends on stored data, besides its longest operation."""
 REHEARSAL_US: Final = 150_000
-"""A leader rehearses on its event loop, so this is well below the election timeout."""
+"""A node rehearses on its event loop, while other clients wait."""
 _OPERATION_US: Final = 200
 """Any operation may take this long, whatever is stored. The limits on the size of a request bound that time."""
-_BYTES_PER_US: Final = 1_000
-_RECORD_BYTES_PER_US: Final = 2_000
+_UNCHECKED_US: Final = 1_000_000
+"""A rehearsal stands for later operations until their upper bounds add up to this, and for at least 20 of them."""
+_BYTES_PER_US: Final = 2_000
 _MEMBERS_READ_PER_US: Final = 10
-_MEMBER_US_MAX: Final = 10
-_SCORED_MEMBER_US: Final = 6
-_BYTES_PER_US_MIN: Final = 100
-_SHORT_READ_US: Final = 2_000
-_SLICE_US: Final = 1_000
+_MEMBERS_COMPARED_PER_US: Final = 2
 _QUEUED_BYTES_PER_US: Final = 32
 """Time counts as size in a node's queue of writes, so that a group of calls takes about a quarter of a second at most."""
 _PAGE_BYTES: Final = 4096
@@ -70,13 +71,15 @@ _MISSING: Final[_Size] = (0, 0, 0)
 
 
 @dataclass(slots=True)
-class _Totals:
-    """The sums over the rehearsals of one operation or command."""
+class _Rehearsed:
+    """The rehearsals of one operation or command: their sums, and the latest one, which may be a spot check."""
 
     count: int = 0
-    time_us: int = 0
     reply_bytes: int = 0
     written_bytes: int = 0
+    latest_us: int = NO_LIMIT
+    latest_reply_bytes: int = NO_LIMIT
+    unchecked_us: int = 0
 
 
 class Estimate:
@@ -86,7 +89,7 @@ class Estimate:
         limit_bytes: the limit of the reply, and of the copies.
         pending: by address, the estimate of the last pending call that writes it.
         decompresses: whether the reply will hold decompressed values.
-        rehearsal_us: the processor time for rehearsals.
+        rehearsal_us: the processor time for rehearsals, besides spot checks. With 0, nothing is rehearsed.
 
     Attributes:
         reply_bytes: the size of the reply.
@@ -94,7 +97,6 @@ class Estimate:
         added_bytes: the part of that by which the store grows.
         work_us: the processor time that depends on stored data, not on the size of the request.
         has_decompressed: whether any of these sizes is that of a decompressed value.
-        has_large_range: whether a command may work on so many members that it exceeds the old limits.
         written: the size of each record after the call.
         now_ms: the log time by which keys expire, if it is later than that of the last write. The caller may set it.
     """
@@ -108,25 +110,26 @@ class Estimate:
         rehearsal_us: float = REHEARSAL_US,
     ) -> None:
         self.reply_bytes = self.copied_bytes = self.added_bytes = self.work_us = self.now_ms = 0
-        self.has_decompressed = self.has_large_range = self._has_deleted_range = False
+        self.has_decompressed = self._has_deleted_range = False
         self.written: MutableMapping[Address, _Size] = {}
         self._limit_bytes = limit_bytes
         self._pending = pending or {}
         self._decompresses = decompresses
         self._rehearsal_us = rehearsal_us
+        self._makes_spot_checks = rehearsal_us > 0 and limit_bytes != NO_LIMIT
         self._stored: dict[Address, _Size] = {}
         # What the present transaction has written: LMDB reuses those pages, but not the pages of an outer transaction.
         self._dirty: dict[Address, int] = {}
         self._dirty_pages: dict[Address, int] = {}
         self._results: dict[Address, int] = {}  # the space for the results of combining commands
-        self._rehearsed: defaultdict[str, _Totals] = defaultdict(_Totals)
-        self._removal_us: dict[Address, int] = {}
+        self._rehearsed: defaultdict[str, _Rehearsed] = defaultdict(_Rehearsed)
         self._largest_command_bytes = self._longest_us = 0
 
     @property
     def total_bytes(self) -> int:
         """What the call counts for among the pending writes of a node, besides its own size."""
-        return self.reply_bytes + self.copied_bytes + _QUEUED_BYTES_PER_US * self.work_us
+        time_us = min(self.work_us, WORK_US_MAX // 5)  # more would fill the queue, and other writes would be refused
+        return self.reply_bytes + self.copied_bytes + _QUEUED_BYTES_PER_US * time_us
 
     @property
     def copies_too_much(self) -> bool:
@@ -166,11 +169,7 @@ class Estimate:
         elif name in commands.OPERATIONS:
             self._add_command(call, txn, store)
         elif OPERATIONS[name].bounds.reads == "slice":
-            result, time_us = self._rehearse(
-                name, _SLICE_US, lambda now_ms: READS[name](txn, store, now_ms, *call[1:]), txn, store
-            )
-            self._work(time_us)
-            self.reply_bytes += size_of(result)
+            self.reply_bytes += size_of(self._rehearse_scan(name, READS[name], call[1:], txn, store))
         elif OPERATIONS[name].bounds.reads == "database":
             self._add_scan(call, txn, store)
 
@@ -188,21 +187,27 @@ class Estimate:
             self.work_us += time_us - _OPERATION_US
             self._longest_us = max(self._longest_us, time_us - _OPERATION_US)
 
-    def _rehearse(
-        self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment
-    ) -> tuple[T | None, int]:
-        """Run a function that takes the log time. Returns its result, or None if it failed or did not run; and its time."""
-        totals = self._rehearsed[name]
-        if self._rehearsal_us <= 0:
-            return None, max(bound_us, totals.time_us // max(totals.count, 1))
+    def _rehearse(self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment) -> T | None:
+        """Run a function that takes the log time, and count its time. Returns None if it failed or did not run.
+
+        An upper bound is far too high for a short range of a large collection. So when the time for rehearsals is used up,
+        an operation counts like the latest one of its name, and spot checks notice if the operations become slower.
+        """
+        rehearsed = self._rehearsed[name]
+        is_due = self._makes_spot_checks and bound_us > _OPERATION_US and rehearsed.unchecked_us <= 0
+        if self._rehearsal_us <= 0 and not is_due:
+            rehearsed.unchecked_us -= min(bound_us, _UNCHECKED_US // 20)
+            self._work(min(bound_us, rehearsed.latest_us))
+            return None
         result, began_ns = None, thread_time_ns()
         with suppress(KeyspaceError):  # the call itself will report it
             result = run(max(store.read_meta(txn).log_ms, self.now_ms))
         time_us = (thread_time_ns() - began_ns) // 1000
         self._rehearsal_us -= time_us
-        totals.count += 1
-        totals.time_us += time_us
-        return result, time_us
+        rehearsed.latest_us = max(time_us, bound_us) if isinstance(result, collections.TooLong) else time_us
+        rehearsed.unchecked_us = _UNCHECKED_US
+        self._work(rehearsed.latest_us)
+        return result
 
     # --- blocks and scans
 
@@ -227,22 +232,27 @@ class Estimate:
         elif is_culling_write(calls):
             calls = calls[1:]  # the eviction policy takes samples
         for inner in self._until_refused(calls):
-            self.add_part(inner, txn, store)
+            if inner[0] in commands.OPERATIONS:  # Fast path: saves four calls for each command of a pipeline
+                self.reply_bytes += _RESULT_BYTES
+                self._add_command(inner, txn, store)
+            else:
+                self.add_part(inner, txn, store)
 
     def _add_condition(self, database: int, condition: Sequence[Any], txn: Any, store: Environment) -> None:
         if condition[0] == "range":
-            _, time_us = self._rehearse(
-                "range", 0, lambda now_ms: range_digest(txn, store, now_ms, database, *condition[1:3]), txn, store
-            )
-            self._work(time_us)
+            self._rehearse_scan("range", range_digest, (database, *condition[1:3]), txn, store)
         else:
-            self._work(self._size((database, condition[1]), txn, store)[0] // _RECORD_BYTES_PER_US)
+            self._work(self._size((database, condition[1]), txn, store)[0] // _BYTES_PER_US)
+
+    def _rehearse_scan(self, name: str, read: Callable[..., Any], arguments: Call, txn: Any, store: Environment) -> Any:
+        bound_us = _scan_us(arguments[0], txn, store)
+        return self._rehearse(name, bound_us, lambda now_ms: read(txn, store, now_ms, *arguments), txn, store)
 
     def _add_scan(self, call: Call, txn: Any, store: Environment) -> None:
         name, database = call[:2]
         self._has_deleted_range = True
         if name != "prune":  # which deletes all that it visits, so that repeating it costs nothing
-            self._work(txn.stat(store.databases[database])["entries"] // 2)
+            self._work(_scan_us(database, txn, store))
         if OPERATIONS[name].bounds.stores == "copy":
             for key, _, _ in self._until_refused(expiry_by_name.entries(txn, store, database)):
                 self.copied_bytes += _EXPIRY_BYTES + self._size((database, key), txn, store)[0]
@@ -254,7 +264,7 @@ class Estimate:
         if row.bounds.reads == "records" and presence_of(call) != "always":
             for key in self._until_refused(named_keys(call) or ()):
                 record_bytes = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")[0]
-                self._work(record_bytes // _RECORD_BYTES_PER_US)
+                self._work(record_bytes // _BYTES_PER_US)
                 self.reply_bytes += _RESULT_BYTES + record_bytes if row.bounds.returns == "records" else 0
         match call:
             case ("set" | "set_tagged", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
@@ -318,66 +328,66 @@ class Estimate:
 
     def _add_command(self, call: Call, txn: Any, store: Environment) -> None:
         command, words = commands.command_of(call), call[3]
+        added_bytes = added = 0
+        if command.stores == "words":
+            added_bytes, added = sum(map(len, words[1:])), (len(words) - 1) // command.words_per_member
+        if command.reads == "members" and command.returns == "summary":
+            for key in words[: command.keys[1]]:
+                record_bytes, member_bytes, members = self._size(address := (call[1], key), txn, store)
+                if member_bytes > _OPERATION_US * _BYTES_PER_US:  # Fast path: saves three calls for small collections
+                    self._work(max(record_bytes, member_bytes // max(members, 1)) // _BYTES_PER_US)
+                if command.writes:
+                    self._copy(address, (record_bytes, member_bytes + added_bytes, members + added))
+            return
         addresses = [(call[1], key) for key in command.keys_of(words)]
         if not addresses:
             return  # the number of keys is invalid, which the command will report
-        is_combining = command.name in commands.COMBINING
-        sizes = [self._size(address, txn, store) for address in addresses[is_combining:]]
-        total, written_bytes = _sum(sizes), 0
-        if command.reads == "range":
-            _, member_bytes, members = _part_read(call, total)
-            self.has_large_range |= members > _SMALL_RANGE_MEMBERS or member_bytes > _SMALL_RANGE_BYTES
-        if is_combining:
+        if command.name in commands.COMBINING:
             self._add_combination(call, addresses[0], addresses[1:], txn, store)
             return
-        if command.reads == "range" or command.returns == "members":
-            written_bytes = self._add_range(call, addresses, sizes, txn, store)
-        else:
-            self._work(max(total[0], total[1] // max(total[2], 1)) // _BYTES_PER_US)
+        sizes = [self._size(address, txn, store) for address in addresses]
+        self._add_range(call, addresses[0], sizes, txn, store)
         if command.writes:
-            is_added = command.stores == "words"
-            added = 0, is_added * sum(map(len, words[1:])), is_added * (len(words) - 1) // command.words_per_member
-            additions = [_MISSING, (0, *_part_of(sizes[0], 1)[1:])] if _moves(command) else [added] * len(sizes)
-            for address, addition in zip(dict.fromkeys(addresses), additions, strict=False):
-                self._copy(address, _sum([self._size(address, txn, store), addition]))
-            dirty_bytes = self._dirty_pages.get(addresses[0], 0)
-            self._write_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total[1]))
+            additions = (
+                [_MISSING, (0, *_part_of(sizes[0], 1)[1:])] if _moves(command) else repeat((0, added_bytes, added))
+            )
+            for (address, size), addition in zip(
+                dict(zip(addresses, sizes, strict=True)).items(), additions, strict=False
+            ):
+                self._copy(address, _sum([size, addition]))
 
-    def _add_range(self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment) -> int:
-        """Count a command that searches or returns members. Returns the bytes of the pages that it writes."""
-        command, total = commands.command_of(call), _sum(sizes)
-        moves, removes = _moves(command), command.writes and command.span != "all"
-        part = _part_of(sizes[0], 1) if moves else _part_read(call, total)
-        bound_us = 0 if removes else _reading_us(part)
-        rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
+    def _add_range(self, call: Call, first: Address, sizes: list[_Size], txn: Any, store: Environment) -> None:
+        """Count a command that searches or returns members."""
+        command, rehearsed, total = commands.command_of(call), self._rehearsed[call[2]], _sum(sizes)
+        part = _part_of(sizes[0], 1) if _moves(command) else _part_read(call, total)
+        removes = command.writes and command.span != "all"
+        bound_us = 0 if removes else _time_us(part, compares=len(sizes) > 1)
+        is_spot_check = self._rehearsal_us <= 0
+        rehearsal = self._rehearse_command(call, bound_us, txn, store)
         if isinstance(rehearsal, collections.TooLong):
             handled = part if rehearsal.members is None else _part_of(total, rehearsal.members)
             reply_bytes = min(part[1] + _RESULT_BYTES * part[2], commands.REPLY_BYTES_MAX)
             reply_bytes *= command.returns == "members"
-            written_bytes = min(total[1], handled[1] + PAGE_BYTES * handled[2]) * command.writes
-            time_us = _most_us(handled) if removes or rehearsal.members else max(time_us, _reading_us(part))
+            written_bytes = min(total[1], handled[1] + PAGE_BYTES * handled[2])
         elif rehearsal is not None:
             reply_bytes, written_bytes, _ = rehearsal
-            stored = _sum([self._stored_size(address, txn, store) for address in addresses])
-            time_us += max(bound_us - _reading_us(stored), 0)  # for what earlier writes have added
+        elif rehearsed.count:
+            reply_bytes = min(rehearsed.reply_bytes // rehearsed.count, total[1])
+            written_bytes = min(rehearsed.written_bytes // rehearsed.count, total[1])
         else:
-            totals = self._rehearsed[command.name]
-            if totals.count:
-                reply_bytes = min(totals.reply_bytes // totals.count, total[1])
-                written_bytes = min(totals.written_bytes // totals.count, total[1])
-            else:
-                reply_bytes, written_bytes = part[1] if command.returns == "members" else 0, part[1]
-        if rehearsal is not None:
-            self._rehearsed[command.name].reply_bytes += reply_bytes
-            self._rehearsed[command.name].written_bytes += written_bytes
-        time_us = min(time_us, _most_us(part))
-        if removes:  # each rehearsal finds the same members, but they are removed only once
-            spent_us = self._removal_us.get(addresses[0], 0)
-            time_us = min(time_us, max(_most_us(total) - spent_us, 0))
-            self._removal_us[addresses[0]] = spent_us + time_us
-        self._work(time_us)
+            reply_bytes = min(part[1], rehearsed.latest_reply_bytes) if command.returns == "members" else 0
+            written_bytes = part[1]
+        if rehearsal is not None and is_spot_check:
+            rehearsed.latest_reply_bytes = reply_bytes
+        elif rehearsal is not None:
+            rehearsed.count += 1
+            rehearsed.reply_bytes += reply_bytes
+            rehearsed.written_bytes += written_bytes
         self.reply_bytes += reply_bytes
-        return max(written_bytes, part[1]) if moves else written_bytes  # the next item may be larger than the first
+        if _moves(command):
+            written_bytes = max(written_bytes, part[1])  # the next item may be larger than the first
+        if command.writes and written_bytes:
+            self._write_pages(first, min(self._dirty_pages.get(first, 0) + written_bytes, 2 * total[1]))
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
@@ -391,14 +401,13 @@ class Estimate:
         member_bytes, members = min(result[1], commands.REPLY_BYTES_MAX), min(result[2], commands.MEMBERS_STORED_MAX)
         copies = 2 if command.type == "zset" else 1
         written_bytes = copies * (member_bytes + _SCORE_BYTES * members * (copies - 1))
-        bound_us = min(total[2], result[2] * len(sizes)) + total[1] // _BYTES_PER_US
-        rehearsal, time_us = None, bound_us
-        if not self._has_deleted_range and not any(each in self.written or each in self._pending for each in sources):
-            rehearsal, time_us = self._rehearse_command(call, bound_us, txn, store)
-        if isinstance(rehearsal, collections.TooLong) or (rehearsal is None and members > commands.MEMBERS_VISITED_MAX):
-            rehearsal, time_us = None, bound_us + (command.type == "zset") * members * _SCORED_MEMBER_US
-        self._work(min(time_us, _most_us(total)))
-        if rehearsal is not None:
+        bound_us = _time_us((0, total[1], min(total[2], result[2] * len(sizes))), compares=True)
+        rehearsal = None
+        if self._has_deleted_range or any(each in self.written or each in self._pending for each in sources):
+            self._work(bound_us)
+        else:
+            rehearsal = self._rehearse_command(call, bound_us, txn, store)
+        if isinstance(rehearsal, collections.Rehearsal):
             if rehearsal.length is None:
                 return  # the target stays as it is
             written_bytes, members = rehearsal.written_bytes, rehearsal.length
@@ -412,7 +421,7 @@ class Estimate:
 
     def _rehearse_command(
         self, call: Call, bound_us: int, txn: Any, store: Environment
-    ) -> tuple[collections.Rehearsal | collections.TooLong | None, int]:
+    ) -> collections.Rehearsal | collections.TooLong | None:
         return self._rehearse(
             call[2],
             bound_us,
@@ -436,8 +445,30 @@ class _Copies(Estimate):
         return self.copied_bytes > self._limit_bytes
 
 
+class _Ranges(Estimate):
+    """An estimate that only follows the sizes of collections, to find a large range."""
+
+    is_any_large = False
+
+    def _add_range(self, call: Call, first: Address, sizes: list[_Size], txn: Any, store: Environment) -> None:
+        if commands.command_of(call).reads == "range" and _is_large(total := _sum(sizes)):
+            self.is_any_large |= _is_large(_part_read(call, total))
+
+    def _add_combination(
+        self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
+    ) -> None:
+        self._add_range(call, target, [self._size(address, txn, store) for address in sources], txn, store)
+        super()._add_combination(call, target, sources, txn, store)
+
+
+def _is_large(size: _Size) -> bool:
+    return size[2] > _SMALL_RANGE_MEMBERS or size[1] > _SMALL_RANGE_BYTES
+
+
 def _sum(sizes: Sequence[_Size]) -> _Size:
-    record_bytes, member_bytes, members = map(sum, zip(_MISSING, *sizes, strict=True))
+    record_bytes = member_bytes = members = 0
+    for size in sizes:
+        record_bytes, member_bytes, members = record_bytes + size[0], member_bytes + size[1], members + size[2]
     return record_bytes, member_bytes, members
 
 
@@ -480,20 +511,38 @@ def _part_read(call: Call, size: _Size) -> _Size:
     return size
 
 
-def _reading_us(size: _Size) -> int:
-    return size[1] // _BYTES_PER_US + size[2] // _MEMBERS_READ_PER_US
+def _time_us(size: _Size, *, compares: bool) -> int:
+    """Return roughly how long it takes to read these members, or to compare them with others."""
+    return size[1] // _BYTES_PER_US + size[2] // (_MEMBERS_COMPARED_PER_US if compares else _MEMBERS_READ_PER_US)
 
 
-def _most_us(size: _Size) -> int:
-    """Return the longest time that any command takes for these members."""
-    return (size[0] + size[1]) // _BYTES_PER_US_MIN + size[2] * _MEMBER_US_MAX
+def _scan_us(database: int, txn: Any, store: Environment) -> int:
+    return _time_us((0, 0, txn.stat(store.databases[database])["entries"]), compares=True)
 
 
-def is_short_read(call: Call, txn: Any, store: Environment, time_us: int = _SHORT_READ_US) -> bool:
-    """Return whether a ``collection_read`` reads so little that an event loop may wait for it."""
+def is_short_read(call: Call, txn: Any, store: Environment, members_max: int = 200) -> bool:
+    """Return whether a ``collection_read`` reads so little that an event loop may wait for it. A kilobyte counts as a member."""
     keys, database = commands.command_of(call).keys_of(call[3]), store.databases[call[1]]
-    size = _sum([_size_of(txn.get(key, b"", database)) for key in keys])
-    return _most_us(_part_read(call, size)) <= time_us
+    record_bytes, member_bytes, members = _part_read(
+        call, _sum([_size_of(txn.get(key, b"", database)) for key in keys])
+    )
+    return (record_bytes + member_bytes) // 1000 + members <= members_max
+
+
+def has_large_range(calls: Sequence[Call], context: WriteContext) -> bool:
+    """Return whether a command may work on so many members that it exceeds the limits of old entry versions."""
+    if not any(map(_has_range, calls)):
+        return False
+    ranges = _Ranges(rehearsal_us=0)
+    _add_all(ranges, calls, context)
+    return ranges.is_any_large
+
+
+def _has_range(call: Call) -> bool:
+    call = unwrap_once(call)
+    if call[0] in commands.OPERATIONS:
+        return commands.command_of(call).reads == "range"
+    return call[0] in BLOCKS and any(map(_has_range, call[-1]))
 
 
 def estimate_of(calls: Sequence[Call], context: WriteContext, rehearsal_us: float = REHEARSAL_US) -> Estimate:

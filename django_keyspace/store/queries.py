@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 PAGE_BYTES_MAX: Final = 1024 * 1024
 """A page of a listing ends after the row that brings it to this many bytes, however few rows it has."""
 BATCH_S_MAX: Final = 0.2
-"""The processor time after which a node gives up a batch of reads. It is below the election timeout."""
+"""The processor time after which a node gives up a batch of reads, so that other clients get a turn."""
 
 
 def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"") -> bytes | None:

@@ -25,7 +25,7 @@ from django_keyspace.store import clock, deduplication
 from django_keyspace.store.apply import apply
 from django_keyspace.store.collections.pages import LostPages
 from django_keyspace.store.concurrency.locking import WriterLock
-from django_keyspace.store.costs import estimate_of
+from django_keyspace.store.costs import has_large_range
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import DAMAGE, explain
@@ -288,7 +288,7 @@ class ReplicatedStore(Store):
     def may_exceed_old_limits(self, calls: Sequence[Call]) -> bool:
         """Return whether operations work on collections so large that an entry of an older version may refuse them."""
         return self.read_transaction(
-            "plan", lambda txn, environment: estimate_of(calls, self._seen(txn, environment, 0), 0).has_large_range
+            "plan", lambda txn, environment: has_large_range(calls, self._seen(txn, environment, 0))
         )
 
     def growing(self, calls: Sequence[Call]) -> list[bool]:

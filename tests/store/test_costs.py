@@ -6,6 +6,7 @@ import threading
 import time
 import zlib
 from collections.abc import Iterator
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -159,16 +160,15 @@ def test_each_atomic_block_makes_copies_of_its_own(store: Store) -> None:
     [
         ("exists", 0, samples.VALUE),
         ("atomic", [(0, ("present", samples.VALUE))], []),
-        ("count", 0, b"", b"", False, True, 0),
         command("lrem list 0 missing"),
         command("sdiff set set"),
         command("sdiffstore empty set set"),
     ],
-    ids=["exists", "condition", "count", "lrem", "sdiff", "sdiffstore"],
+    ids=["exists", "condition", "lrem", "sdiff", "sdiffstore"],
 )
 def test_repeated_work_on_stored_data_is_refused(store: Store, call: Call) -> None:
     assert estimate(store, ("batch", [call] * 10)).refusal() is None
-    assert "2 seconds" in str(estimate(store, ("batch", [call] * 50_000), rehearsal_us=0).refusal())
+    assert "10 seconds" in str(estimate(store, ("batch", [call] * 50_000), rehearsal_us=0).refusal())
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,31 @@ def test_long_blocks_of_short_ranges_are_admitted(store: Store, texts: list[str]
 
 @pytest.mark.parametrize("words", ["0 -1", "0 9 byscore", "0 9 byscore limit 0 -1"])
 def test_long_blocks_of_long_ranges_are_refused(store: Store, words: str) -> None:
-    assert estimate(store, ("batch", [command(f"zrange zset {words}")] * 5_000), rehearsal_us=0).takes_too_long
+    assert estimate(store, ("batch", [command(f"zrange zset {words}")] * 50_000), rehearsal_us=0).takes_too_long
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("short", "long"),
+    [
+        (command("zrangebyscore board 0 9"), command("zrangebyscore board 0 9999")),
+        (command("zscan board 0"), command("zscan board 0 count 9999")),
+        (command("zinter 2 small board"), command("zinter 2 board board")),
+        (("count", 0, b"key:1", b"", False, True, 10), ("count", 0, b"", b"", False, True, 0)),
+    ],
+    ids=["scores", "scan", "intersection", "count"],
+)
+def test_spot_checks_tell_short_ranges_from_long_ones(
+    store: Store, monkeypatch: pytest.MonkeyPatch, short: Call, long: Call
+) -> None:
+    store.write(*command("zadd small 1 user:1"))
+    store.write(*command("zadd board " + " ".join(f"{number} user:{number}" for number in range(20_000))))
+    store.write("set_many", 0, [(b"key:%d" % number, (1, 0, b"")) for number in range(5_000)], None)
+    block = ("batch", [command("smembers set"), *[short] * 10_000])  # the first uses up the time for rehearsals
+    monkeypatch.setattr(costs, "thread_time_ns", count(step=100_000).__next__)
+    assert estimate(store, block, 64 * MIB, rehearsal_us=1).refusal() is None
+    monkeypatch.setattr(costs, "thread_time_ns", chain([0, 10**5] * 2, count(step=10**7)).__next__)
+    assert estimate(store, ("batch", [*block[1][:100], *[long] * 10_000]), rehearsal_us=1).takes_too_long
 
 
 def test_trimming_many_feeds_does_not_count_as_rewriting_them(store: Store) -> None:
@@ -255,6 +279,26 @@ def test_an_expired_set_does_not_reduce_a_difference(store: Store) -> None:
 def test_the_longest_operation_is_exempt_from_the_limit_on_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(costs, "WORK_US_MAX", 0)
     assert estimate(store, command("sunion set set")).refusal() is None
+
+
+@pytest.mark.parametrize(
+    ("texts", "is_large"),
+    [
+        (["lpush list item", "ltrim list 0 9"], False),
+        (["zremrangebyrank zset 0 9"], False),
+        (["zremrangebyrank zset 0 -1"], True),
+        (["sunionstore result set"], True),
+        (["rpush new" + " item" * 51, "lrem new 0 item"], True),
+    ],
+)
+def test_large_ranges_need_the_new_limits(
+    store: Store, monkeypatch: pytest.MonkeyPatch, texts: list[str], is_large: bool
+) -> None:
+    monkeypatch.setattr(costs, "_SMALL_RANGE_MEMBERS", 50)
+    calls = [("atomic", [], list(map(command, texts)))]
+    assert is_large is store.read_transaction(
+        "plan", lambda txn, found: costs.has_large_range(calls, WriteContext(txn, found, 0, 0))
+    )
 
 
 def test_the_check_for_a_large_entry_stops_at_its_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,24 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.node.server.interfaces import ReadStore, Service
 from django_keyspace.operations import Call, unwrap
 from django_keyspace.operations.collections import command_of
-from django_keyspace.store.costs import REHEARSAL_US, is_short_read
+from django_keyspace.store.costs import is_short_read
+
+_MEMBERS_ON_LOOP_MAX: Final = 15_000
 
 
 def is_long_combination(call: Call, store: ReadStore) -> bool:
-    """Return whether a read, or a batch of reads, combines so many members that it could delay a node's heartbeats."""
+    """Return whether a read, or a batch of reads, combines so many members that other clients should not wait for it."""
     call = unwrap(call)
     if call[0] == "batch":
         return any(is_long_combination(inner, store) for inner in call[1])
     if call[0] != "collection_read" or command_of(call).keys[1] == 1:
         return False
     with suppress(KeyspaceError):  # the read itself will report it
-        return not store.read_transaction("estimate", partial(is_short_read, call, time_us=REHEARSAL_US))
+        return not store.read_transaction("estimate", partial(is_short_read, call, members_max=_MEMBERS_ON_LOOP_MAX))
     return False
 
 

@@ -288,7 +288,7 @@ class TooLong(Exception):
 
 
 class BriefScope(Scope):
-    """A scope for rehearsals on a leader's event loop. Raises :class:`TooLong` before a command would delay heartbeats."""
+    """A scope for rehearsals on a node's event loop. Raises :class:`TooLong` rather than keep other clients waiting."""
 
     def __init__(self, txn: Any, store: Environment, now_ms: int, database: int, seed: int) -> None:
         super().__init__(txn, store, now_ms, database, seed)
