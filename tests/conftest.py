@@ -1,4 +1,4 @@
-"""Fixtures for all tests: a folder for stores that are shut down in the end."""
+"""Fixtures for all tests: folders for stores, and the clean-up after each test and module."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from django_keyspace.backend import alias
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
-from tests import compiled_form
+from tests import cleanup, compiled_form
 
 PROMISED_ON_WINDOWS = {
     ".": ("contract", "dashboard", "kv", "management", "platforms", "project", "test_docs.py", "test_isolation.py"),
@@ -79,14 +79,17 @@ def same_draws(request: pytest.FixtureRequest) -> None:
 
 @pytest.fixture(autouse=True)
 def no_pending_deletes() -> Iterator[None]:
-    """Drop the deletes that an outage has left. Their thread would retry them on a port that another test may get."""
     yield
-    for thread in threading.enumerate():
-        if thread.name == "keyspace-deletes":
-            for reference in getattr(thread, "_args", ()):
-                if (engine := reference()) is not None:
-                    for pending in (engine._keys, engine._ranges, engine._tags, engine._releases):
-                        pending.clear()
+    cleanup.drop_pending_deletes()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def nothing_left_open() -> Iterator[None]:
+    """Close the stores and connections that a module has opened, and fail if a thread of the package survives that."""
+    earlier = set(threading.enumerate())
+    yield
+    survivors = cleanup.close_everything(earlier)
+    assert not survivors, f"These threads were left behind: {survivors}"
 
 
 @pytest.fixture(autouse=True)

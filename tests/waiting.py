@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import time
@@ -11,8 +12,6 @@ from typing import Any
 
 WAIT_S = 60
 """Far longer than anything takes on a busy machine: only a test that fails waits for so long."""
-UNRELATED_FILES_MAX = 50
-"""The threads of other tests' stores open files at any time. A leak would add at least 100 descriptors."""
 
 
 def await_condition(holds: Callable[[], Any], wait_s: float = WAIT_S, what: str = "it never came to hold") -> Any:
@@ -27,6 +26,15 @@ def await_condition(holds: Callable[[], Any], wait_s: float = WAIT_S, what: str 
     while not (found := holds()):
         assert time.monotonic() < give_up_s, what
         time.sleep(0.002)
+    return found
+
+
+async def until(holds: Callable[[], Any], wait_s: float = WAIT_S, what: str = "it never came to hold") -> Any:
+    """Async version of :func:`await_condition`: ``await until(...)``."""
+    give_up_s = time.monotonic() + wait_s
+    while not (found := holds()):
+        assert time.monotonic() < give_up_s, what
+        await asyncio.sleep(0.002)
     return found
 
 

@@ -16,7 +16,7 @@ from django_keyspace._platform import count_open_files
 from django_keyspace.backend import KeyspaceCache, alias
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.status_codes import Status, status_of_error
-from tests.waiting import UNRELATED_FILES_MAX
+from tests.waiting import await_condition
 
 
 def descriptors() -> int:
@@ -32,8 +32,8 @@ def test_ten_thousand_cache_objects_use_no_descriptors_or_threads(store_folder: 
     before, threads = descriptors(), set(threading.enumerate())
     objects = [make(store_folder) for _ in range(10_000)]
     assert all(cache.get("k") == 1 for cache in objects[::100])
-    assert descriptors() <= before + UNRELATED_FILES_MAX
-    assert set(threading.enumerate()) <= threads  # those of an earlier test can end now
+    await_condition(lambda: descriptors() <= before, what="descriptors stay open")  # maintenance opens files briefly
+    assert set(threading.enumerate()) <= threads
     assert len({id(cache._alias_state) for cache in objects}) == 1
     assert len(alias._by_identity) <= 256
 
@@ -141,7 +141,7 @@ def test_many_event_loops_leave_nothing_behind(store_folder: Path) -> None:
         assert async_to_sync(cache.aget)("k") == 1
         async_to_sync(cache.aset)(f"k{number % 5}", number)
     gc.collect()
-    assert descriptors() <= before + UNRELATED_FILES_MAX
+    assert descriptors() <= before + 2
     assert len(cache._alias_state.engine._pending) <= 2
 
 

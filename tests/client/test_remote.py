@@ -39,8 +39,8 @@ from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode, running_node
 from tests.client.loops import every_way
 from tests.node.conftest import engine_for
-from tests.node.helpers import put, until, value
-from tests.waiting import UNRELATED_FILES_MAX
+from tests.node.helpers import put, value
+from tests.waiting import await_condition
 
 pytestmark = pytest.mark.node
 
@@ -259,7 +259,7 @@ def test_clean_restart_under_load_loses_and_duplicates_nothing(node: RunningNode
         thread.start()
     for _ in range(3):
         before = sum(done)
-        until(lambda before=before: sum(done) > before + 200)
+        await_condition(lambda before=before: sum(done) > before + 200)
         assert node.stop() == 0
         node.start()
     stop.set()
@@ -428,7 +428,7 @@ def test_a_thousand_loops_leak_no_descriptor(engine: RemoteEngine) -> None:
         warnings.simplefilter("error", ResourceWarning)
         for _ in range(1000):
             assert get("exists", 0, b"k") is False
-        assert open_descriptors() <= before + UNRELATED_FILES_MAX
+        assert open_descriptors() <= before + 2
     assert len(engine._loops._connections) <= 1
 
 
@@ -442,7 +442,7 @@ def test_loops_that_are_only_closed_leak_no_descriptor(engine: RemoteEngine) -> 
         loop = asyncio.new_event_loop()
         assert loop.run_until_complete(engine.aexecute("exists", 0, b"k")) is False
         loop.close()
-    assert open_descriptors() <= before + UNRELATED_FILES_MAX
+    assert open_descriptors() <= before + 3
 
 
 async def test_an_attempt_without_time_left_does_not_disturb_the_next(engine: RemoteEngine) -> None:

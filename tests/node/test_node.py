@@ -18,7 +18,8 @@ from django_keyspace.exceptions import InvalidArgument, InvalidKey, KeyTooLong, 
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.testing import NodeDidNotStart, RunningNode, running_node
 from tests.node.conftest import RawClient, engine_for
-from tests.node.helpers import put, until, value
+from tests.node.helpers import put, value
+from tests.waiting import await_condition
 
 pytestmark = pytest.mark.node
 
@@ -319,12 +320,12 @@ def test_disconnected_clients_leave_no_state(shared_node: RunningNode, raw: Any,
     folder = f"/proc/{shared_node.pid}/fd"
     before = len(os.listdir(folder))
     clients = [RawClient(shared_node.address, hello=number % 2 == 0) for number in range(100)]
-    assert until(lambda: len(os.listdir(folder)) >= before + 100)
+    assert await_condition(lambda: len(os.listdir(folder)) >= before + 100)
     for number, client in enumerate(clients):
         if number % 3 == 0:
             client.socket.sendall(b"\x00\x00\x10\x00half a frame")
         client.close()
-    assert until(lambda: len(os.listdir(folder)) <= before)
+    assert await_condition(lambda: len(os.listdir(folder)) <= before)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from django_keyspace.node.cluster.peers import Credentials, Peers
 from django_keyspace.node.identity import member_info
 from django_keyspace.node.raft import BadMessage, Membership, make_membership
 from django_keyspace.node.tls import ServerTls
+from tests.waiting import until
 
 CLUSTER = "c0ffee"
 FRAME_BYTES_MAX = 8 * 1024 * 1024
@@ -91,12 +92,6 @@ async def started() -> AsyncIterator[Callable[..., Any]]:
     yield start
     for node in running:
         await node.end()
-
-
-async def until(look: Callable[[], Any]) -> None:
-    async with asyncio.timeout(30):
-        while not look():
-            await asyncio.sleep(0.005)
 
 
 async def until_linked(first: Node, second: Node) -> None:

@@ -21,7 +21,8 @@ from django_keyspace.node.cluster.fencing import (
 from django_keyspace.node.identity import member_info
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.raft import make_membership
-from tests.node.cluster.helpers import Node, members_of, started, until, until_linked
+from tests.node.cluster.helpers import Node, members_of, started, until_linked
+from tests.waiting import until
 
 __all__ = ["started"]
 

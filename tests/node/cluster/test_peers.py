@@ -22,8 +22,9 @@ from django_keyspace.node.replication.peer_messages import RAFT
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.protocol.frames import Encoder
 from tests.certificates import Certificates
-from tests.node.cluster.helpers import IDS, Node, members_of, until, until_linked
+from tests.node.cluster.helpers import IDS, Node, members_of, until_linked
 from tests.node.cluster.helpers import started as started
+from tests.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -114,9 +114,3 @@ async def setting() -> AsyncIterator[Setting]:
     yield setting
     setting.engine.close()
     await setting.server.stop()
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.001)

@@ -22,8 +22,9 @@ from django_keyspace.exceptions import (
 from django_keyspace.node.server import base_connection
 from django_keyspace.node.server import connection as connection_module
 from django_keyspace.protocol.frames import ClientHello, Decoder, Encoder, FrameReader
-from tests.node.server.fakes import Setting, until
+from tests.node.server.fakes import Setting
 from tests.node.server.fakes import setting as setting
+from tests.waiting import until
 
 GET = ("get", 0, b"k")
 DELETE = ("delete", 0, b"k")

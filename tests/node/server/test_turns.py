@@ -10,8 +10,9 @@ import pytest
 
 from django_keyspace.node.redis.connection import redis_factory
 from django_keyspace.node.server import base_connection
-from tests.node.server.fakes import Setting, until
+from tests.node.server.fakes import Setting
 from tests.node.server.fakes import setting as setting
+from tests.waiting import until
 
 READS = 20
 
