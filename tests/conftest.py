@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -58,6 +59,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="write what tests/interaction/*.txt answer now into these files",
     )
+
+
+def pytest_collection_finish() -> None:
+    """Spare each garbage collection the millions of objects that describe the tests."""
+    gc.collect()
+    gc.freeze()
 
 
 compiled_form.skip_replacements()
