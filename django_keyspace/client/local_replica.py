@@ -21,6 +21,7 @@ from time import monotonic, time_ns
 from typing import Any, Final
 
 from django_keyspace._platform import process_space, register_at_fork
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.client.remote import RemoteEngine, ask_node
@@ -304,7 +305,7 @@ class Replica:
             return
         self._seek_at_s = now_s + SEEK_S_LEAST  # so that other calls do not start a thread too
         with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
-            threading.Thread(target=self._seek, name="keyspace-replica", daemon=True).start()
+            DaemonThread(target=self._seek, name="keyspace-replica").start()
 
     def missed(self) -> None:
         """Record that no copy was available for a read."""

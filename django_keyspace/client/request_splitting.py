@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, TransportError, UnknownOutcome, ValueTooLarge
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, CHANGES, Call, Limits, check_call
+from django_keyspace.operations.partial_writes import PartialWrite, cause_of
 from django_keyspace.protocol.frames import OK, NodeHello
 
 if TYPE_CHECKING:
@@ -71,18 +72,19 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
     limits = Limits(databases=node.databases, value_bytes_max=node.value_bytes_max)
     for part in parts:  # check all parts first, so that bad input changes nothing
         check_call(division.make(part), limits)
-    answers, done = [], 0
-    for part in parts:
-        try:
-            answers.append((yield division.make(part)))
-        except TransportError as failed:
-            if division.is_read or not done:
-                raise
-            raise UnknownOutcome(
-                f"Only {done:,} of {len(division.items):,} items of {call[0]!r} were processed before the nodes stopped "
-                f"answering: {failed} Repeat the call."
-            ) from failed
-        done += len(part)
+    answers = []
+    try:
+        with PartialWrite(f"Items of {call[0]!r} processed") as progress:
+            for part in parts:
+                answers.append((yield division.make(part)))
+                progress.done += 0 if division.is_read else len(part)
+    except TransportError as failed:
+        if not progress.done:
+            raise
+        raise UnknownOutcome(
+            f"Only {progress.done:,} of {len(division.items):,} items of {call[0]!r} were processed before the nodes "
+            f"stopped answering: {failed} Repeat the call."
+        ) from failed
     return division.merge(answers)
 
 
@@ -139,9 +141,12 @@ def _joined(answers: Iterable[Iterable[Any]]) -> list[Any]:
 
 def _merge_batches(answers: list[Any], merges: list[Callable[[list[Any]], Any]]) -> Any:
     """Merge the results of a split batch. If a call was refused in some part, return the first such part's result."""
-    for answer in answers:
-        if any(word != OK for word, _ in answer):
-            return answer
+    refused = [answer for answer in answers if any(word != OK for word, _ in answer)]
+    if len(refused) == len(answers):
+        return refused[0]
+    if refused:
+        note = f" The call was split into {len(answers)} parts, of which {len(answers) - len(refused)} succeeded."
+        return [(word, result if word == OK else cause_of(result) + note) for word, result in refused[0]]
     return [(OK, merge([answer[place][1] for answer in answers])) for place, merge in enumerate(merges)]
 
 
