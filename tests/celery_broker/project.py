@@ -1,0 +1,71 @@
+"""A site with Celery. As a program, it is Celery's command line for the store in ``JOBS_LOCATION``."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import django
+from django.conf import settings
+
+from tests.waiting import await_condition
+
+LEASE_S = 2
+
+
+def jobs_alias(location: object, **options: Any) -> dict[str, Any]:
+    return {
+        "BACKEND": "django_keyspace.backend.KeyspaceCache",
+        "LOCATION": location,
+        "OPTIONS": {"evictable": False, **options},
+    }
+
+
+def make_app(folder: Path) -> Any:
+    """Return the site's app. Its jobs note their starts in a file of the folder."""
+    from celery import Celery
+
+    app = Celery("project", fixups=[], set_as_current=False)
+    app.conf.update(
+        broker_url="cache://jobs",
+        broker_transport="django_keyspace.celery_broker:Transport",
+        broker_transport_options={"lease": LEASE_S},
+        result_backend="django-cache",
+        cache_backend="jobs",
+        task_acks_late=True,
+    )
+
+    @app.task(name="note", shared=False, ignore_result=True)
+    def note(word: object, until: str = "", lasts_s: float = 0) -> None:
+        with open(folder / "starts", "a") as file:
+            file.write(f"{word}\n")
+        time.sleep(lasts_s)
+        await_condition((folder / until).exists)
+
+    @app.task(name="total", shared=False)
+    def total(numbers: list[int]) -> int:
+        return sum(numbers)
+
+    @app.task(name="attempts", shared=False, bind=True)
+    def attempts(self: Any) -> int:
+        if self.request.retries < 2:
+            raise self.retry(countdown=0.01)
+        return self.request.retries + 1
+
+    return app
+
+
+if __name__ == "__main__":
+    settings.configure(
+        SECRET_KEY="only for the tests of django-keyspace",
+        INSTALLED_APPS=["django_celery_results"],
+        CACHES={"default": (alias := jobs_alias(os.environ["JOBS_LOCATION"])), "jobs": alias},
+    )
+
+    django.setup()
+    site = make_app(Path(os.environ["JOBS_FOLDER"]))
+    site.set_default()
+    site.start(sys.argv[1:])

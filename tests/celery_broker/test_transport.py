@@ -1,0 +1,201 @@
+"""The transport as kombu uses it, without workers."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.cache import caches
+
+from django_keyspace.backend.batch import Atomic
+from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, UnknownOutcome
+from tests.celery_broker.project import jobs_alias
+from tests.waiting import await_condition
+
+kombu = pytest.importorskip("kombu")
+
+Connect = Callable[..., Any]
+
+
+@pytest.fixture
+def connect(settings: Any, store_folder: Path) -> Iterator[Connect]:
+    settings.CACHES = {**settings.CACHES, "Jobs": jobs_alias(store_folder, max_bytes="2M")}
+    with contextlib.ExitStack() as stack:
+
+        def connect(url: str = "cache://Jobs", **options: Any) -> Any:
+            transport = "django_keyspace.celery_broker:Transport"
+            return stack.enter_context(kombu.Connection(url, transport=transport, transport_options=options))
+
+        yield connect
+
+
+def send(connection: Any, *bodies: object, queue: str = "q", **options: Any) -> None:
+    for body in bodies:
+        connection.Producer().publish(body, routing_key=queue, retry=True, retry_policy={"max_retries": 0}, **options)
+
+
+def listen(connection: Any, *queues: Any, **options: Any) -> Callable[[], list[Any]]:
+    """Start a consumer. The result returns the messages that have arrived since its last call."""
+    arrived: list[Any] = []
+    queues = tuple(kombu.Queue(queue) if isinstance(queue, str) else queue for queue in queues or ["q"])
+    connection.Consumer(queues, on_message=arrived.append, **options).consume()
+
+    def receive() -> list[Any]:
+        arrived.clear()
+        with contextlib.suppress(TimeoutError):
+            while True:
+                connection.drain_events(timeout=0)
+        return list(arrived)
+
+    return receive
+
+
+def bodies(messages: list[Any]) -> list[Any]:
+    return [message.payload for message in messages]
+
+
+def test_priorities_come_first_and_queues_take_turns(connect: Connect) -> None:
+    connection = connect()
+    send(connection, "late", priority=9)
+    send(connection, "a1", "a2")
+    send(connection, "b1", "b2", queue="q: ü")
+    send(connection, "other", queue="q:")
+    assert bodies(listen(connection, "q", "q: ü")()) == ["a1", "b1", "a2", "b2", "late"]
+
+
+def test_prefetch_acknowledgements_and_rejections(connect: Connect) -> None:
+    connection = connect()
+    send(connection, 1, 2, 3, 4, 5)
+    receive = listen(connection, prefetch_count=3)
+    one, two, three = receive()
+    one.ack()
+    two.reject()
+    three.requeue()
+    assert [(each.payload, each.delivery_info["redelivered"]) for each in receive()] == [
+        (3, True),
+        (4, False),
+        (5, False),
+    ]
+    send(connection, 6)
+    connection.close()
+    assert bodies(listen(connect(), no_ack=True)()) == [3, 4, 5, 6]
+    assert caches["Jobs"].list_keys() == ["celery:reserve"]
+
+
+def test_size_get_and_purge(connect: Connect) -> None:
+    connection = connect()
+    send(connection, 1, 2)
+    send(connection, 3, priority=5)
+    send(connection, 4, queue="other")
+    queue = kombu.Queue("q")(connection)
+    assert queue.queue_declare(passive=True).message_count == 3
+    assert queue.get(no_ack=True).payload == 1
+    assert (queue.purge(), queue.get()) == (2, None)
+    connection.close()
+    assert bodies(listen(connect(), "q", "other")()) == [4]
+
+
+def test_a_sender_follows_the_bindings_of_other_connections(connect: Connect) -> None:
+    queue = kombu.Queue("q", exchange := kombu.Exchange("news", "topic"), "sport.#")(connect())
+    queue.declare()
+    sender = connect()
+    for key in ("sport.ski", "weather"):
+        send(sender, key, queue=key, exchange=exchange, declare=[exchange])
+    queue.unbind_from(exchange, "sport.#")
+    send(sender, "too late", queue="sport.ski", exchange=exchange)
+    assert bodies(listen(connect())()) == ["sport.ski"]
+
+
+def test_broadcasts_reach_each_present_listener_before_jobs(connect: Connect) -> None:
+    exchange, sender = kombu.Exchange("all", "fanout"), connect()
+    send(sender, "too early", exchange=exchange, declare=[kombu.Queue("same", exchange)])
+    first, second = (listen(connect(), "q", kombu.Queue("same", exchange)) for _ in range(2))
+    choosy = listen(connect(), kombu.Queue("same", exchange, "worker.#"))
+    send(sender, "job")
+    for key in ("task.sent", "worker.online"):
+        send(sender, key, queue=key, exchange=exchange)
+    assert bodies(first()) == ["task.sent", "worker.online", "job"]
+    assert bodies(second()) == ["task.sent", "worker.online"]
+    assert bodies(choosy()) == ["worker.online"]
+
+
+def test_a_full_store_refuses_jobs_and_can_be_drained(connect: Connect) -> None:
+    sender, sent = connect(), 0
+    with pytest.raises(NoSpace, match="max_bytes"):
+        while True:
+            send(sender, [sent, "x" * 3000])
+            sent += 1
+    with pytest.raises(NoSpace):
+        for number in range(1000):  # results take the rest
+            caches["Jobs"].set(f"result:{number}", "x" * 500)
+    receive, numbers = listen(connect(), prefetch_count=8), []
+    while messages := receive():
+        for message in messages:
+            numbers.append(message.payload[0])
+            message.ack()
+    assert numbers == list(range(sent)) != []
+    send(sender, "room again")
+
+
+@pytest.mark.parametrize(("step", "error"), [("take", UnknownOutcome), ("acknowledge", NoConnection)])
+def test_a_failed_call_loses_and_repeats_nothing(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, step: str, error: type[Exception]
+) -> None:
+    def fail(*args: Any) -> None:
+        raise error("The node is gone.")
+
+    connection = connect(lease=0.5)
+    send(connection, 1)
+    receive = listen(connection)
+    with monkeypatch.context() as patch:
+        if step == "take":
+            patch.setattr(Atomic, "_finish", fail)  # the block is applied, and its answer is lost
+            assert receive() == []
+        else:
+            patch.setattr(type(caches["Jobs"]), "delete_many", fail)
+            receive()[0].ack()
+    await_condition(lambda: not caches["Jobs"].list_keys("celery:held:"))
+    assert bodies(receive()) == ([1] if step == "take" else [])
+
+
+@pytest.mark.parametrize(
+    ("url", "options", "transport_options", "words"),
+    [
+        ("cache://nothing", {}, {}, "no alias 'nothing'"),
+        ("cache://", {}, {}, "no alias ''"),
+        ("memory://Jobs", {}, {}, "CELERY_BROKER_URL"),
+        ("cache://Jobs", {"evictable": True}, {}, "'Jobs', is evictable"),
+        ("cache://Jobs", {"on_error": "miss"}, {}, "'Jobs', has \"on_error\""),
+        ("cache://Jobs", {"consistency": "dirty"}, {}, "'Jobs', allows stale reads"),
+        ("cache://Jobs", {}, {"lease": "30"}, "'lease' is '30'"),
+        ("cache://Jobs", {}, {"polling_interval": 0}, "'polling_interval' is 0"),
+    ],
+)
+def test_wrong_settings_are_refused_by_name(
+    connect: Connect, settings: Any, store_folder: Path, url: str, options: Any, transport_options: Any, words: str
+) -> None:
+    settings.CACHES = {**settings.CACHES, "Jobs": jobs_alias(store_folder, **options)}
+    with pytest.raises(ConfigurationError, match=words):
+        send(connect(url, **transport_options), 1)
+
+
+def test_tests_reach_no_real_queue(connect: Connect, settings: Any) -> None:
+    real = settings.CACHES["default"]["LOCATION"]
+    settings.CACHES = {**settings.CACHES, "Jobs": jobs_alias(real, database=7)}
+    send(connection := connect(), 1)
+    assert bodies(listen(connection, no_ack=True)()) == [1]
+    assert not Path(real).exists()
+
+
+@pytest.mark.slow
+def test_only_the_broker_needs_celery() -> None:
+    code = "import sys; sys.modules['kombu'] = sys.modules['celery'] = None; import django_keyspace.backend, django_keyspace.apps"
+    ended = subprocess.run(
+        [sys.executable, "-c", f"{code}, django_keyspace.celery_broker"], capture_output=True, text=True
+    )
+    assert "django-keyspace[celery]" in ended.stderr.splitlines()[-1]
