@@ -45,12 +45,15 @@ from django_keyspace.exceptions import (
 )
 
 try:
-    from kombu.transport import virtual
+    from kombu.transport import TRANSPORT_ALIASES, virtual
     from kombu.utils import json
 except ImportError as error:
     raise ImportError("The broker needs Celery. Install it: pip install 'django-keyspace[celery]'") from error
 
 __all__ = ["Transport"]
+
+# "inspect conf" and "inspect report" parse the URL without CELERY_BROKER_TRANSPORT.
+TRANSPORT_ALIASES.setdefault("cache", f"{__name__}:Transport")
 
 _T = TypeVar("_T")
 _Message = dict[str, Any]

@@ -94,6 +94,7 @@ def test_what_sites_use(make_site: Callable[..., Site], pool: str) -> None:
     app.control.revoke("unwanted")
     inspect = app.control.inspect(["w0@test"], timeout=WAIT_S)
     assert inspect.revoked() == {"w0@test": ["unwanted"]}
+    assert inspect.conf()["w0@test"]["broker_url"].startswith("cache://jobs")
     site.note.apply_async(["revoked"], task_id="unwanted")
 
     with app.connection() as connection:
