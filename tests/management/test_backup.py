@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,13 @@ import pytest
 from django.core.cache import cache, caches
 
 from django_keyspace._platform import IS_WINDOWS, user_id
+from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import StorageError, UnknownOperation
 from django_keyspace.management.cluster import node_reports
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.transfer import backup as backup_module
 from django_keyspace.management.transfer.backup import make_backup, source_of
+from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store import Store, forget_store, open_store
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
@@ -307,11 +310,27 @@ def test_a_lost_store_fails_the_backup_and_keeps_the_earlier_file(settings: Any,
     assert back_up() is None and Path(f"{file}.old").read_bytes() == good
 
 
+def test_a_cache_may_be_recreated(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {name: alias_at(tmp_path / name, evictable=True) for name in ("default", "pages")}
+    pages: Any = caches["pages"]
+    cache.set("page", 1)
+    # A copy leaves a counter among the records of models.
+    assert run("keyspace_copy", "default", "pages").error is None
+    assert run("keyspace_backup", "--all", "--to", tmp_path / "backups").error is None
+    pages.shutdown()
+    shutil.rmtree(tmp_path / "pages")
+    assert run("keyspace_backup", "--all", "--to", tmp_path / "backups").error is None
+    assert pages.get("page") is None
+    assert run("keyspace_backup", "--all", "--to", tmp_path / "backups").error is None
+    assert sorted(os.listdir(tmp_path / "backups")) == ["default.keyspace", "pages.keyspace"]
+
+
 @pytest.mark.slow
 def test_an_emptied_node_does_not_replace_its_backup(tmp_path: Path) -> None:
     file, listen = tmp_path / "node.keyspace", f"127.0.0.1:{_free_ports(1)[0]}"
     with running_node(listen=listen) as node:
-        assert run("keyspace_set", "order", "1", "--location", node.location).error is None
+        with closing(RemoteEngine(parse_location(node.location).endpoints, timeout_ms=20_000)) as engine:
+            Place("node", node.location, engine).put("order", "1")
         assert run("keyspace_backup", "--location", node.location, "--to", file).error is None
     good = file.read_bytes()
     with running_node(listen=listen) as node:

@@ -21,7 +21,13 @@ from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import size
 from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
 from django_keyspace.management.transfer.backup import Backup, make_backup, source_of
-from django_keyspace.management.transfer.backup_file import SUFFIX, Description, content_of, description_in
+from django_keyspace.management.transfer.backup_file import (
+    SUFFIX,
+    Description,
+    content_of,
+    description_in,
+    kept_records_in,
+)
 from django_keyspace.store.files.file_ownership import make_folders
 
 
@@ -86,7 +92,7 @@ class Command(KeyspaceCommand):
             try:
                 backups.append(self._back_up(target_from({"using": alias}), path, options))
             except UnusedStore as error:
-                if earlier := _file_with(alias, options["to"]):
+                if earlier := _only_copy(alias, options["to"]):
                     failures.append(
                         f"The alias {alias!r} was not backed up: its store in {error.path} is missing. Check LOCATION and "
                         f"the volume, or restore {earlier}. If the store is no longer needed, delete that file."
@@ -128,10 +134,12 @@ class Command(KeyspaceCommand):
         return backup
 
 
-def _file_with(alias: str, folder: str) -> Path | None:
-    """Return an earlier backup of an alias. Its name may be that of another alias in the same store."""
-    files = Path(folder).glob(f"*{SUFFIX}")
-    return next((file for file in files if (found := description_in(str(file))) and alias in found.aliases), None)
+def _only_copy(alias: str, folder: str) -> str | None:
+    """Return an earlier backup of an alias that has non-evictable records. Its name may be that of another alias."""
+    for file in map(str, Path(folder).glob(f"*{SUFFIX}")):
+        if (found := description_in(file)) and alias in found.aliases and kept_records_in(file):
+            return file
+    return None
 
 
 def _remedy(backup: Backup) -> str:

@@ -32,13 +32,7 @@ from django_keyspace.management.cluster.diagnosis import Answer, Answers, lag_of
 from django_keyspace.management.cluster.node_client import NodeGroup, ask_all
 from django_keyspace.management.cluster.node_reports import older_node
 from django_keyspace.management.targets import Target
-from django_keyspace.management.transfer.backup_file import (
-    BackupWriter,
-    Damage,
-    Description,
-    description_in,
-    require_target,
-)
+from django_keyspace.management.transfer.backup_file import BackupWriter, Damage, Description, require_target
 from django_keyspace.node.server.backup_copies import CRC_BYTES, copy_store
 from django_keyspace.operations import safe_read
 from django_keyspace.protocol.addresses import Endpoint
@@ -198,8 +192,7 @@ class Backup:
         size_bytes: the file's size.
         description: its source and contents.
         read_from: the folder or the node that was read.
-        earlier: the file in which a backup was kept instead of being replaced, because its store is gone.
-        has_less: whether that backup holds far more. It then keeps its name, and this one has another.
+        damage, earlier, has_less: see :class:`Outcome`.
     """
 
     path: str
@@ -218,8 +211,8 @@ def make_backup(
 
     Arguments:
         source: what to copy.
-        path: the file; an earlier backup of that name is replaced once this one is complete. If its store was replaced by
-            another, the earlier backup may be the only copy of the data, and is kept.
+        path: the file; an earlier backup of that name is replaced once this one is complete. It is kept if it has the
+            non-evictable records of a store that was replaced by another.
         begun: called before each attempt with the estimated size; returns a callback for the size of each chunk.
         site: the part of the description that the settings supply: database and aliases.
     Raises:
@@ -252,26 +245,12 @@ def _attempt(source: Source, path: str, begun: Callable[[int], Callable[[int], N
             advance = begun(description.used_bytes)
             if source.kind == "cluster":
                 description = replace(description, store_id="")
-            path, earlier, has_less = _files_for(description, path)
             writer = BackupWriter(path, description)
             on_error.callback(writer.abort)
             for piece in pieces:
                 writer.write(piece)
                 advance(len(piece))
-        # After the copy has ended, so that the store can reuse its pages.
-        path, damage = writer.finish(None if has_less else earlier)
+        done = writer.finish()  # after the copy has ended, so that the store can reuse its pages
         on_error.pop_all()
-    return Backup(path, os.path.getsize(path), description, source.name, damage, earlier, has_less)
-
-
-def _files_for(description: Description, path: str) -> tuple[str, str | None, bool]:
-    """Return ``path``, ``earlier`` and ``has_less`` of a :class:`Backup` that is meant for a file."""
-    earlier = description_in(path)
-    if earlier is not None and description.supplants(earlier):
-        if description.has_less_than(earlier):
-            require_target(other := f"{os.path.realpath(path)}.new")
-            return other, path, True
-        if earlier.kept_records != 0 or earlier.model_records:
-            require_target(other := f"{os.path.realpath(path)}.old")
-            return path, other, False
-    return path, None, False
+    size_bytes = os.path.getsize(done.path)
+    return Backup(done.path, size_bytes, description, source.name, done.damage, done.earlier, done.has_less)

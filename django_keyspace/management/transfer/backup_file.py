@@ -23,7 +23,7 @@ from django_keyspace.node.raft import Membership
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotWriter
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.files.checksums import damaged_keys
-from django_keyspace.store.files.damaged_file import DamagedFile
+from django_keyspace.store.files.damaged_file import DamagedFile, kept_counts
 from django_keyspace.store.files.file_ownership import give_to_owner
 
 FORMAT: Final = 1
@@ -52,7 +52,6 @@ class Description:
         used_bytes: bytes of the store's pages that held data.
         database: the database that the alias or URL named, if any. The backup holds all databases.
         aliases: the site's aliases that used the store, each with its database.
-        kept_records: how many of ``records`` are not evictable; None from releases up to 0.4.0.
         store_id: the random name of a folder's or a single node's store; empty for a cluster, whose members' names differ.
         location_id: a digest of the location, which recognizes a store without aliases.
     """
@@ -70,7 +69,6 @@ class Description:
     used_bytes: int = 0
     database: int | None = None
     aliases: dict[str, int] = field(default_factory=dict)
-    kept_records: int | None = None
     store_id: str = ""
     location_id: str = ""
 
@@ -90,15 +88,6 @@ class Description:
         is_same_place = bool(self.aliases.keys() & earlier.aliases.keys()) or self.location_id == earlier.location_id
         has_other_id = bool(self.store_id and earlier.store_id) and self.store_id != earlier.store_id
         return is_same_place and (has_other_id or self.revision < earlier.revision)
-
-    def has_less_than(self, earlier: Description) -> bool:
-        """Return whether this copy is empty unlike an earlier one, or has at most half of its non-evictable records."""
-        now, before = self.model_records, earlier.model_records
-        if self.kept_records is not None and earlier.kept_records is not None and self.records + now:
-            now, before = now + self.kept_records, before + earlier.kept_records
-        elif self.kept_records != 0 or not self.records:
-            now, before = now + self.records, before + earlier.records
-        return before > 0 and now <= before / 2
 
     def to_bytes(self) -> bytes:
         """Return the description as it is stored in the file."""
@@ -206,6 +195,32 @@ def verify(path: str, advance: Callable[[int], None] = lambda size_bytes: None) 
     return Damage(f"The store has damage in {records}: {', '.join(names)}{more}.", is_harmless)
 
 
+def kept_records_in(path: str) -> int:
+    """Return how many non-evictable records a backup holds, those of models included; 0 if it cannot be restored."""
+    try:
+        with _StoreInBackup(path, lambda size_bytes: None) as file:
+            return kept_counts(dict(file.main_records())).total()
+    except DamagedSnapshot:
+        return 0
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """Says where a finished backup is, and what became of the earlier one.
+
+    Attributes:
+        path: the new backup.
+        damage: the damage in it.
+        earlier: the earlier backup, if it was kept because it may be the only copy of another store's non-evictable records.
+        has_less: whether the new backup has at most half as many such records. The earlier one then keeps its name.
+    """
+
+    path: str
+    damage: Damage | None = None
+    earlier: str | None = None
+    has_less: bool = False
+
+
 class BackupWriter:
     """Writes one backup. An existing file is not replaced until :meth:`finish`.
 
@@ -218,7 +233,7 @@ class BackupWriter:
     """
 
     def __init__(self, path: str, description: Description) -> None:
-        self._path = path
+        self._path, self._description = path, description
         folder, self._name = os.path.split(os.path.realpath(path))  # keep a symbolic link, and replace its target
         self._disk = HostDisk(folder)
         head = Snapshot(description.revision, 0, Membership(), description.log_ms)
@@ -230,25 +245,26 @@ class BackupWriter:
         """Add a piece of the store."""
         self._writer.write(data)
 
-    def finish(self, earlier_path: str | None = None) -> tuple[str, Damage | None]:
-        """Sync the backup, :func:`verify` it, and rename it into place. Returns its path, and the damage in it.
-
-        With damaged non-evictable records, it gets another name, because an earlier backup may still have them.
-
-        Arguments:
-            earlier_path: move the earlier backup to this file in its folder, instead of replacing it.
-        """
+    def finish(self) -> Outcome:
+        """Sync the backup, :func:`verify` it, and rename it into place, unless the earlier backup is worth more."""
         temporary, path, name = self._writer.finish(), self._path, self._name
         damage = verify(self._disk.path(temporary))
+        previous = description_in(path)
+        at_risk = kept_records_in(self._disk.path(name)) if previous and self._description.supplants(previous) else 0
+        earlier, has_less = None, False
         if damage and not damage.is_harmless:
             name += ".damaged"
             require_target(path := self._disk.path(name))
-        elif earlier_path is not None:
-            self._disk.rename(name, os.path.basename(earlier_path))
+        elif at_risk and kept_records_in(self._disk.path(temporary)) <= at_risk / 2:
+            name, earlier, has_less = f"{name}.new", path, True
+            require_target(path := self._disk.path(name))
+        elif at_risk:
+            require_target(earlier := self._disk.path(f"{name}.old"))
+            self._disk.rename(name, f"{name}.old")
         give_to_owner(self._disk.path(temporary))
         self._disk.rename(temporary, name)
         self._disk.sync_folder()
-        return path, damage
+        return Outcome(path, damage, earlier, has_less)
 
     def abort(self) -> None:
         """Abandon the backup, and remove its temporary file."""

@@ -39,7 +39,6 @@ def copy_store(store: Store) -> StoreCopy:
         wanted = ("revision", "records", "records_by_database", "model_records_by_database", "expiries", "used_bytes")
         return {name: value for name, value in figures.items() if name in wanted} | {
             "log_ms": figures["log_time_ms"],
-            "kept_records": sum(figures["kept_records_by_database"]),
             "store_id": store.folder.state.store_id,
         }
 
