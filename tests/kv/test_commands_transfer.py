@@ -347,3 +347,16 @@ def test_dump_writes_through_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("target")
     call_command("keyspace_dump_models", "samples.note", output=str(tmp_path / "link"), stderr=io.StringIO())
     assert (tmp_path / "link").is_symlink() and json.loads((tmp_path / "target").read_text())["pk"] == 1
+
+
+def test_a_new_store_does_not_empty_the_dump(tmp_path: Path) -> None:
+    file = tmp_path / "dump.jsonl"
+    file.write_text(good := json.dumps({"model": Person._meta.label_lower, "pk": 1, "fields": {}}) + "\n")
+    assert not Person.objects.exists()
+    for _ in range(2):
+        with pytest.raises(CommandError, match="never held objects"):
+            dump(Person._meta.label, output=str(file))
+    assert file.read_text() == good and list(tmp_path.glob(".dump*")) == []
+    Person.objects.create(name="a", email="a@example.org", age=3).delete()
+    dump(Person._meta.label, output=str(file))
+    assert file.read_text() == "", "objects that were deleted are no loss"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import os
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -11,6 +13,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.dump import dumped
+from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.models import storages
 from django_keyspace.management.output.files import writing
@@ -43,6 +46,8 @@ class Command(KeyspaceCommand):
             with self._writer(options["output"]) as write:
                 for storage in chosen:
                     total = storage._run(storage.number_of_records())
+                    if not total:
+                        _keep_only_copy(storage, options["output"])
                     with Progress(
                         self.stderr, "Wrote", storage.meta.label, total=total, quiet=options["verbosity"] < 1
                     ) as bar:
@@ -65,3 +70,17 @@ class Command(KeyspaceCommand):
             return
         with writing(output) as stream:
             yield stream.write
+
+
+def _keep_only_copy(storage: Storage, output: str) -> None:
+    """Refuse to replace a dump that has objects of a model which the store has never held, since that store is a new one."""
+    definition, _ = storage._run(storage.schema.read())
+    if any(definition) or output == "-" or not os.path.isfile(output):
+        return
+    head = json.dumps({"model": storage.meta.label_lower}, ensure_ascii=False).removesuffix("}").encode()
+    with open(output, "rb") as earlier:
+        if any(line.startswith(head) for line in earlier):
+            raise CommandError(
+                f"The store has never held objects of {storage.meta.label}, but {output} has some, so that file was kept. "
+                "Check LOCATION and the volume, or load the file. If the loss is intended, delete it."
+            )
