@@ -48,7 +48,7 @@ class Top:
         figures: the store's statistics.
         groups: by database and prefix: keys, bytes, the largest record, reads, writes and misses a second; most bytes first.
         keys: the keys with most calls, with reads, writes and misses a second.
-        silent: sentences about the nodes that did not report.
+        silent: sentences about the nodes that did not report, or not in full.
     """
 
     figures: dict[str, Any]
@@ -118,6 +118,11 @@ def measure_top(target: Target, window_ms: int) -> Top:
     """
     if target.nodes is not None:
         reports, silent = ask_reports(target.nodes, "keys", window_ms)
+        silent += [
+            f"{name} runs an older release, which counts no misses."
+            for name, (first, *rows) in reports.items()
+            if any("misses" not in row for row in (*first["contents"], *rows))
+        ]
         return _merge(target.engine.execute("status"), list(reports.values()), window_ms, silent)
     if target.store is None:
         return Top({})

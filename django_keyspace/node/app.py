@@ -202,8 +202,9 @@ async def _listen_for_redis(server: Server) -> list[tuple[str, str]]:
         )
     factory = redis_factory(server, asyncio.get_running_loop(), evictable=config.redis_evictable)
     address = await server.listen_for(factory, config.redis, "--redis")
-    keys = "evicted from a full store, unless --redis-evictable is false" if config.redis_evictable else "never evicted"
-    return [("redis", f"{'rediss' if config.tls_cert else 'redis'}://{address}/0"), ("redis keys", keys)]
+    if config.redis_evictable:
+        logger.info("A full store evicts the keys of Redis clients. To keep them, use --redis-evictable false.")
+    return [("redis", f"{'rediss' if config.tls_cert else 'redis'}://{address}/0")]
 
 
 async def _finishes_before(work: Coroutine[object, object, None], event: asyncio.Event) -> bool:

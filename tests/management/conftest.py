@@ -54,6 +54,7 @@ class Ran:
     out: str
     error: str | None
     code: int
+    err: str
 
     @property
     def json(self) -> Any:
@@ -62,14 +63,14 @@ class Ran:
 
 
 def run(name: str, *arguments: object, **options: Any) -> Ran:
-    out = io.StringIO()
+    out, err = io.StringIO(), io.StringIO()
     try:
-        call_command(name, *map(str, arguments), stdout=out, stderr=io.StringIO(), no_color=True, **options)
+        call_command(name, *map(str, arguments), stdout=out, stderr=err, no_color=True, **options)
     except CommandError as error:
-        return Ran(out.getvalue(), str(error), error.returncode)
+        return Ran(out.getvalue(), str(error), error.returncode, err.getvalue())
     except SystemExit as end:
-        return Ran(out.getvalue(), None, int(end.code or 0))
-    return Ran(out.getvalue(), None, 0)
+        return Ran(out.getvalue(), None, int(end.code or 0), err.getvalue())
+    return Ran(out.getvalue(), None, 0, err.getvalue())
 
 
 @pytest.fixture(scope="session")

@@ -224,9 +224,11 @@ def test_a_second_import_says_what_it_replaces(site: Site) -> None:
 def test_an_import_from_a_folder_says_what_it_replaces(settings: Any, tmp_path: Path) -> None:
     settings.CACHES = {name: alias_at(tmp_path / name) for name in ("default", "old")}
     caches["old"].set_many({"invoice": 5, "order": 1})
-    assert "Replaced" not in run("keyspace_import", tmp_path / "old").out
+    first = run("keyspace_import", tmp_path / "old")
     cache.delete("order")
-    assert run("keyspace_import", tmp_path / "old").out.splitlines()[-1].startswith("Replaced 1 record that")
+    second = run("keyspace_import", tmp_path / "old")
+    assert "Replaced" not in first.err and second.err.splitlines()[-1].startswith("Replaced 1 record that")
+    assert second.out == first.out
 
 
 def test_changed_types_are_counted(site: Site) -> None:

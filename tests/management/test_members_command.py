@@ -53,6 +53,16 @@ def test_list(cluster: FakeCluster) -> None:
     ]
 
 
+def test_create_fails_if_the_node_does_not_lead(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def found(*arguments: Any, **options: Any) -> None:
+        cluster.statuses["n1"] = status("n1", "candidate", leader=None, leader_address=None, members=[member("n1")])
+
+    cluster.statuses = {"n1": alone()}
+    monkeypatch.setattr(keyspace_members, "ask_node", found)
+    out, _, error = run("create", location=address_of("n1"))
+    assert out == "" and "n1 was converted, but does not lead" in (error or "")
+
+
 def test_list_as_json(cluster: FakeCluster) -> None:
     out, _, _ = run("list", "--json")
     assert json.loads(out) == {"cluster": "c1", "leader": "n1", "members": cluster.members()}

@@ -14,12 +14,14 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.management import top
 from django_keyspace.management.commands.keyspace_top import lines_of
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.top import measure_top
 from django_keyspace.node.server.monitoring.reports import count_keys
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store.stats import call_counts, slow_calls
+from django_keyspace.testing import RunningNode
 from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import HOSTILE
 
@@ -108,6 +110,16 @@ def test_misses_by_prefix(place: Place, consistency: str, settings: Any) -> None
     assert missing == {":1:search:": 0, ":1:cart:": 0, ":1:offer:": 1} and len(found.missing) == 3
     assert any(group["reads_per_s"] for group in found.largest if group["prefix"] == ":1:news:")
     assert any(line.split()[1:3] == [":1:search:", "0"] for line in lines_of(found, 3))
+
+
+def test_silent_and_older_nodes_are_named(one_node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    [new] = call_counts.report([], {(0, b"news:1"): [4, 0, 1]})[0]["contents"]
+    old = {name: value for name, value in new.items() if name != "misses"}
+    reports = {"n1": [{"contents": [new]}], "n2": [{"contents": [old]}]}
+    monkeypatch.setattr(top, "ask_reports", lambda *arguments: (reports, ["n3: No node answers."]))
+    ran = run("keyspace_top", "--location", one_node.location, "--seconds", 1, "--json")
+    assert [(row["reads_per_s"], row["misses_per_s"]) for row in ran.json["prefixes"]] == [(8, None)]
+    assert ran.err.splitlines() == ["! n3: No node answers.", "! n2 runs an older release, which counts no misses."]
 
 
 def test_keys_beyond_the_limit_count_for_their_prefix(monkeypatch: pytest.MonkeyPatch) -> None:

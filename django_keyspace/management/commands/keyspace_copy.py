@@ -90,7 +90,9 @@ class Command(KeyspaceCommand):
             self.stdout.write(
                 f"{counted(number, 'record')} copied from {source.name} to {target.name}{plan.renumbering}."
             )
-            self.write_warnings([*warnings, replaced_sentence(copy.replaced)] if copy.replaced else warnings)
+            self.write_warnings(warnings)
+        if copy.replaced:  # scripts read the count from the standard output
+            self.stderr.write(replaced_sentence(copy.replaced), self.style.WARNING)
 
 
 def _target(name: str, options: Options, *, makes_folder: bool = False) -> Target:
