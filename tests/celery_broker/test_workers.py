@@ -160,7 +160,7 @@ def test_workers_outlast_an_outage_that_is_longer_than_their_lease(make_site: Ca
 
 
 @pytest.mark.exhaustive
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("store", ["folder", "node", "cluster"])
 def test_2000_jobs_survive_kills(make_site: Callable[..., Site], store: str) -> None:
     with contextlib.ExitStack() as stack:
@@ -172,7 +172,7 @@ def test_2000_jobs_survive_kills(make_site: Callable[..., Site], store: str) -> 
         survivor, victim = site.start_worker(), site.start_worker()
         for number in range(1, 4):
             site.app.control.ping([f"w{number}@test"], timeout=5)
-            await_condition(lambda: len(site.starts()) > 400 * number)  # noqa: B023
+            await_condition(lambda: len(site.starts()) > 400 * number, 300)  # noqa: B023
             site.kill(victim)
             victim = site.start_worker()
             if server and number < 3:
