@@ -39,7 +39,7 @@ from django.utils.safestring import SafeString
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.signatures import signature_of
 from django_keyspace.backend.primary_keys import loaded_key
-from django_keyspace.exceptions import InvalidArgument, NotSupported
+from django_keyspace.exceptions import InvalidArgument, KeyTooLong, NotSupported
 
 if TYPE_CHECKING:
     from django_keyspace.backend.cache import KeyspaceCache
@@ -55,6 +55,7 @@ _ZONED: Final = frozenset({datetime, time})
 _ZONES: Final = frozenset({type(None), timezone, ZoneInfo})
 _MISSING: Final = object()
 _CLASSES_MARK: Final = "~"
+_CLASSES_DIGEST_BYTES: Final = 8
 _CLASS_NOTE: Final = re.compile("\0.*?\0")
 """Follows the value of a member of choices in an argument's text. No ``repr`` contains this character."""
 
@@ -124,14 +125,16 @@ class Memoize:
         cache = caches[self._alias] if self._alias in caches.settings else DummyCache("", {})
         return cast("KeyspaceCache", cache) if hasattr(cache, "aprune") else _ForeignCache(cache, self._foreign_keys)
 
-    def _can_list(self) -> bool:
-        """Return False if the alias cannot find keys by a prefix, because of its ``KEY_FUNCTION``."""
-        if not isinstance(cache := self._cache(), _ForeignCache):
-            try:
-                cache._prefix_key("", self._version)
-            except NotSupported:
-                return False
-        return True
+    def _can_list(self, plain: str) -> bool:
+        """Return True if the keys for a call's equal members keep their prefix. A ``KEY_FUNCTION`` may hash or extend them."""
+        if isinstance(cache := self._cache(), _ForeignCache):
+            return True
+        prefix, digest = plain + _CLASSES_MARK, "00" * _CLASSES_DIGEST_BYTES
+        try:
+            stored_prefix = cache._prefix_key(prefix, self._version)
+            return cache._key(prefix + digest, self._version).startswith(stored_prefix)
+        except (NotSupported, KeyTooLong):
+            return False
 
     def __call__(self, function: Callable[P, R_co]) -> Memoized[P, R_co]:
         """Decorate a function.
@@ -157,13 +160,13 @@ class Memoize:
         def invalidate(*args: Any, **kwargs: Any) -> bool:
             keys.check_receiver(args, kwargs)
             plain, own = keys.both(args, kwargs)
-            others = self._can_list() and cache().prune(plain + _CLASSES_MARK, version)
+            others = self._can_list(plain) and cache().prune(plain + _CLASSES_MARK, version)
             return any([cache().delete(key, version) for key in {plain, own}] + [others])
 
         async def ainvalidate(*args: Any, **kwargs: Any) -> bool:
             keys.check_receiver(args, kwargs)
             plain, own = keys.both(args, kwargs)
-            others = self._can_list() and await cache().aprune(plain + _CLASSES_MARK, version)
+            others = self._can_list(plain) and await cache().aprune(plain + _CLASSES_MARK, version)
             return any([await cache().adelete(key, version) for key in {plain, own}] + [others])
 
         def cache_key(*args: Any, **kwargs: Any) -> str:
@@ -221,7 +224,7 @@ class _Keys:
     """
 
     def __init__(
-        self, function: Callable[..., Any], stem: str, key: Callable[..., Any] | None, can_list: Callable[[], bool]
+        self, function: Callable[..., Any], stem: str, key: Callable[..., Any] | None, can_list: Callable[[str], bool]
     ) -> None:
         self._function, self._stem, self._key, self._can_list = function, stem, key, can_list
         self._signature = signature_of(function)
@@ -236,9 +239,10 @@ class _Keys:
         """Return the key of a call with plain values instead of members of choices, and the call's own key."""
         text = self._text(args, kwargs)
         plain = legible_key(self._stem, _without_classes(text))
-        if "\0" not in text or not self._can_list():
+        if "\0" not in text or not self._can_list(plain):
             return plain, plain
-        return plain, plain + _CLASSES_MARK + blake2b(text.encode(errors="surrogatepass"), digest_size=8).hexdigest()
+        digest = blake2b(text.encode(errors="surrogatepass"), digest_size=_CLASSES_DIGEST_BYTES)
+        return plain, plain + _CLASSES_MARK + digest.hexdigest()
 
     def _text(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         if self._key is not None:
@@ -260,23 +264,26 @@ class _Keys:
             self._signature.bind(None, *args, **kwargs)
         except TypeError:  # there is no room for another receiver
             return
-        if not self._may_be_receiver(args[0], path):
+        if not self._may_be_receiver(args[0], path, name):
             raise InvalidArgument(
                 f"{path[-1]}.{name} is a method, but {shown(args[0], 80)} was passed as {self._first}. Its helpers are not "
                 f"bound to an object, so pass that first: {path[-1]}.{name}.invalidate({self._first}, ...)."
             )
 
-    def _may_be_receiver(self, value: object, path: list[str]) -> bool:
+    def _may_be_receiver(self, value: object, path: list[str], name: str) -> bool:
         if self._key is not None and (value is None or type(value) not in _PLAIN):
             return True  # key= may ignore the receiver, or accept a stand-in
-        cls = value if isinstance(value, type) and self._first == "cls" else value.__class__
-        if self._owner in map(_full_name, cls.__mro__):
+        classes = value.__class__.__mro__ + (value.__mro__ if isinstance(value, type) else ())
+        if self._owner in map(_full_name, classes):
             return True
-        # A proxy's objects have the keys of the concrete model's, and members those of their values.
         owner: object = sys.modules.get(self._function.__module__)
-        for name in path:
-            owner = getattr(owner, name, None)
-        return isinstance(owner, type) and cls in owner.__mro__
+        for part in path:
+            owner = getattr(owner, part, None)
+        if not isinstance(owner, type):
+            return False
+        # A proxy's objects have the keys of the concrete model's, and members those of their values.
+        cls = value if isinstance(value, type) else value.__class__
+        return cls in owner.__mro__ or isinstance(vars(owner).get(name), staticmethod)
 
 
 class _ForeignCache:

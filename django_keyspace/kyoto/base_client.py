@@ -23,6 +23,7 @@ from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.kyoto.locations import resolve_target
 from django_keyspace.kyoto.serializers import TEXTUAL_TYPES, Secret, make_serializer, not_text, stored_form
 from django_keyspace.operations import KEEP, Call, Expire, Value, ops
+from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import R, Steppable, Steps
@@ -296,13 +297,18 @@ class Client(Steppable):
             serializer.encode_many(data.values()) if encode_values else map(serializer.encode_stored, data.values())
         )
         pairs = list(zip(encode_keys(list(data)), values, strict=True))
-        for some in chunks(pairs):
-            self._run_write("set_many", database, some, expire)
+        with PartialWrite("Records stored") as progress:
+            for some in chunks(pairs):
+                self._run_write("set_many", database, some, expire)
+                progress.done += len(some)
         return len(pairs)
 
     def _remove_bulk(self, database: int, keys: Iterable[Any]) -> int:
         full = encode_keys([key for key in keys if key not in ("", b"")])
-        return sum(self._run_write("delete_many", database, some) for some in chunks(full))
+        with PartialWrite("Records removed") as progress:
+            for some in chunks(full):
+                progress.done += self._run_write("delete_many", database, some)
+        return progress.done
 
     def _clear(self, database: int) -> bool:
         self._run_write("clear", database, True)

@@ -146,8 +146,10 @@ def test_each_class_of_choices_has_its_own_result(wrap: Any, options: dict[str, 
     assert [*map(function, equals), function(wrap(Rank.HIGH)), function.invalidate_all()] == [5, 6, 7, 4, 4]
 
 
-def test_a_value_invalidates_its_member_if_keys_cannot_be_listed(settings: Any) -> None:
-    settings.CACHES = {"default": settings.CACHES["default"] | {"KEY_FUNCTION": lambda key, prefix, version: key[::-1]}}
+@pytest.mark.parametrize("options", [{}, {"reverse_key_function": lambda key: key[::-1]}])
+def test_a_value_invalidates_its_member_if_keys_lose_their_prefix(settings: Any, options: dict[str, Any]) -> None:
+    reversing = {"KEY_FUNCTION": lambda key, prefix, version: key[::-1], "OPTIONS": options}
+    settings.CACHES = {"default": settings.CACHES["default"] | reversing}
     function = counter()
     assert [function(Rank.LOW), function.invalidate(1), function(Rank.LOW)] == [1, True, 2]
 
@@ -170,6 +172,23 @@ def test_a_helper_of_a_method_refuses_an_argument_in_the_place_of_self() -> None
                 helper(2024)
         for receiver in receivers:
             assert method(2024) == 2024 and method.invalidate(receiver, 2024)
+
+
+class Styled(type):
+    @cache.memoize()
+    def title(cls, size: int = 1) -> int:
+        return size
+
+    @staticmethod
+    @cache.memoize()
+    def badge(cls: str, size: int = 1) -> str:  # noqa: PLW0211
+        return cls * size
+
+
+def test_a_helper_accepts_other_meanings_of_cls() -> None:
+    button = Styled("Button", (), {})
+    assert button.title() == 1 and Styled.title.invalidate(button)
+    assert Styled.badge("btn") == "btn" and Styled.badge.invalidate("btn")
 
 
 def test_arguments_that_a_function_can_tell_apart_keep_their_own_keys() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.request_splitting import PART_BYTES, in_parts
-from django_keyspace.exceptions import InvalidArgument, KeyTooLong, NoConnection, UnknownOutcome, ValueTooLarge
+from django_keyspace.exceptions import InvalidArgument, KeyTooLong, NoConnection, NoSpace, UnknownOutcome, ValueTooLarge
 from django_keyspace.operations import BATCH_OPERATIONS_MAX
 from django_keyspace.protocol.frames import PROTOCOL_VERSION, NodeHello
 from django_keyspace.testing import running_node
@@ -94,6 +94,26 @@ def test_node_fails_between_two_parts() -> None:
     steps.send(len(first))
     with pytest.raises(UnknownOutcome, match=f"{len(first)} of {len(pairs)} items of 'set_many' were processed"):
         steps.throw(NoConnection("gone"))
+
+
+def test_a_full_store_between_parts_counts_the_items() -> None:
+    pairs = [(b"%d" % number, (1, 0, bytes(VALUE_BYTES_MAX))) for number in range(10)]
+    steps = in_parts(("set_many", 0, pairs, None), ValueTooLarge("too large"), HELLO)
+    next(steps)
+    steps.send(3)
+    with pytest.raises(NoSpace, match=r"^Full\. Items of 'set_many' processed before this error: 3\.$"):
+        steps.throw(NoSpace("Full. Nothing was written."))
+
+
+def test_a_refused_part_of_a_batch_counts_the_other_parts() -> None:
+    pairs = [(b"%d" % number, (1, 0, bytes(VALUE_BYTES_MAX))) for number in range(10)]
+    steps = in_parts(("batch", [("set_many", 0, pairs, None)]), ValueTooLarge("too large"), HELLO)
+    next(steps)
+    for _ in range(3):
+        steps.send([("ok", 3)])
+    with pytest.raises(StopIteration) as stop:
+        steps.send([(NoSpace.code, "Full. Nothing was written.")])
+    assert stop.value.value == [(NoSpace.code, "Full. The call was split into 4 parts, of which 3 succeeded.")]
 
 
 @pytest.mark.slow

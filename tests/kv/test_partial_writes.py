@@ -33,7 +33,7 @@ class AmountField(f.IntegerField):
 
 class Title(DeferredAttribute):
     def __set__(self, obj: Any, value: str) -> None:
-        vars(obj).update(title=value, slug=value.lower())
+        vars(obj).update(title=value.strip(), slug=value.lower())
 
 
 class TitleField(f.TextField):
@@ -93,5 +93,5 @@ def test_update_refuses_a_value_whose_second_field_would_stay_behind() -> None:
             update(amount=(5, "USD"))
     assert [each.amount for each in Offer.objects.all()] == [(1, "USD"), (2, "EUR")]
     assert offer.update(amount=(3, "EUR")).amount == (3, "EUR") and offer.update(amount=4).amount == (4, "EUR")
-    Offer.objects.update(amount=(5, "USD"), currency="USD", title="New")  # as in a table, the slug stays
-    assert list(Offer.objects.values_list("amount", "currency", "title", "slug")) == [(5, "USD", "New", "")] * 2
+    Offer.objects.update(amount=(5, "USD"), currency="USD", title="New ")  # as in a table, the slug stays
+    assert list(Offer.objects.values_list("amount", "currency", "title", "slug")) == [(5, "USD", "New ", "")] * 2

@@ -286,3 +286,22 @@ def test_models_are_out_of_reach(db: KyotoTycoon) -> None:
     for number in (1024, 1025):
         with pytest.raises(ProtocolError):
             db.get("k", number)
+
+
+@pytest.mark.parametrize(("method", "items"), [("set_bulk", "stored"), ("remove_bulk", "removed")])
+def test_an_error_between_the_parts_of_a_bulk_call_counts_the_records(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, method: str, items: str
+) -> None:
+    client, data = KyotoTycoon(store_folder), {"a": "1", "b": "2", "c": "3"}
+    client.set_bulk(data)
+    write = client._write
+
+    def fill_up(name: str, database: int, some: list[Any], *rest: Any) -> Any:
+        if len(some) == 1:
+            raise exceptions.NoSpace("Full. Nothing was written.")
+        return write(name, database, some, *rest)
+
+    monkeypatch.setattr(client, "_write", fill_up)
+    monkeypatch.setattr("django_keyspace.kyoto.base_client.chunks", lambda every: (every[:2], every[2:]))
+    with pytest.raises(KyotoTycoonError, match=rf"^Full\. Records {items} before this error: 2\.$"):
+        getattr(client, method)(data)

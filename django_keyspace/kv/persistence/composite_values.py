@@ -37,13 +37,19 @@ def whole_value(model: Any, plan: FieldPlan, value: object, named: Collection[st
 
 
 def _fields_with_parts(model: Any, plan: FieldPlan, value: object, data: Data) -> set[str]:
-    """Return the other fields that assigning a value changes, if the field reads as another value without that."""
+    """Return the other fields that assigning a value changes, if the field reads as another value without those changes."""
     old = {each.attname: each.loaded(data[name]) for name, each in model._meta.plans.items()}
-    assigned, updated = model.__new__(model), model.__new__(model)
-    vars(assigned).update(old, _state=ModelState())
+    assigned = _object_with(model, old)
     setattr(assigned, plan.attname, value)
-    others = {name for name in old.keys() - {plan.attname} if vars(assigned).get(name) != old[name]}
+    others = {name: new for name in old.keys() - {plan.attname} if (new := vars(assigned).get(name)) != old[name]}
     if not others:
-        return others
-    vars(updated).update(old | {plan.attname: plan.loaded(plan.stored(value))}, _state=ModelState())
-    return others if getattr(updated, plan.attname) != getattr(assigned, plan.attname) else set()
+        return set()
+    updated = old | {plan.attname: plan.loaded(plan.stored(value))}
+    alone, whole = (getattr(_object_with(model, each), plan.attname) for each in (updated, updated | others))
+    return set(others) if alone != whole else set()
+
+
+def _object_with(model: Any, values: dict[str, object]) -> Any:
+    obj = model.__new__(model)
+    vars(obj).update(values, _state=ModelState())
+    return obj
