@@ -136,6 +136,22 @@ class Memoize:
         except (NotSupported, KeyTooLong):
             return False
 
+    def _prune_members(self, plain: str) -> int:
+        """Delete the results for a call's equal members. There are usually none, and then this only reads.
+
+        It bypasses ``prune``, since a subclass's override may not take ``atomic``.
+        """
+        cache, prefix = self._cache(), plain + _CLASSES_MARK
+        if isinstance(cache, _ForeignCache):
+            return cache.prune(prefix, self._version)
+        return cache._run(cache._prune(prefix, self._version, atomic=False)) if self._can_list(plain) else 0
+
+    async def _aprune_members(self, plain: str) -> int:
+        cache, prefix = self._cache(), plain + _CLASSES_MARK
+        if isinstance(cache, _ForeignCache):
+            return await cache.aprune(prefix, self._version)
+        return await cache._arun(cache._prune(prefix, self._version, atomic=False)) if self._can_list(plain) else 0
+
     def __call__(self, function: Callable[P, R_co]) -> Memoized[P, R_co]:
         """Decorate a function.
 
@@ -160,14 +176,13 @@ class Memoize:
         def invalidate(*args: Any, **kwargs: Any) -> bool:
             keys.check_receiver(args, kwargs)
             plain, own = keys.both(args, kwargs)
-            others = self._can_list(plain) and cache().prune(plain + _CLASSES_MARK, version)
-            return any([cache().delete(key, version) for key in {plain, own}] + [others])
+            return any([*[cache().delete(key, version) for key in {plain, own}], self._prune_members(plain)])
 
         async def ainvalidate(*args: Any, **kwargs: Any) -> bool:
             keys.check_receiver(args, kwargs)
             plain, own = keys.both(args, kwargs)
-            others = self._can_list(plain) and await cache().aprune(plain + _CLASSES_MARK, version)
-            return any([await cache().adelete(key, version) for key in {plain, own}] + [others])
+            deleted = [await cache().adelete(key, version) for key in {plain, own}]
+            return any([*deleted, await self._aprune_members(plain)])
 
         def cache_key(*args: Any, **kwargs: Any) -> str:
             keys.check_receiver(args, kwargs)

@@ -441,8 +441,8 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
             yield from named_keys(call) or ()
         case "prune", database, prefix:
             yield "delete_range", database, prefix, None, None
-        case "delete_range", database, prefix, matches, _:
-            yield "delete_range", database, prefix, matches, None
+        case "delete_range", database, prefix, matches, atomic:
+            yield "delete_range", database, prefix, matches, False if atomic is False else None
         case "clear", database, _:
             yield "clear", database, False
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, PAGE_ROWS_MAX, Call, ops
+from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, PAGE_ROWS_MAX, Call, ops, safe_read
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps
 
@@ -140,6 +140,7 @@ def delete_range(
     scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
     with PartialWrite("Keys deleted") as progress:
         for call in scan:
-            if keys := list(filter(matches, scan.take((yield call)))):
+            page = (yield safe_read(call))[0]  # a stale listing would spare the newest keys
+            if keys := list(filter(matches, scan.take(page))):
                 progress.done += yield from ops.delete_many(database, keys)
     return progress.done

@@ -174,6 +174,15 @@ def test_a_helper_of_a_method_refuses_an_argument_in_the_place_of_self() -> None
             assert method(2024) == 2024 and method.invalidate(receiver, 2024)
 
 
+def test_invalidate_deletes_first_and_writes_no_more_without_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    function, sent = counter(), []
+    function(1)
+    send = cache._send_operation
+    monkeypatch.setattr(cache, "_send_operation", lambda *call: sent.append(call[:2]) or send(*call))
+    assert function.invalidate(1)
+    assert sent == [("delete", 0), ("at", "safe")]
+
+
 class Styled(type):
     @cache.memoize()
     def title(cls, size: int = 1) -> int:

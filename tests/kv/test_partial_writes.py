@@ -79,7 +79,7 @@ def test_an_error_between_blocks_counts_the_objects(call: str, blocks: int, monk
 def test_an_error_between_slices_counts_the_keys() -> None:
     steps = delete_range(0, b"k", None, False)
     next(steps)
-    steps.send(([b"k"] * SLICE_KEYS, True))
+    steps.send((([b"k"] * SLICE_KEYS, True), 1, 0, None))
     steps.send(SLICE_KEYS)
     with pytest.raises(NoSpace, match=r"full\. Raise max_bytes\. Keys deleted before this error: 1,000\.$"):
         steps.throw(NoSpace(FULL))
