@@ -6,7 +6,6 @@ Only an :class:`EffectRunner` accepts effects. The steps of cache methods yield 
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -15,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 
+from django_keyspace._utils.sleeping import asleep
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations import Value
 from django_keyspace.operations.steps import Steppable, Steps
@@ -29,10 +29,7 @@ class Sleep(NamedTuple):
         time.sleep(self.seconds)
 
     async def aperform(self) -> None:
-        if inspect.isbuiltin(time.monotonic):
-            await asyncio.sleep(self.seconds)
-        else:  # a test has replaced the clock, so the loop's timers may never fire
-            await asyncio.to_thread(time.sleep, self.seconds)
+        await asleep(self.seconds)
 
 
 class Compute(NamedTuple):

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Any
 
+from django_keyspace._utils.sleeping import asleep
 from django_keyspace.client.async_connection import LoopConnection, connected_socket
 from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.errors import connection_broke, socket_errors, time_is_over
@@ -30,7 +31,7 @@ async def acarry_out(steps: Steps, ask: Callable[[Ask], Awaitable[Answer | Failu
         intent = next(steps)
         while True:
             if isinstance(intent, Pause):
-                await asyncio.sleep(intent.seconds)
+                await asleep(intent.seconds)
                 outcome = None
             else:
                 outcome = await ask(intent)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import socket
 import sys
 import threading
 import time
@@ -327,6 +328,16 @@ def test_waiting_ends_under_frozen_time(local: KeyspaceCache, monkeypatch: pytes
     monkeypatch.setattr("django_keyspace.backend.locks.monotonic", lambda: now_s)
     with local.lock("job"):
         assert not local.lock("job", wait=0.01).acquire() and not local.lock("job", wait=0.01, sleep=0).acquire()
+
+
+def test_async_retries_end_under_frozen_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        down = KeyspaceCache(f"keyspace://127.0.0.1:{refusing.getsockname()[1]}", {"OPTIONS": {"timeout_ms": 200}})
+        now_s = time.monotonic()
+        monkeypatch.setattr(time, "monotonic", lambda: now_s)
+        with pytest.raises(NoConnection):
+            asyncio.run(down.aget("k"))
 
 
 def test_a_record_that_cannot_be_read_is_replaced(store_folder: Path, local: KeyspaceCache) -> None:
