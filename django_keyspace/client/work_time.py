@@ -16,16 +16,25 @@ _BYTES_PER_S: Final = 5_000_000
 _BULK: Final = COMBINING | {"clear", "clear_expiries", "prune"}
 """Writes whose time depends on what is stored, however small the request is."""
 _BULK_S: Final = 2.0
+"""Added once per call. Most such writes are quick, and a few of them must leave time for another attempt."""
 _SAMPLES: Final = 16
 
 
-def work_s(part: object) -> float:
-    """Return the seconds that a call, or a part of its arguments, adds to an attempt. A long list is only sampled."""
+def work_s(call: object) -> float:
+    """Return the seconds that a call adds to an attempt."""
+    words: set[str] = set()
+    size_s = _size_s(call, words)
+    return size_s if _BULK.isdisjoint(words) else size_s + _BULK_S
+
+
+def _size_s(part: object, words: set[str]) -> float:
+    """Return the seconds for the size of a part of a call, and collect its words. A long list is only sampled."""
     if isinstance(part, str):
-        return _BULK_S if part in _BULK else _WORD_S
+        words.add(part)
+        return _WORD_S
     if isinstance(part, bytes):
         return _ITEM_S + len(part) / _BYTES_PER_S
-    if isinstance(part, list | tuple) and part:
+    if isinstance(part, (list, tuple)) and part:
         sample = part[:: len(part) // _SAMPLES + 1]
-        return sum(map(work_s, sample)) * len(part) / len(sample)
+        return sum([_size_s(item, words) for item in sample]) * len(part) / len(sample)
     return _ITEM_S

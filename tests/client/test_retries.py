@@ -579,3 +579,10 @@ def test_a_small_call_soon_leaves_a_frozen_leader(call: tuple[Any, ...]) -> None
     world = World().know()
     ask = Route(world.cluster, Request(world.sessions, call[0], call[1:]), START_S, 5_000).first()
     assert ask is not None and ask.until_s < START_S + 1.3
+
+
+@pytest.mark.parametrize("calls", [[SLOW_CALLS["union"]] * 3, [SLOW_CALLS["prune"], *[PUSH] * 100]])
+def test_a_short_pipeline_with_bulk_writes_has_time_left_for_the_next_leader(calls: list[Any]) -> None:
+    world = World().know()
+    ask = Route(world.cluster, Request(world.sessions, "atomic", ([], calls)), START_S, 5_000).first()
+    assert ask is not None and START_S + 3 < ask.until_s < START_S + 3.3
