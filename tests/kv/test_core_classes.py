@@ -92,8 +92,8 @@ def test_invalid_classes_are_refused(attributes: dict[str, Any], words: str) -> 
 
 
 def test_the_page_has_every_option_of_meta() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "models.md").read_text(encoding="utf-8")
-    table = page.partition("### Meta")[2].partition("###")[0]
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "model-rules.md").read_text(encoding="utf-8")
+    table = page.partition("## Meta")[2].partition("##")[0]
     told = {
         name
         for row in table.splitlines()

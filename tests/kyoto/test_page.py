@@ -31,5 +31,5 @@ def test_serializers_and_commands_are_those_of_the_code() -> None:
     text = read(PAGE)
     constants = {codes(row[0])[0] for row in table_rows(text, "Constant")}
     assert constants == {name for name in kyoto.__all__ if name.startswith("KT_")}
-    commands = {code for row in table_rows(text, "Command") for code in codes(row[0])}
+    commands = {code for row in table_rows(read("docs/reference/ports.md"), "Command") for code in codes(row[0])}
     assert commands == set(COMMANDS)
