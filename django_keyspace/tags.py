@@ -41,8 +41,15 @@ computations.note_use()
 class computation:
     """Marks where a computation starts, for tasks and commands: ``with tags.computation():``, or ``async with``.
 
-    A tagged value is not stored if one of its tags was invalidated since the start of the outermost computation. In a task
-    that has outlived its request, this block starts anew.
+    Read your data inside the block. A tagged value is not stored if one of its tags was invalidated after the block began,
+    because the value may be outdated. If blocks are nested, the outermost one counts, unless it has already ended.
+
+    Example:
+        from django_keyspace import tags
+
+        with tags.computation():
+            cache.set("price", 3, tags=["prices"])
+        cache.get("price")  # -> 3
     """
 
     def __enter__(self) -> Self:
@@ -102,7 +109,12 @@ class _Request(computation):
 
 
 class TagMiddleware:
-    """Makes each request a computation, so that ``cache_page`` and ``{% cache %}`` get tags. Put it first in ``MIDDLEWARE``."""
+    """Makes each request a computation, so that ``cache_page`` and ``{% cache %}`` get tags. Put it first in ``MIDDLEWARE``.
+
+    It costs one small read per request and store. To save a round trip to a node, each worker skips that read for paths
+    that it has served without tags. While the node is down, it also skips it for new paths. If such a path does use tags,
+    it renders normally, and its tagged values are cached from the next request on.
+    """
 
     sync_capable = True
     async_capable = True
@@ -141,6 +153,13 @@ def invalidate(*tags: object) -> bool:
 
     Raises:
         KeyspaceError: an alias has failed. The others were invalidated, and after an outage this process keeps retrying.
+
+    Example:
+        from django_keyspace import tags
+
+        cache.set("offer", "3 pears", tags=["prices"])
+        tags.invalidate("prices")  # -> True
+        cache.get("offer")  # -> None
     """
     names = names_of(tags)
     computations.defer_until_commit(names, transactions.open_transactions(), _invalidate_or_log)
@@ -164,6 +183,9 @@ def track(*models_or_app_labels: object, exclude: object = ()) -> None:
             invalidates nothing.
     Raises:
         InvalidArgument: a name is unknown, or the models are not loaded yet.
+
+    Example:
+        tags.track("shop", exclude=["shop.Product.views"])
     """
     computations.note_use()
     _tracker.add(models_or_app_labels, exclude)
@@ -176,6 +198,10 @@ def register(model: ModelClass, /, *more: type) -> ModelClass:
 
     Raises:
         InvalidArgument: an argument is not a concrete model class.
+
+    Example:
+        tags.register(Product)
+        cache.get_or_set(f"price:{product.pk}", find_price, tags=[product])
     """
     models: list[type] = [model, *more]
     for each in models:

@@ -3,19 +3,11 @@
 from __future__ import annotations
 
 import re
-import sys
-from pathlib import Path
 from typing import Any
 
-import django
-from django.conf import settings
-from sphinx.ext.napoleon import Config, GoogleDocstring
+from docutils import nodes
 
 import django_keyspace
-
-sys.path.insert(0, str(Path(__file__).parent))
-settings.configure(INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", "django_keyspace"])
-django.setup()
 
 project = "django-keyspace"
 author = "django-keyspace contributors"
@@ -28,8 +20,6 @@ include_patterns = ["*.md", "docs/**.md", "benchmarks/README.md", "example_proje
 exclude_patterns = [".*", "**/dosdevices"]
 source_suffix = {".md": "markdown"}
 myst_heading_anchors = 4
-add_module_names = False
-toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = "django-keyspace"
@@ -60,18 +50,16 @@ def add_contents(app: Any, docname: str, source: list[str]) -> None:
         source[0] += f"\n```{{toctree}}\n:hidden:\n{caption}\n" + "\n".join(pages) + "\n```\n"
 
 
-def add_reference(app: Any, docname: str, source: list[str]) -> None:
-    """Generate the pages of the API reference."""
-    import api_reference
-
-    folder, _, name = docname.rpartition("/")
-    if folder == "docs/reference":
-        style = Config(napoleon_use_ivar=True, napoleon_use_rtype=False)
-        source[0] = api_reference.expanded(name, source[0], lambda text: str(GoogleDocstring(text, style)))
-        app.env.note_reread()  # the code may have changed although the page's file has not
+def mark_warnings(app: Any, tree: nodes.document) -> None:
+    """Show each quotation that begins with a bold "Warning:" as a warning."""
+    for quote in list(tree.findall(nodes.block_quote)):
+        label = quote.next_node(nodes.strong)
+        if label is not None and quote.astext().startswith("Warning:"):
+            label.parent.remove(label)
+            quote.replace_self(nodes.warning("", *quote.children))
 
 
 def setup(app: Any) -> None:
     """Called by Sphinx."""
     app.connect("source-read", add_contents)
-    app.connect("source-read", add_reference)
+    app.connect("doctree-read", mark_warnings)

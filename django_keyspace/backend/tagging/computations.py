@@ -170,12 +170,22 @@ def is_in_use() -> bool:
 
 
 def depends_on(*tags: object) -> None:
-    """Tag everything that is being computed for the cache: values, fragments and the page.
+    """Add tags to the page, fragments and ``get_or_set`` values whose code is running.
 
     Arguments:
         tags: text, saved model instances, model classes, or iterables of these.
     Raises:
         InvalidArgument: something is not a tag.
+
+    Example:
+        from django_keyspace import tags
+
+        def price():
+            tags.depends_on("prices")
+            return 3
+
+        cache.get_or_set("price", price)
+        cache.tags_of("price")  # -> ['prices']
     """
     note_use()
     add(dependency_names(tags))
