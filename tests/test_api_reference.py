@@ -1,34 +1,42 @@
-"""The generated API reference has every public method and command. ``scripts/docs`` checks that it builds."""
+"""The reference in docs/reference/ is current, has every public method and command, and its examples run."""
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import inspect
 import re
 from importlib import import_module
+from pathlib import Path
+from typing import Any
 
 import pytest
+from django.core.cache import cache
 from django.core.cache.backends.base import BaseCache
 from django.core.management import get_commands, load_command_class
 from django.core.management.base import BaseCommand
+from django.test import override_settings
 
 from django_keyspace import exceptions, keyspace, kv, kyoto
-from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, batch
+from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.locks import Lock
 from django_keyspace.node.cli import add_arguments
+from django_keyspace.status_codes import Status
 from docs import api_reference
-from tests.doc_pages import ROOT, codes, read
+from tests.doc_pages import blocks, codes, read, run_block
 
-OVERRIDABLE = {
-    "make_key",
-    "validate_key",
-    "make_and_validate_key",
-    "get_backend_timeout",
-}  # Django's; see docs/cache.md
+OVERRIDABLE = {"make_key", "validate_key", "make_and_validate_key", "get_backend_timeout"}  # see "Subclasses"
+RECOMMENDED = " ".join(api_reference.RECOMMENDED.values()).split()
+BORROWED = " ".join(api_reference.BORROWED.values()).split()
 
 
 def page(name: str) -> str:
-    return api_reference.expanded(name, read(f"docs/reference/{name}.md"))
+    return read(f"docs/reference/{name}.md")
+
+
+def described(path: str) -> str:
+    return api_reference.description(api_reference.entries()[path][1])
 
 
 @pytest.fixture(scope="module")
@@ -37,20 +45,27 @@ def text() -> str:
 
 
 @pytest.fixture(scope="module")
-def declared(text: str) -> list[str]:
-    """The full name of each object in the reference."""
-    found = re.findall(r"\.\. py:\w+:: ([\w.]+).*\n(?: +:(?!module).*\n)* +:module: django_keyspace\.(.+)", text)
-    return [f"{module}.{name}" for name, module in found]
+def declared() -> list[str]:
+    """The full name of each object in the reference, and of its async twin."""
+    entries = api_reference.entries()
+    return [*entries, *(".a".join(path.rsplit(".", 1)) for path, (_, entry) in entries.items() if entry.twin)]
 
 
-def test_every_file_is_generated() -> None:
-    files = {path.stem: path.read_text(encoding="utf-8") for path in (ROOT / "docs" / "reference").iterdir()}
-    assert set(files) == set(api_reference.PAGES)
-    assert all(map(api_reference.MARKER.search, files.values()))
+def test_generated_pages_say_so() -> None:
+    marked = {path.stem for path in api_reference.FOLDER.iterdir() if api_reference.MARKER in page(path.stem)}
+    assert marked == set(api_reference.PAGES)
 
 
-def test_nothing_is_declared_twice(declared: list[str]) -> None:
-    assert len(declared) == len(set(declared))
+@pytest.mark.parametrize("name", api_reference.PAGES)
+def test_the_page_is_current(name: str) -> None:
+    is_current = page(name) == api_reference.page_text(name)
+    assert is_current, f"docs/reference/{name}.md is stale. Run: python -m docs.api_reference"
+
+
+@pytest.mark.parametrize("name", api_reference.PAGES)
+def test_every_heading_has_its_own_anchor(name: str) -> None:
+    anchors = [re.sub(r"[^\w ]", "", heading.lower()) for heading in re.findall(r"(?m)^#+ (.+)", page(name))]
+    assert {anchor for anchor in anchors if anchors.count(anchor) > 1} == set()
 
 
 @pytest.mark.parametrize(
@@ -85,7 +100,7 @@ def test_models_list_their_methods_but_not_those_that_need_sql(declared: list[st
 
 
 def test_every_error_is_listed_with_its_code() -> None:
-    listed = re.findall(r"py:exception:: (\w+).+?Code: ``([\w-]+)``", page("errors"), flags=re.DOTALL)
+    listed = re.findall(r"\n## (\w+).+?Code: `([\w-]+)`", page("errors"), flags=re.DOTALL)
     errors = inspect.getmembers(
         exceptions, lambda cls: isinstance(cls, type) and issubclass(cls, exceptions.KeyspaceError)
     )
@@ -93,25 +108,88 @@ def test_every_error_is_listed_with_its_code() -> None:
 
 
 def test_every_entry_has_a_description() -> None:
-    entries = [part for parts in api_reference.PAGES.values() for part in parts() if not isinstance(part, str)]
-    entries += [member for each in entries for member in each.members]
-    assert [each.path for each in entries if not api_reference.description(each, str)] == []
+    assert [path for path in api_reference.entries() if not described(path)] == []
 
 
 def test_internals_are_not_shown(text: str) -> None:
-    assert re.findall(r"CacheCore|Steps\[|Statuses|of_batch|docs/[\w-]+\.md|:mod:", text) == []
+    assert re.findall(r"CacheCore|Steps\[|Statuses|of_batch|docs/[\w-]+\.md|:\w+:`|[^`]``[^`]|::\n", text) == []
 
 
 def test_fixtures_are_listed() -> None:
-    assert re.findall(r"^- `(\w+)`", page("testing"), flags=re.MULTILINE) == ["keyspace_caches", "keyspace_node"]
+    section = page("testing").partition("## Fixtures")[2]
+    assert re.findall(r"^- `(\w+)`", section, flags=re.MULTILINE) == ["keyspace_caches", "keyspace_node"]
 
 
 def test_methods_come_in_three_tiers() -> None:
-    django, additions, borrowed = (dict(methods) for _, methods in api_reference.tiers())
-    assert all(hasattr(BaseCache, name) for name in django)
-    assert not any(hasattr(BaseCache, name) for name in additions | borrowed)
-    assert {codes(preferred)[0] for preferred in borrowed.values()} <= {*django, *additions}
-    assert page("cache").count("Prefer :meth:") == len(borrowed)
+    django = api_reference.RECOMMENDED["Django's methods"].split()
+    assert [name for name in RECOMMENDED + BORROWED if hasattr(BaseCache, name)] == django
+    for name in BORROWED:
+        (preferred,) = re.findall(r"Prefer \[`(\w+)`", described(f"backend.KeyspaceCache.{name}"))
+        assert preferred in RECOMMENDED
+
+
+def test_twins_take_the_same_arguments() -> None:
+    methods = [
+        entry for path, (_, entry) in api_reference.entries().items() if path.startswith("backend.KeyspaceCache.")
+    ]
+    for method in filter(lambda method: method.twin, methods):
+        assert inspect.signature(method.twin).parameters == inspect.signature(method.value).parameters, method.path
+    without_twin = {name for name in RECOMMENDED + BORROWED if not hasattr(KeyspaceCache, f"a{name}")}
+    paragraph = read("docs/cache.md").partition("These methods have no async version")[2].partition("\n\n")[0]
+    assert without_twin == set(codes(paragraph)) - {"async with"}
+
+
+def test_statuses() -> None:
+    named = re.findall(r"`([A-Z_]+)`", described("backend.KeyspaceCache.last_status"))
+    assert named and set(named) <= set(Status.__members__)
+
+
+def test_what_blocks_refuse() -> None:
+    refused = {name for name in RECOMMENDED + BORROWED if hasattr(KeyspaceCache, f"a{name}")} - batch.METHODS
+    listings = {name for name in refused if re.search("list_|match_|keys|pattern", name)}
+    scripts, about_the_store = {"script", "load_script"}, {"status", "members", "report", "size", "close"}
+    sentence = described("backend.batch.Batch").partition("It refuses the others:")[2].partition(".")[0]
+    assert refused - listings - scripts - about_the_store == set(codes(sentence))
+
+
+def test_each_recommended_method_has_an_example() -> None:
+    collections = [name for name in api_reference.own_members(CollectionMethods) if name[0] != "a"]
+    for name in RECOMMENDED + collections:
+        (example,) = blocks(described(f"backend.KeyspaceCache.{name}"))
+        assert f"cache.{name}(" in example.text and "# -> " in example.text, name
+
+
+class ThroughTwins:
+    """The default cache, except that calling a method runs its async twin."""
+
+    def __init__(self, runner: asyncio.Runner) -> None:
+        self.runner = runner
+
+    def __getattr__(self, name: str) -> Any:
+        twin = getattr(cache, f"a{name}", None)
+        if twin is None:
+            return getattr(cache, name)
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            result = twin(*args, **kwargs)
+            return [item async for item in result] if inspect.isasyncgen(result) else await result
+
+        return lambda *args, **kwargs: self.runner.run(call(*args, **kwargs))
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+def test_examples(text: str, is_async: bool, store_folder: Path) -> None:
+    """Each example that promises a result runs on an empty cache."""
+    examples = [block.text for block in blocks(text) if "# -> " in block.text]
+    if is_async:  # a status belongs to the task that made the call
+        examples = [example for example in examples if "last_status" not in example]
+    assert len(examples) >= 90
+    alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(store_folder)}
+    with override_settings(CACHES={"default": alias}), asyncio.Runner() as runner:
+        for example in examples:
+            cache.clear()
+            namespace = {"__name__": "example", "cache": ThroughTwins(runner) if is_async else cache}
+            assert run_block(example, namespace, runner.get_loop()) == example.count("# -> "), example
 
 
 @pytest.mark.parametrize("cls", [KeyspaceCache, DjangoRedisCache, Lock, kv.Model, kv.QuerySet])
@@ -122,11 +200,8 @@ def test_methods_are_annotated_with_their_results_and_not_their_steps(cls: type)
 
 
 def test_twins_are_shown_together() -> None:
-    shown = re.search(
-        r"KeyspaceCache\.touch(\(.*)\n.*\n\n.*KeyspaceCache\.atouch(\(.*)\n +:no-.*\n +:async:", page("cache")
-    )
-    assert shown
-    assert shown[1] == shown[2] == "(key, timeout: Timeout = DEFAULT_TIMEOUT, version=None) -> bool"
+    shown = "`cache.touch(key, timeout: Timeout = DEFAULT_TIMEOUT, version=None) -> bool` (async: `atouch`)"
+    assert f"\n### touch\n\n{shown}\n" in page("cache")
 
 
 def flags_of(parser: argparse.ArgumentParser) -> set[str]:

@@ -2,8 +2,8 @@
 
 Every ``python`` block of all pages runs, in order, in one namespace per page, on a cache in a temporary
 folder. A line ``expression  # -> value`` is compared with the value's repr; ``...`` stands for anything. A block is left out
-only by ``<!-- not run: reason -->`` on the line before it. Examples in the tables of methods run too, once with the sync
-methods and once with their async twins.
+only by ``<!-- not run: reason -->`` on the line before it. The examples of the reference are run by
+``test_api_reference.py``.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import argparse
 import ast
 import asyncio
 import contextlib
-import inspect
 import io
 import json
 import re
@@ -32,13 +31,10 @@ from django.test import modify_settings, override_settings
 
 from django_keyspace import exceptions, operations
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace.backend import KeyspaceCache, batch
-from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.conf import OPTIONS, Config, make_config
 from django_keyspace.backend.fallbacks import MISS_ANSWERS
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.node.cli import add_arguments, config_from
-from django_keyspace.status_codes import Status
 from django_keyspace.store.options import StoreOptions
 from django_keyspace.testing import running_node
 from docs import api_reference
@@ -47,8 +43,6 @@ from tests.doc_pages import (
     Mismatch,
     blocks,
     codes,
-    compare,
-    execute,
     read,
     run_block,
     table_rows,
@@ -62,24 +56,10 @@ TESTED_ELSEWHERE = {"docs/keyspace-api.md", "docs/kyoto-api.md"}  # on every eng
 EXECUTED = [
     name
     for name, text in ((page.relative_to(ROOT).as_posix(), page.read_text(encoding="utf-8")) for page in PAGES)
-    if "```python" in text and name not in TESTED_ELSEWHERE
+    if "```python" in text and name not in TESTED_ELSEWHERE and api_reference.MARKER not in text
 ]
 
-# --- Reading pages ----------------------------------------------------------------------------------------------------
-
-
 # --- Running examples -------------------------------------------------------------------------------------------------
-
-
-def evaluate(source: str, namespace: dict[str, Any], loop: asyncio.AbstractEventLoop) -> Any:
-    """The value of an expression."""
-    tree = ast.parse(f"_value = {source}")
-    execute(tree, namespace, loop)
-    return namespace["_value"]
-
-
-def check_example(source: str, wanted: str, namespace: dict[str, Any], loop: asyncio.AbstractEventLoop) -> None:
-    compare(source, evaluate(source, namespace, loop), wanted)
 
 
 @pytest.fixture
@@ -165,98 +145,7 @@ def test_blocks_are_skipped_only_by_a_marker_with_a_reason() -> None:
     assert [bool(block.left_out) for block in found] == [True, False, False]
 
 
-# --- docs/cache.md ----------------------------------------------------------------------------------------------------
-
-BASE_METHODS = {"make_key", "validate_key", "make_and_validate_key", "get_backend_timeout"}
-
-
-def method_rows() -> list[list[str]]:
-    return table_rows(read("docs/cache.md"), "Method")
-
-
-def public_methods() -> dict[str, Any]:
-    names = [name for name in dir(KeyspaceCache) if not name.startswith("_") and name not in vars(CollectionMethods)]
-    return {name: getattr(KeyspaceCache, name) for name in names if callable(getattr(KeyspaceCache, name))}
-
-
-def test_every_method_is_documented_with_its_required_arguments() -> None:
-    methods = public_methods()
-    documented = dict(code.partition("(")[::2] for cells in method_rows() for code in codes(cells[0]))
-    has_twin = {name for name in methods if f"a{name}" in methods}
-    assert set(documented) == set(methods) - {f"a{name}" for name in has_twin} - BASE_METHODS
-    for name, arguments in documented.items():
-        parameters = inspect.signature(methods[name]).parameters
-        required = {key for key, each in parameters.items() if each.default is each.empty} - {"self", "kwargs"}
-        assert not arguments or required <= set(re.findall(r"\w+", arguments)) <= set(parameters), name
-        if name in has_twin:
-            assert inspect.signature(methods[f"a{name}"]).parameters == parameters, name
-    exceptions_to_async = read("docs/cache.md").partition("## Async code\n\n")[2].partition("\n\n")[0]
-    assert set(documented) - has_twin == set(codes(exceptions_to_async)) - {"async with"}
-
-
-def test_every_property_is_documented() -> None:
-    properties = [name for name in dir(KeyspaceCache) if isinstance(getattr(KeyspaceCache, name), property)]
-    assert properties
-    for name in properties:
-        assert f"`cache.{name}`" in read("docs/cache.md") + read("docs/consistency.md")
-
-
-def as_async(source: str) -> str:
-    """An example with the async twins in the place of the sync methods."""
-    if " for key in cache.iter_keys(" in source:
-        return source.replace(" for key in cache.iter_keys(", " async for key in cache.aiter_keys(")
-    tree = ast.parse(source, mode="eval")
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("cache."):
-            call = ast.unparse(node)
-            return ast.unparse(tree).replace(call, f"(await cache.a{call.removeprefix('cache.')})")
-    return source
-
-
-def method_examples() -> list[tuple[str, str]]:
-    found = []
-    for cells in method_rows():
-        if len(cells) > 2:
-            found += re.findall(r"`([^`]+)` → `([^`]+)`", cells[2])
-    return found
-
-
-@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
-def test_examples_of_the_methods(is_async: bool, store_folder: Path, loop: asyncio.AbstractEventLoop) -> None:
-    examples = method_examples()
-    assert len(examples) >= 35
-    with configured(our_cache(store_folder)):
-        for source, wanted in examples:
-            check_example(as_async(source) if is_async else source, wanted, {"cache": default_cache}, loop)
-
-
-def test_async_examples_use_the_async_methods() -> None:
-    assert as_async('round(cache.ttl("a"))') == "round((await cache.attl('a')))"
-    assert as_async('[key for key in cache.iter_keys("*:3")]') == '[key async for key in cache.aiter_keys("*:3")]'
-    rewritten = [source for source, _ in method_examples() if as_async(source) != source]
-    assert len(rewritten) == len(method_examples())
-
-
-def test_each_method_has_an_example() -> None:
-    sources = " ".join(source for source, _ in method_examples()) + read("docs/cache.md")
-    for cells in method_rows():
-        for name in re.findall(r"`(\w+)\(", cells[0]):  # the names from other libraries stand without arguments
-            assert f"cache.{name}(" in sources or name == "shutdown", name
-
-
-def test_statuses() -> None:
-    section = read("docs/cache.md").partition("### last_status\n")[2].partition("\n## ")[0]
-    named = re.findall(r"`([A-Z_]+)`", section)
-    assert named and set(named) <= set(Status.__members__)
-
-
-def test_what_blocks_refuse() -> None:
-    refused = {name for name in public_methods() if f"a{name}" in public_methods()} - batch.METHODS
-    listings = {name for name in refused if re.search("list_|match_|keys|pattern", name)}
-    scripts, about_the_store = {"script", "load_script"}, {"status", "members", "report", "size", "close"}
-    sentence = read("docs/cache.md").partition("It refuses the others:")[2].partition(".")[0]
-    assert refused - listings - scripts - about_the_store == set(codes(sentence))
-
+# --- docs/limits.md ---------------------------------------------------------------------------------------------------
 
 # For each operation, a cache method that uses it, and the method's arguments.
 OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
@@ -279,7 +168,7 @@ OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
 
 def outage_answers() -> dict[str, str]:
     """The page's answer for each method."""
-    return {name: cells[1] for cells in table_rows(read("docs/cache.md"), "Methods") for name in codes(cells[0])}
+    return {name: cells[1] for cells in table_rows(read("docs/limits.md"), "Methods") for name in codes(cells[0])}
 
 
 def test_every_operation_documents_its_outage_behavior() -> None:
@@ -432,7 +321,7 @@ def test_administrative_requests_are_documented() -> None:
     [("Wrong calls", exceptions.LocalError), ("Nodes", exceptions.TransportError), ("Other errors", KeyspaceError)],
 )
 def test_errors_stand_under_their_base(heading: str, base: type) -> None:
-    section = read("docs/errors.md").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    section = read("docs/trouble.md").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     errors = [getattr(exceptions, codes(cells[0])[0]) for cells in table_rows(section, "Class")]
     assert errors and all(issubclass(error, base) for error in errors)
 
@@ -476,12 +365,12 @@ def test_files_of_a_store_are_documented(store_folder: Path) -> None:
     with configured(our_cache(store_folder)):
         default_cache.set("a", 1)
         names = {path.name for path in store_folder.iterdir()}
-    assert names and names <= {codes(cells[0])[0] for cells in table_rows(read("docs/files.md"), "File")}
+    assert names and names <= {codes(cells[0])[0] for cells in table_rows(read("docs/internals/store.md"), "File")}
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="LMDB's tool cannot open a store that is in use")
 def test_documented_live_copy_opens_after_a_reboot(store_folder: Path, tmp_path: Path) -> None:
-    """docs/files.md, "While it runs": lmdb's tool and the state file."""
+    """docs/limits.md, "Copy a store by hand": lmdb's tool and the state file."""
     copy = tmp_path / "copy"
     options = {"durability": "commit", "evictable": False}
     with configured(our_cache(store_folder, **options)):
@@ -506,12 +395,6 @@ def anchors(text: str) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def text_of(page: Path) -> str:
-    """A page as the site has it."""
-    text = page.read_text(encoding="utf-8")
-    return api_reference.expanded(page.stem, text) if page.parent.name == "reference" else text
-
-
 def broken_links(page: Path, text: str) -> list[str]:
     found = []
     outside = re.sub(r"^```.*?^```", "", text, flags=re.DOTALL | re.MULTILINE)
@@ -522,7 +405,7 @@ def broken_links(page: Path, text: str) -> list[str]:
         path = (page.parent / name).resolve() if name else page
         if not path.is_relative_to(ROOT) or not path.exists():
             found.append(f"{target}: there is no such file")
-        elif anchor and anchor not in anchors(text_of(path)):
+        elif anchor and anchor not in anchors(path.read_text(encoding="utf-8")):
             found.append(f"{target}: there is no such heading")
     return found
 

@@ -74,7 +74,7 @@ class Reply:
 
 
 class Batch:
-    """Operations that are sent together when the block ends, each on its own: one that fails does not stop the others.
+    """Calls that are sent together when the ``with`` block ends. One that fails does not stop the others.
 
     Arguments:
         cache: the cache whose methods the batch offers.
@@ -82,7 +82,11 @@ class Batch:
     Attributes:
         replies: one :class:`Reply` per call, in order.
 
-    An exception in the block means that nothing is sent.
+    If the block raises an exception, nothing is sent. A block takes up to 100,000 calls.
+
+    It accepts the methods that read or write named keys, including those of collections, and ``count``, ``prune`` and ``clear``.
+    It refuses the others: listings, patterns, scans, locks, scripts, ``get_or_set``, ``tags_of`` and ``invalidate_tags``.
+    In a block, ``cas`` of a serialized value needs a revision.
     """
 
     def __init__(self, cache: CacheCore) -> None:
@@ -168,9 +172,10 @@ class Batch:
 
 
 class Atomic(Batch):
-    """Operations that are applied all or not at all, and only if every condition holds.
+    """A :class:`Batch` whose calls are applied all or not at all, and only if every condition holds.
 
-    An operation that raises undoes the others, and so does a condition that does not hold: ``ConditionFailed``.
+    If a condition does not hold, leaving the block raises :exc:`ConditionFailed`. If a call fails, leaving the block raises
+    that call's error. In both cases, nothing is changed.
     """
 
     def __init__(self, cache: CacheCore) -> None:

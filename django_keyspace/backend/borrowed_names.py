@@ -104,12 +104,13 @@ class BorrowedNames(KeyMethods, Steppable):
     test_and_set, atest_and_set = twins(_test_and_set)
 
     def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Set an expiry on the key itself, for present and future values. Returns True.
+        """Set an expiry on the key itself, not on its current value. Returns True. Prefer :meth:`touch`.
 
-        It stays when the value is overwritten, deleted or renamed, until :meth:`remove_expiry`. If the value has a timeout
-        too, the earlier one counts.
+        The expiry also applies to any value that is stored under the key later. It stays when the value is overwritten, deleted,
+        evicted or renamed. If the value has a timeout too, the earlier of the two counts.
 
-        Prefer :meth:`touch`.
+        Once the expiry has deleted a value, it is gone. :meth:`remove_expiry`, :meth:`clear_expiries` and :meth:`clear`
+        remove it sooner.
         """
         expiry = self._expire(timeout)
         if expiry is None:
@@ -160,9 +161,7 @@ class BorrowedNames(KeyMethods, Steppable):
     def _dirty_get(
         self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
     ) -> Steps[Any]:
-        """Like ``get``, but may be stale.
-
-        Prefer :meth:`get`.
+        """Like ``get``, but any node may answer, so the value may be stale. Prefer :meth:`get`.
 
         Arguments:
             max_staleness_ms: the maximum age of the answer; None for no limit.
@@ -265,12 +264,12 @@ class BorrowedNames(KeyMethods, Steppable):
         Prefer :meth:`iter_keys`, if a pattern is enough.
 
         Arguments:
-            pattern: in RE2's syntax, which matches in linear time. It is case-sensitive and may match anywhere in a
-                key; ``^`` and ``$`` anchor it. If it begins with ``^`` and a literal, only keys with that prefix are
-                read.
+            pattern: in RE2's syntax (<https://github.com/google/re2/wiki/Syntax>), which matches in linear time and has no
+                look-around or backreferences. It is case-sensitive and may match anywhere in a key; ``^`` and ``$`` anchor it. If
+                it begins with ``^`` and a literal, only keys with that prefix are read.
             max_keys: the most keys to return; None for all.
         Raises:
-            InvalidArgument: the pattern is invalid, or compiles to too many instructions.
+            InvalidArgument: the pattern is invalid, exceeds 1,024 bytes, or compiles to too many instructions.
             NotSupported: the extra ``search`` is not installed on the store's host.
         """
         prefix = self._prefix_key("", version)

@@ -84,7 +84,20 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         ConfigurationError: the settings are invalid.
 
     Objects are cheap to create, because those in one process share their stores and connections. Subclasses may override the
-    same methods as those of ``BaseCache``.
+    same methods as those of ``BaseCache``:
+
+    - ``make_key``, ``validate_key`` and ``make_and_validate_key`` apply to every key. If your ``make_key`` does more than add a
+      prefix, listings need the option ``reverse_key_function``, and scripts are refused.
+    - ``get_backend_timeout`` applies to every timeout. It may return a Unix time or a number of seconds.
+    - If you override a method such as ``get``, its async version runs your method in a thread. Blocks and single flight do not
+      call your method.
+
+    With the subclass below, ``prune("")`` deletes the current tenant's records, but ``clear()`` deletes those of all tenants.
+
+    Example:
+        class TenantCache(KeyspaceCache):
+            def make_key(self, key, version=None):
+                return super().make_key(f"{current_tenant()}|{key}", version)
     """
 
     _limits_timeouts: ClassVar[bool] = False
@@ -224,7 +237,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     # ------------------------------------------------------------------------------------------- get and set
 
     def get(self, key: Any, default: Any = None, version: Any = None) -> Any:
-        """Return the value under a key, or ``default``."""
+        """Return the value under a key, or ``default``.
+
+        Example:
+            cache.set("city", "Rome")
+            cache.get("city")  # -> 'Rome'
+            cache.get("river", "unknown")  # -> 'unknown'
+        """
         full = self._key(key, version)
         try:
             record = self._remote_record(key, full) if self._is_remote else self._read("get", self._database, full)
@@ -340,7 +359,14 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             xx: store only if the key exists.
             tags: what the value depends on, besides what the running computation has read: see :meth:`invalidate_tags`.
         Returns:
-            True if it was stored. For a ``TemplateResponse``, None unless ``nx`` or ``xx`` is given.
+            True if it was stored.
+
+        For a ``TemplateResponse``, ``set`` returns None unless ``nx`` or ``xx`` is given. Django's cache middleware returns this
+        result from a post-render callback, where anything but None would replace the page.
+
+        Example:
+            cache.set("city", "Rome", 60)  # -> True
+            cache.set("city", "Bern", nx=True)  # -> False
         """
         if nx or xx or self._sets_slowly:
             return set_result(self._set_slowly(key, value, timeout, version, nx, xx, tags=tags), value, nx or xx)
@@ -384,13 +410,23 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     def _add(
         self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None, *, tags: object = None
     ) -> Steps[bool]:
-        """Store a value if there is none under the key. Returns True if it was stored."""
+        """Store a value if there is none under the key. Returns True if it was stored.
+
+        Example:
+            cache.add("city", "Rome")  # -> True
+            cache.add("city", "Bern")  # -> False
+        """
         return (yield from self._set(key, value, timeout, version, nx=True, tags=tags))
 
     add, aadd = twins(_add)
 
     def _get_many(self, keys: Iterable[Any], version: Any = None) -> Steps[dict[Any, Any]]:
-        """Return the values under many keys, as a dict of those that exist."""
+        """Read many keys at one moment. Returns a dict of those that exist.
+
+        Example:
+            cache.set("city", "Rome")
+            cache.get_many(["city", "river"])  # -> {'city': 'Rome'}
+        """
         full = self._keys(keys, version)
         if not full:
             return {}
@@ -408,6 +444,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         """Store many values, all or none of them. Returns an empty list, or all keys during an ignored outage.
 
         A call that exceeds a node's limits for one request is split, and only each part is atomic.
+
+        Example:
+            cache.set_many({"city": "Rome", "river": "Tiber"}, 60)  # -> []
         """
         if not data:
             return []
@@ -421,19 +460,35 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     # ------------------------------------------------------------------------------------------- the rest of BaseCache
 
     def _touch(self, key: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
-        """Set a new timeout for a key. Returns True if it existed."""
+        """Set a new timeout for a key. Returns True if it existed.
+
+        Example:
+            cache.set("city", "Rome", 60)
+            cache.touch("city", 3600)  # -> True
+        """
         return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
 
     touch, atouch = twins(_touch)
 
     def _delete(self, key: Any, version: Any = None) -> Steps[bool]:
-        """Delete a key. Returns True if it existed."""
+        """Delete a key. Returns True if it existed.
+
+        Example:
+            cache.set("city", "Rome")
+            cache.delete("city")  # -> True
+        """
         return (yield from ops.delete(self._database, self._key(key, version)))
 
     delete, adelete = twins(_delete)
 
     def _delete_many(self, keys: Iterable[Any], version: Any = None) -> Steps[None]:
-        """Delete many keys."""
+        """Delete many keys atomically. A call that exceeds a node's limits is split, like one of :meth:`set_many`.
+
+        Example:
+            cache.set_many({"city": "Rome", "river": "Tiber"})
+            cache.delete_many(["city", "river"])
+            cache.get("city")  # -> None
+        """
         full = list(self._keys(keys, version))
         if full:
             yield from ops.delete_many(self._database, full)
@@ -441,7 +496,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     delete_many, adelete_many = twins(_delete_many)
 
     def _has_key(self, key: Any, version: Any = None) -> Steps[bool]:
-        """Return True if the key is present."""
+        """Return True if the key is present, like ``key in cache``.
+
+        Example:
+            cache.set("city", None)
+            cache.has_key("city")  # -> True
+        """
         if self._is_per_request:
             note_key(key)
         return not self._alias_state.codec.counts_as_missing(
@@ -459,7 +519,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         default: int | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Steps[int]:
-        """Add to an integer, atomically; its timeout stays as it is.
+        """Add to a 64-bit integer atomically. An existing key keeps its timeout.
 
         Arguments:
             default: the starting value of a missing key.
@@ -467,8 +527,15 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         Returns:
             The new number.
         Raises:
-            MissingKey: (a ValueError) the key is missing, and there is no default.
-            NotANumber, NumberOverflow: nothing was changed.
+            MissingKey: the key is missing, and there is no default.
+            NotANumber: the value is not an integer.
+            NumberOverflow: the result does not fit in 64 bits.
+
+        All three errors are ``ValueError`` subclasses, and leave the value as it is.
+
+        Example:
+            cache.incr("visits", default=0, timeout=60)  # -> 1
+            cache.incr("visits", 10)  # -> 11
         """
         delta, default = checked_int64("delta", delta), None if default is None else checked_int64("default", default)
         full, flags = self._key(key, version), self._alias_state.codec.flags
@@ -520,25 +587,43 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         default: int | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Steps[int]:
-        """Subtract from an integer. See :meth:`incr`."""
+        """Subtract from an integer. See :meth:`incr`.
+
+        Example:
+            cache.set("stock", 5)
+            cache.decr("stock")  # -> 4
+        """
         return (yield from self._incr(key, -checked_int64("delta", delta), version, default=default, timeout=timeout))
 
     decr, adecr = twins(_decr)
 
     def _clear(self, everything: bool = False) -> Steps[int]:
-        """Delete the database's evictable records: those that caches have written, of all prefixes and versions.
+        """Delete the database's evictable records, whatever their prefix and version.
 
         Arguments:
-            everything: also delete the records that are not evictable.
+            everything: also delete the records that are not evictable. Objects of key-value models are always kept.
         Returns:
             The number of records deleted.
+
+        The call is normally atomic. It deletes 1,000 records at a time if it has to keep non-evictable records, or if the
+        disk is full.
+
+        Example:
+            cache.set_many({"city": "Rome", "river": "Tiber"})
+            cache.clear()  # -> 2
         """
         return (yield from ops.clear(self._database, everything))
 
     clear, aclear = twins(_clear)  # type: ignore[assignment]  # BaseCache returns None
 
     def _incr_version(self, key: Any, delta: int = 1, version: Any = None) -> Steps[int]:
-        """Move a key to another version, atomically, with its timeout. Returns the new version."""
+        """Move a key to another version, atomically, with its timeout. Returns the new version.
+
+        Example:
+            cache.set("city", "Rome")
+            cache.incr_version("city")  # -> 2
+            cache.get("city", version=2)  # -> 'Rome'
+        """
         old = self.version if version is None else version
         new: int = old + delta
         if not (yield from ops.rename(self._database, self._key(key, old), self._key(key, new))):
@@ -548,7 +633,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     incr_version, aincr_version = twins(_incr_version)
 
     def _decr_version(self, key: Any, delta: int = 1, version: Any = None) -> Steps[int]:
-        """Move a key to an earlier version. See :meth:`incr_version`."""
+        """Move a key to an earlier version. See :meth:`incr_version`.
+
+        Example:
+            cache.set("city", "Rome", version=2)
+            cache.decr_version("city", version=2)  # -> 1
+        """
         return (yield from self._incr_version(key, -delta, version))
 
     decr_version, adecr_version = twins(_decr_version)
@@ -575,6 +665,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             tags: what the value depends on, besides the tags that are collected while it is computed.
 
         If ``default`` raises, so does this call, and the next caller tries again.
+
+        Example:
+            cache.get_or_set("lake", lambda: "Como", 60, lock=True)  # -> 'Como'
+            cache.get_or_set("lake", lambda: "Garda", 60, lock=True)  # -> 'Como'
         """
         is_plain = stale_timeout is None and tags is None
         if is_plain and (value := self.get(key, _MISSING, version)) is not _MISSING:
@@ -654,7 +748,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         return Flight(self, key, version, default, expire, lease_s, stale if isinstance(stale, int) else 0)
 
     def close(self, **kwargs: Any) -> None:
-        """Do nothing: Django calls this after each request, and the store stays open for the process."""
+        """Do nothing: Django calls this after each request, and the store stays open for the process.
+
+        Example:
+            cache.close()  # -> None
+        """
 
     async def aclose(self, **kwargs: Any) -> None:
         """Do nothing. See :meth:`close`."""
@@ -662,14 +760,27 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     # ------------------------------------------------------------------------------------------- additions: one key
 
     def _ttl(self, key: Any, version: Any = None) -> Steps[float | None]:
-        """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
+        """Return the seconds until a key expires: None if it never does, 0 if it is missing.
+
+        Example:
+            cache.set("city", "Rome", 3600)
+            round(cache.ttl("city") / 60)  # -> 60
+            cache.ttl("river")  # -> 0
+        """
         left_ms = yield from ops.ttl(self._database, self._key(key, version))
         return 0 if left_ms is None else None if left_ms < 0 else left_ms / 1000
 
     ttl, attl = twins(_ttl)
 
     def _expire_at(self, key: Any, when: datetime | float, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a datetime or a Unix time. Returns True if the key exists."""
+        """Let a key expire at a datetime or a Unix time. Returns True if the key exists.
+
+        A naive datetime is taken to be in Django's current time zone.
+
+        Example:
+            cache.set("offer", "2 for 1")
+            cache.expire_at("offer", 4102444800)  # -> True
+        """
         return (yield from ops.touch(self._database, self._key(key, version), self._deadline(when)))
 
     expire_at, aexpire_at = twins(_expire_at)
@@ -683,7 +794,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         default: float | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Steps[float]:
-        """Add to a float or an integer, atomically; its timeout stays as it is. See ``incr`` for the arguments."""
+        """Add to a float or an integer atomically. The arguments are those of :meth:`incr`.
+
+        Example:
+            cache.incr_float("total", 0.5, default=1)  # -> 1.5
+        """
         flags = self._alias_state.codec.flags
         delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
         return (
@@ -705,6 +820,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             The new length in bytes.
         Raises:
             WrongType: the value under the key is something else.
+
+        Example:
+            cache.append("log", "one ")  # -> 4
+            cache.append("log", "two")  # -> 7
         """
         if type(value) not in (str, bytes):
             raise WrongType(f"Only str and bytes can be appended, not {type(value).__name__}. Nothing was changed.")
@@ -723,14 +842,22 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         *,
         revision: int | None = None,
     ) -> Steps[bool]:
-        """Compare and swap, atomically.
+        """Compare and swap: store ``new`` only if the key still holds ``old``. The comparison and the write are atomic.
 
         Arguments:
             old: the expected value; None if the key must be missing.
             new: the value to store; None deletes the key.
-            revision: the expected revision, from ``get_with_revision``. It replaces ``old``.
+            revision: the expected revision, from :meth:`get_with_revision`. If it is given, ``old`` is ignored.
         Returns:
             True if it was swapped.
+
+        The store compares ``str``, ``bytes``, ``int``, ``float`` and ``bool`` by type and value. Other objects are compared
+        in Python, with up to 100 attempts. A revision works for any stored value, including None.
+
+        Example:
+            cache.set("state", "new")
+            cache.cas("state", "new", "paid")  # -> True
+            cache.cas("state", "new", "cancelled")  # -> False
         """
         full, expire = self._key(key, version), self._expire(timeout)
         value = None if new is None else self._encode(new)
@@ -746,7 +873,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     cas, acas = twins(_cas)
 
     def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
-        """Return ``(value, revision)``. The revision changes with each write, and is 0 for a missing key."""
+        """Return ``(value, revision)``. The revision changes with each write, and is 0 for a missing key.
+
+        Example:
+            cache.set("basket", {"apples": 1})
+            basket, revision = cache.get_with_revision("basket")
+            cache.cas("basket", None, {**basket, "pears": 2}, revision=revision)  # -> True
+        """
         record = yield from ops.get(self._database, self._key(key, version))
         value = self._value(record, _MISSING)
         return (default, 0) if record is None or value is _MISSING else (value, revision_of(record)[0])
@@ -754,7 +887,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     get_with_revision, aget_with_revision = twins(_get_with_revision)
 
     def _rename(self, key: Any, new_key: Any, version: Any = None) -> Steps[bool]:
-        """Move a value with its timeout to another key, and replace the value there. Returns False if the key is missing."""
+        """Move a value with its timeout to another key, and replace the value there. Returns False if the key is missing.
+
+        Example:
+            cache.set("draft", "Hello")
+            cache.rename("draft", "page")  # -> True
+        """
         return (yield from ops.rename(self._database, self._key(key, version), self._key(new_key, version)))
 
     rename, arename = twins(_rename)
@@ -764,6 +902,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
 
         Raises:
             WrongType: the value cannot be loaded, and is not evictable.
+
+        Example:
+            cache.set("message", "Saved")
+            cache.pop("message")  # -> 'Saved'
+            cache.pop("message")  # -> None
         """
         record = yield from ops.remove(self._database, self._key(key, version))
         value = self._value(record, _MISSING)
@@ -775,7 +918,14 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     pop, apop = remove, aremove
 
     def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Return the size of an encoded value in bytes, or None. Automatic compression does not change it."""
+        """Return the size of an encoded value in bytes, or None if the key is missing.
+
+        With the compressor ``"zlib"``, this is the compressed size. Automatic compression does not change it.
+
+        Example:
+            cache.set("page", "hello")
+            cache.length("page")  # -> 5
+        """
         record = yield from ops.get(self._database, self._key(key, version))
         codec = self._alias_state.codec
         return None if record is None or codec.counts_as_missing(record) else codec.length(record)
@@ -800,6 +950,19 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             count: the most keys to return; 0 for all.
             skip: leave out the first key. With the last key of a page as ``start_key``, this returns the next page.
             forward: False lists in descending order, from the end of the prefix or from ``start_key``.
+
+        Keys are ordered by their UTF-8 bytes, so ``B`` comes before ``a``, and ``10`` before ``2``. A listing is read in
+        pages of about 1,000 rows or 1 MiB, and may miss changes that are made meanwhile.
+
+        ``skip`` leaves out the first key even if ``start_key`` has been deleted, so you would miss a key. Use
+        :meth:`iter_keys` if keys may be deleted while you page.
+
+        An alias with a ``KEY_FUNCTION`` needs the option ``reverse_key_function`` to list keys.
+
+        Example:
+            cache.set_many({"n:1": 1, "n:2": 2, "n:3": 3})
+            cache.list_keys("n:", count=2)  # -> ['n:1', 'n:2']
+            cache.list_keys("n:", start_key="n:2", skip=True)  # -> ['n:3']
         """
         keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
         return list(map(self._key_reverser(version), keys))
@@ -815,7 +978,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         forward: bool = True,
         version: Any = None,
     ) -> Steps[dict[str, Any]]:
-        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`."""
+        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`.
+
+        Example:
+            cache.set_many({"n:1": 1, "n:2": 2, "other": 3})
+            cache.list_key_values("n:")  # -> {'n:1': 1, 'n:2': 2}
+        """
         values: dict[str, Any] = {}
         reverse = self._key_reverser(version)
         for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
@@ -836,7 +1004,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         forward: bool = True,
         version: Any = None,
     ) -> Steps[int]:
-        """Return the number of keys that :meth:`list_keys` would list."""
+        """Return the number of keys that :meth:`list_keys` would list.
+
+        Example:
+            cache.set_many({"n:1": 1, "n:2": 2, "other": 3})
+            cache.count("n:")  # -> 2
+        """
         checked_integer("count", count, 0, then=". Use 0 for no limit.")
         full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
         total = RangeCount(self._database, full, start, skip, forward=forward, limit=count or None)
@@ -866,10 +1039,15 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
         """Yield the keys that match a glob pattern, in byte order, page by page.
 
-        ``news:*`` reads only keys with the prefix ``news:``.
+        A pattern may contain ``*``, ``?``, ``[...]`` and ``[!...]``. It is case-sensitive, and must match the whole key.
+        ``news:*`` reads only keys with the prefix ``news:``, but ``*:news`` has to read all keys.
 
         Keys that are added or deleted meanwhile may or may not be seen. No transaction is held while the caller works.
         ``itersize`` has no effect: pages have a fixed size.
+
+        Example:
+            cache.set_many({"news:de": 1, "news:en": 2, "shop:en": 3})
+            list(cache.iter_keys("*:en"))  # -> ['news:en', 'shop:en']
         """
         prefix, matches = parse_glob(pattern)
         scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
@@ -890,9 +1068,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
                     yield user_key
 
     def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
-        """Delete keys that match a glob pattern, up to 1,000 at a time. Returns their number.
+        """Delete the keys that match a pattern of :meth:`iter_keys`, up to 1,000 at a time. Returns their number.
 
-        A pattern that is a literal and one ``*`` at its end is a :meth:`prune`. ``itersize`` has no effect.
+        A pattern such as ``news:*``, which only names a prefix, works like :meth:`prune`. ``itersize`` has no effect.
+
+        Example:
+            cache.set_many({"news:de": 1, "news:en": 2, "shop:en": 3})
+            cache.delete_pattern("*:en")  # -> 2
         """
         prefix, matches = parse_glob(pattern)
         if pattern == f"{prefix}*":
@@ -912,6 +1094,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         Arguments:
             atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
                 may see some of them. By default, up to 100,000 keys are deleted atomically, unless the disk is full.
+
+        Example:
+            cache.set_many({"news:de": 1, "news:en": 2, "shop:en": 3})
+            cache.prune("news:")  # -> 2
         """
         if atomic is not None and type(atomic) is not bool:
             raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
@@ -929,17 +1115,39 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     # ------------------------------------------------------------------------------------------- additions: blocks
 
     def batch(self) -> Batch:
-        """Collect calls and send them together, each with its own status: see :class:`~django_keyspace.backend.batch.Batch`."""
+        """Return a :class:`~django_keyspace.backend.batch.Batch`, which sends its calls together.
+
+        Example:
+            with cache.batch() as batch:
+                visits = batch.incr("visits", default=0)
+                wrong = batch.incr("missing")
+            visits.result  # -> 1
+            wrong.status.name  # -> 'FAILED'
+        """
         return Batch(self)
 
     def atomic(self) -> Atomic:
-        """Collect calls and apply all or none of them: see :class:`~django_keyspace.backend.batch.Atomic`."""
+        """Return an :class:`~django_keyspace.backend.batch.Atomic` block, which applies all of its calls or none.
+
+        Example:
+            cache.set("stock", 5)
+            with cache.atomic() as block:
+                block.require_absent("order:7")
+                left = block.decr("stock")
+                block.set("order:7", "tea")
+            left.result  # -> 4
+        """
         return Atomic(self)
 
     # ------------------------------------------------------------------------------------------- additions: tags, locks, scripts
 
     def _tags_of(self, key: Any, version: Any = None) -> Steps[list[str]]:
-        """Return the tags of a key's value, in order. A missing or invalidated value has none."""
+        """Return the tags of a key's value, in order. A missing or invalidated value has none.
+
+        Example:
+            cache.set("offer", 3, tags="prices")
+            cache.tags_of("offer")  # -> ['prices']
+        """
         (record,) = yield from latest_records(self._database, [self._key(key, version)])
         return (
             tag_names(record)
@@ -960,6 +1168,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             True; False if ``on_error="miss"`` has postponed it.
         Raises:
             NotSupported: the alias is not evictable.
+
+        Example:
+            cache.set("offer", 3, tags="prices")
+            cache.invalidate_tags("prices")  # -> True
+            cache.get("offer")  # -> None
         """
         return (yield from Tagger(self).invalidate(tags))
 
@@ -977,11 +1190,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         sleep: Any = None,
         thread_local: Any = None,
     ) -> Lock:
-        """Return a lease lock: ``with cache.lock("job", timeout=30) as lease: ... lease.token``, or ``async with``.
+        """Return a lock that expires, for use in ``with`` or ``async with``. It is stored under the key ``lock:<name>``.
 
         Arguments:
             name: the name that all users of the lock share.
-            timeout: seconds until the lease expires.
+            timeout: seconds until the lock expires.
             wait: seconds to wait for the lock.
             version: as for keys.
             blocking: False does not wait.
@@ -990,6 +1203,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             thread_local: True lets threads share the lock object: each sees only its own acquisition.
         Returns:
             A :class:`~django_keyspace.backend.locks.Lock` that is not acquired yet.
+
+        Example:
+            with cache.lock("report", timeout=60):
+                cache.lock("report", wait=0).acquire()  # -> False
         """
         if blocking_timeout is not None:
             wait = blocking_timeout
@@ -1015,7 +1232,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         key: Callable[..., Any] | None = None,
         tags: object = None,
     ) -> Memoize:
-        """Decorate a function or a coroutine function so that its results are cached: ``@cache.memoize(timeout=60)``.
+        """Decorate a function or a coroutine function so that its results are cached.
 
         Arguments:
             timeout, version, lock, stale_timeout: as for :meth:`get_or_set`.
@@ -1025,6 +1242,31 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             tags: as for :meth:`get_or_set`, or a function of the same arguments that returns them.
         Returns:
             A decorator. The decorated function has the methods of :class:`~django_keyspace.backend.memoize.Memoized`.
+
+        The key is made from the arguments, and is the same in every process. Long keys and keys with spaces end in a digest.
+
+        - Arguments can be None, bools, numbers, text, bytes, UUIDs, dates and times, and tuples, lists, sets and dicts of these.
+          ``request.user``, lazy and safe strings, choices, ``QueryDict``, named tuples, paths and classes work too.
+        - A saved model instance is identified by its concrete model, its primary key and the database that would save it. An
+          object from a replica therefore has the same key as one from the primary.
+        - Some equal arguments have different keys: ``1``, ``1.0`` and ``True``; ``Decimal("1.5")`` and ``Decimal("1.50")``; safe
+          and plain text; one moment in two time zones. A set and a frozenset have the same key.
+        - A member of ``TextChoices``, ``IntegerChoices``, ``StrEnum`` or ``IntEnum`` has a different key from its plain value,
+          and from equal members of other classes. ``invalidate`` with any of them forgets the results for all of them.
+        - To find those results, ``invalidate`` lists keys. An alias with a ``KEY_FUNCTION`` but no ``reverse_key_function``
+          cannot do that, so equal members share one result there. Separate them with
+          ``key=lambda choice: (type(choice), choice)``.
+
+        The alias is looked up on every call, so a memoized function follows ``override_settings`` and the test runner.
+
+        Example:
+            @cache.memoize(timeout=60)
+            def double(number):
+                return 2 * number
+
+
+            double(21)  # -> 42
+            double.invalidate(21)  # -> True
         """
         if inspect.isroutine(timeout):
             raise InvalidArgument("Write @cache.memoize() with parentheses.")
@@ -1045,6 +1287,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             The names of the functions that it defines.
         Raises:
             ScriptSyntaxError, ScriptFailed: the source has an error. Nothing was changed.
+
+        Example:
+            cache.load_script("function twice(key) return db:increment(key, 2) end")  # -> ['twice']
         """
         if not isinstance(source, str) or not isinstance(name, str):
             raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
@@ -1073,6 +1318,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
             The function's result: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
         Raises:
             ScriptError: it failed, or was stopped. Nothing was changed.
+
+        Example:
+            cache.load_script("function twice(key) return db:increment(key, 2) end")
+            cache.script("twice", ["visits"])  # -> 2
         """
         if not isinstance(function, str) or not function:
             raise InvalidArgument(
@@ -1105,7 +1354,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
     # ------------------------------------------------------------------------------------------- additions: status
 
     def _status(self) -> Steps[dict[str, Any]]:
-        """Return the store's statistics, and this process's ``counters`` and ``outages``; with local reads, ``replica`` too."""
+        """Return the store's statistics, such as ``hits`` and ``misses``, which cover all processes.
+
+        ``counters`` and ``outages`` describe only this process. With local reads, the result also has ``replica``.
+
+        Example:
+            cache.status()["used_bytes"] > 0  # -> True
+        """
         figures = yield from ops.status()
         replica = self._alias_state.replica
         return {
@@ -1122,18 +1377,37 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         """Return ``cluster`` (its id), ``leader`` (a name) and ``nodes``, each with name, address and role.
 
         For a single node, ``cluster`` is None. For a folder, ``nodes`` is empty too.
+
+        Example:
+            cache.members()["nodes"]  # -> []
         """
         return (yield from ops.members())
 
     members, amembers = twins(_members)
 
     def shutdown(self) -> None:
-        """Sync and close the store in this process; the next call opens it again."""
+        """Sync and close the store in this process, or close the idle connections to a node. The next call opens them again.
+
+        Example:
+            cache.set("city", "Rome")
+            cache.shutdown()
+            cache.get("city")  # -> 'Rome'
+        """
         self._alias_state.engine.close()
 
     @property
     def last_status(self) -> Status | None:
-        """Status of this alias's last call in this thread or task (Keyspace's codes); None before the first."""
+        """The status of this alias's last call in this thread or task, as in the Keyspace API; None before the first call.
+
+        - ``SUCCESS``: the call succeeded.
+        - ``FAILED``: a key was missing, or a comparison failed.
+        - ``NOSERVICE``: there was a storage or transport error.
+        - ``API_ERROR``: the call was invalid, and nothing was sent.
+
+        Example:
+            cache.get("nothing")
+            cache.last_status.name  # -> 'FAILED'
+        """
         return self._alias_state.last_status.get()
 
     @property

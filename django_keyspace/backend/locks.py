@@ -220,9 +220,9 @@ class BaseLock(Lease):
 
 
 class Lock(BaseLock):
-    """The lock that ``KeyspaceCache.lock()`` returns; see there for the arguments. It is not reentrant.
+    """The lock that :meth:`KeyspaceCache.lock` returns; see there for the arguments. It is not reentrant.
 
-    Use it in ``with`` or ``async with``. Leaving the block raises :class:`LockLost` if the lease has expired, unless the block
+    Use it in ``with`` or ``async with``. Leaving the block raises :class:`LockLost` if the lock has expired, unless the block
     itself raised an exception.
 
     Raises:
@@ -274,7 +274,7 @@ class Lock(BaseLock):
     acquire, aacquire = twins(_acquire)
 
     def _extend(self, timeout: Seconds | None = None) -> Steps[None]:
-        """Let the lease expire ``timeout`` seconds from now; None uses the lock's own timeout.
+        """Let the lock expire ``timeout`` seconds from now; None uses the lock's own timeout. The token stays the same.
 
         Raises:
             LockLost: the lease has already expired.

@@ -88,7 +88,12 @@ class CollectionMethods(KeyMethods, Steppable):
         mapping: Mapping[Any, object] | None = None,
         version: Version = None,
     ) -> Steps[int]:
-        """Set a field, or those of a mapping. Returns how many were new."""
+        """Set a field, or those of a mapping. Returns how many were new.
+
+        Example:
+            cache.hset("cart", "tea", 2)  # -> 1
+            cache.hset("cart", mapping={"tea": 3, "jam": 1})  # -> 1
+        """
         if field is None and mapping is None:
             raise InvalidArgument("hset needs a field and a value, or mapping=. Nothing was changed.")
         pairs = [*([] if field is None else [(field, value)]), *_pairs(mapping or {})]
@@ -100,19 +105,34 @@ class CollectionMethods(KeyMethods, Steppable):
     hset, ahset = twins(_hset)
 
     def _hsetnx(self, key: object, field: object, value: object, version: Version = None) -> Steps[bool]:
-        """Set a field if it is missing. Returns True if it was."""
+        """Set a field if it is missing. Returns True if it was.
+
+        Example:
+            cache.hsetnx("cart", "tea", 2)  # -> True
+            cache.hsetnx("cart", "tea", 5)  # -> False
+        """
         return bool((yield self._command("hsetnx", key, version, encode_field(field), *self._encoded_items([value]))))
 
     hsetnx, ahsetnx = twins(_hsetnx)
 
     def _hget(self, key: object, field: object, default: Any = None, version: Version = None) -> Steps[Any]:
-        """Return a field's value, or ``default``."""
+        """Return a field's value, or ``default``.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hget("cart", "tea")  # -> 2
+        """
         return self._item((yield self._command("hget", key, version, encode_field(field))), default)
 
     hget, ahget = twins(_hget)
 
     def _hmget(self, key: object, fields: Iterable[object], version: Version = None) -> Steps[list[Any]]:
-        """Return the values of some fields, with None for each missing one."""
+        """Return the values of some fields, with None for each missing one.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hmget("cart", ["tea", "milk"])  # -> [2, None]
+        """
         names = [encode_field(field) for field in ([fields] if isinstance(fields, str | bytes) else fields)]
         found = (yield self._command("hmget", key, version, *names)) if names else None
         return [self._item(data) for data in found or [None] * len(names)]
@@ -120,7 +140,12 @@ class CollectionMethods(KeyMethods, Steppable):
     hmget, ahmget = twins(_hmget)
 
     def _hgetall(self, key: object, version: Version = None) -> Steps[dict[str, Any]]:
-        """Return a hash as a dict."""
+        """Return a hash as a dict.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hgetall("cart")  # -> {'jam': 1, 'tea': 2}
+        """
         pairs = (yield self._command("hgetall", key, version)) or ()
         return {
             decode_field(name): value for name, data in pairs if (value := self._item(data, _MISSING)) is not _MISSING
@@ -129,37 +154,66 @@ class CollectionMethods(KeyMethods, Steppable):
     hgetall, ahgetall = twins(_hgetall)
 
     def _hkeys(self, key: object, version: Version = None) -> Steps[list[str]]:
-        """Return the field names of a hash."""
+        """Return the field names of a hash.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hkeys("cart")  # -> ['jam', 'tea']
+        """
         return [decode_field(name) for name in (yield self._command("hkeys", key, version)) or ()]
 
     hkeys, ahkeys = twins(_hkeys)
 
     def _hvals(self, key: object, version: Version = None) -> Steps[list[Any]]:
-        """Return the values of a hash."""
+        """Return the values of a hash.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hvals("cart")  # -> [1, 2]
+        """
         return self._items((yield self._command("hvals", key, version)))
 
     hvals, ahvals = twins(_hvals)
 
     def _hlen(self, key: object, version: Version = None) -> Steps[int]:
-        """Return the number of fields."""
+        """Return the number of fields.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hlen("cart")  # -> 2
+        """
         return (yield self._command("hlen", key, version)) or 0
 
     hlen, ahlen = twins(_hlen)
 
     def _hexists(self, key: object, field: object, version: Version = None) -> Steps[bool]:
-        """Return True if a hash has the field."""
+        """Return True if a hash has the field.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hexists("cart", "tea")  # -> True
+        """
         return bool((yield self._command("hexists", key, version, encode_field(field))))
 
     hexists, ahexists = twins(_hexists)
 
     def _hdel(self, key: object, field: object, *fields: object, version: Version = None) -> Steps[int]:
-        """Delete fields. Returns how many existed."""
+        """Delete fields. Returns how many existed.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hdel("cart", "tea", "milk")  # -> 1
+        """
         return (yield self._command("hdel", key, version, *map(encode_field, (field, *fields)))) or 0
 
     hdel, ahdel = twins(_hdel)
 
     def _hincrby(self, key: object, field: object, amount: int = 1, version: Version = None) -> Steps[int | None]:
-        """Add to the integer in a field, which starts at 0. Returns the sum, or None during an ignored outage."""
+        """Add to the integer in a field, which starts at 0. Returns the sum, or None during an ignored outage.
+
+        Example:
+            cache.hincrby("cart", "tea", 2)  # -> 2
+        """
         total: int | None = yield self._command("hincrby", key, version, encode_field(field), _number(amount))
         return total
 
@@ -168,44 +222,78 @@ class CollectionMethods(KeyMethods, Steppable):
     # ------------------------------------------------------------------------------------------- sets
 
     def _sadd(self, key: object, *values: object, version: Version = None) -> Steps[int]:
-        """Add members to a set. Returns how many were new."""
+        """Add members to a set. Returns how many were new.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")  # -> 2
+        """
         return ((yield self._command("sadd", key, version, *map(encode_member, values))) or 0) if values else 0
 
     sadd, asadd = twins(_sadd)
 
     def _srem(self, key: object, *members: object, version: Version = None) -> Steps[int]:
-        """Remove members from a set. Returns how many it had."""
+        """Remove members from a set. Returns how many it had.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.srem("fans", "bob", "cleo")  # -> 1
+        """
         return ((yield self._command("srem", key, version, *map(encode_member, members))) or 0) if members else 0
 
     srem, asrem = twins(_srem)
 
     def _scard(self, key: object, version: Version = None) -> Steps[int]:
-        """Return the number of members of a set."""
+        """Return the number of members of a set.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.scard("fans")  # -> 2
+        """
         return (yield self._command("scard", key, version)) or 0
 
     scard, ascard = twins(_scard)
 
     def _smembers(self, key: object, version: Version = None) -> Steps[set[Any]]:
-        """Return the members of a set."""
+        """Return the members of a set.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            sorted(cache.smembers("fans"))  # -> ['ada', 'bob']
+        """
         return set(_members((yield self._command("smembers", key, version))))
 
     smembers, asmembers = twins(_smembers)
 
     def _sismember(self, key: object, member: object, version: Version = None) -> Steps[bool]:
-        """Return True if a set has the member."""
+        """Return True if a set has the member.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sismember("fans", "ada")  # -> True
+        """
         return bool((yield self._command("sismember", key, version, encode_member(member))))
 
     sismember, asismember = twins(_sismember)
 
     def _smismember(self, key: object, *members: object, version: Version = None) -> Steps[list[bool]]:
-        """Return for each member whether a set has it."""
+        """Return for each member whether a set has it.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.smismember("fans", "ada", "cleo")  # -> [True, False]
+        """
         found = (yield self._command("smismember", key, version, *map(encode_member, members))) if members else None
         return [bool(one) for one in found or [0] * len(members)]
 
     smismember, asmismember = twins(_smismember)
 
     def _smove(self, source: object, destination: object, member: object, version: Version = None) -> Steps[bool]:
-        """Move a member to another set atomically. Returns True if the source had it."""
+        """Move a member to another set atomically. Returns True if the source had it.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.smove("fans", "buyers", "ada")  # -> True
+        """
         return bool(
             (yield self._command("smove", source, version, self._key(destination, version), encode_member(member)))
         )
@@ -213,14 +301,24 @@ class CollectionMethods(KeyMethods, Steppable):
     smove, asmove = twins(_smove)
 
     def _spop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
-        """Remove and return a random member, or None. With ``count``, return a set of up to that many."""
+        """Remove and return a random member, or None. With ``count``, return a set of up to that many.
+
+        Example:
+            cache.sadd("fans", "ada")
+            cache.spop("fans")  # -> 'ada'
+        """
         found = yield self._command("spop", key, version, *_optional(count))
         return set(_members(found)) if count is not None else None if found is None else decode_member(found)
 
     spop, aspop = twins(_spop)
 
     def _srandmember(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
-        """Return a random member, or None. With ``count``, return a list; a negative one allows repeats."""
+        """Return a random member, or None. With ``count``, return a list; a negative one allows repeats.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.srandmember("fans") in {"ada", "bob"}  # -> True
+        """
         found = yield self._command("srandmember", key, version, *_optional(count))
         return _members(found) if count is not None else None if found is None else decode_member(found)
 
@@ -230,19 +328,37 @@ class CollectionMethods(KeyMethods, Steppable):
         return self._checked_call(name, [*destination, *(self._key(key, version) for key in keys)])
 
     def _sdiff(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
-        """Return the members of the first set that are in none of the others."""
+        """Return the members of the first set that are in none of the others.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sdiff("fans", "buyers")  # -> {'ada'}
+        """
         return set(_members((yield self._on_sets("sdiff", keys, version))))
 
     sdiff, asdiff = twins(_sdiff)
 
     def _sinter(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
-        """Return the members that are in all of the sets."""
+        """Return the members that are in all of the sets.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sinter("fans", "buyers")  # -> {'bob'}
+        """
         return set(_members((yield self._on_sets("sinter", keys, version))))
 
     sinter, asinter = twins(_sinter)
 
     def _sunion(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
-        """Return the members that are in any of the sets."""
+        """Return the members that are in any of the sets.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            sorted(cache.sunion("fans", "buyers"))  # -> ['ada', 'bob', 'cleo']
+        """
         return set(_members((yield self._on_sets("sunion", keys, version))))
 
     sunion, asunion = twins(_sunion)
@@ -250,19 +366,37 @@ class CollectionMethods(KeyMethods, Steppable):
     def _sdiffstore(
         self, dest: object, *keys: object, version_dest: Version = None, version_keys: Version = None
     ) -> Steps[int]:
-        """Replace ``dest`` with the result of :meth:`sdiff`, and return its size."""
+        """Replace ``dest`` with the result of :meth:`sdiff`, and return its size.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sdiffstore("prospects", "fans", "buyers")  # -> 1
+        """
         return (yield self._on_sets("sdiffstore", keys, version_keys, self._key(dest, version_dest))) or 0
 
     sdiffstore, asdiffstore = twins(_sdiffstore)
 
     def _sinterstore(self, dest: object, *keys: object, version: Version = None) -> Steps[int]:
-        """Replace ``dest`` with the result of :meth:`sinter`, and return its size."""
+        """Replace ``dest`` with the result of :meth:`sinter`, and return its size.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sinterstore("loyal", "fans", "buyers")  # -> 1
+        """
         return (yield self._on_sets("sinterstore", keys, version, self._key(dest, version))) or 0
 
     sinterstore, asinterstore = twins(_sinterstore)
 
     def _sunionstore(self, destination: object, *keys: object, version: Version = None) -> Steps[int]:
-        """Replace ``destination`` with the result of :meth:`sunion`, and return its size."""
+        """Replace ``destination`` with the result of :meth:`sunion`, and return its size.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sunionstore("everyone", "fans", "buyers")  # -> 3
+        """
         return (yield self._on_sets("sunionstore", keys, version, self._key(destination, version))) or 0
 
     sunionstore, asunionstore = twins(_sunionstore)
@@ -281,7 +415,12 @@ class CollectionMethods(KeyMethods, Steppable):
     def _sscan(
         self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
     ) -> Steps[set[Any]]:
-        """Return the members of a set of any size, or the text members that match a Redis pattern. ``count`` has no effect."""
+        """Return the members of a set of any size, or the text members that match a Redis pattern. ``count`` has no effect.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sscan("fans", match="a*")  # -> {'ada'}
+        """
         cursor, found = b"0", set[Any]()
         while cursor:
             cursor, members = yield from self._scan_page(key, cursor, match, version)
@@ -293,7 +432,12 @@ class CollectionMethods(KeyMethods, Steppable):
     def sscan_iter(
         self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
     ) -> Iterator[Any]:
-        """Yield what :meth:`sscan` returns, reading a page at a time."""
+        """Yield what :meth:`sscan` returns, reading a page at a time.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            list(cache.sscan_iter("fans"))  # -> ['ada', 'bob']
+        """
         cursor = b"0"
         while cursor:
             cursor, members = self._run(self._scan_page(key, cursor, match, version))
@@ -330,6 +474,9 @@ class CollectionMethods(KeyMethods, Steppable):
             gt, lt: only raise scores; only lower them.
             ch: count changed scores too.
             incr: add to the score of one member, and return the sum, or None if an option prevents that.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40})  # -> 2
         """
         options = [
             word
@@ -343,44 +490,82 @@ class CollectionMethods(KeyMethods, Steppable):
     zadd, azadd = twins(_zadd)
 
     def _zincrby(self, key: object, amount: Score, value: object, version: Version = None) -> Steps[float | None]:
-        """Add to the score of the member ``value``, which starts at 0. Returns the sum, or None during an ignored outage."""
+        """Add to the score of the member ``value``, which starts at 0. Returns the sum, or None during an ignored outage.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zincrby("scores", 5, "bob")  # -> 45.0
+        """
         score: float | None = yield self._command("zincrby", key, version, _number(amount), encode_member(value))
         return score
 
     zincrby, azincrby = twins(_zincrby)
 
     def _zrem(self, key: object, *values: object, version: Version = None) -> Steps[int]:
-        """Remove members from a sorted set. Returns how many it had."""
+        """Remove members from a sorted set. Returns how many it had.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrem("scores", "bob")  # -> 1
+        """
         return ((yield self._command("zrem", key, version, *map(encode_member, values))) or 0) if values else 0
 
     zrem, azrem = twins(_zrem)
 
     def _zremrangebyscore(self, key: object, min: Score, max: Score, version: Version = None) -> Steps[int]:
-        """Remove the members with scores in a range. Returns their number."""
+        """Remove the members with scores in a range. Returns their number.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zremrangebyscore("scores", "-inf", 70)  # -> 2
+        """
         return (yield self._command("zremrangebyscore", key, version, _number(min), _number(max))) or 0
 
     zremrangebyscore, azremrangebyscore = twins(_zremrangebyscore)
 
     def _zremrangebyrank(self, key: object, min: int, max: int, version: Version = None) -> Steps[int]:
-        """Remove the members with ranks in an inclusive range. Returns their number."""
+        """Remove the members with ranks in an inclusive range. Returns their number.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zremrangebyrank("scores", 0, 1)  # -> 2
+        """
         return (yield self._command("zremrangebyrank", key, version, _number(min), _number(max))) or 0
 
     zremrangebyrank, azremrangebyrank = twins(_zremrangebyrank)
 
     def _zcard(self, key: object, version: Version = None) -> Steps[int]:
-        """Return the number of members of a sorted set."""
+        """Return the number of members of a sorted set.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zcard("scores")  # -> 3
+        """
         return (yield self._command("zcard", key, version)) or 0
 
     zcard, azcard = twins(_zcard)
 
     def _zcount(self, key: object, min: Score, max: Score, version: Version = None) -> Steps[int]:
-        """Return the number of members with scores in a range."""
+        """Return the number of members with scores in a range.
+
+        Bounds are inclusive, unless they are text that begins with ``(``. ``"-inf"`` and ``"+inf"`` leave an end open.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zcount("scores", 70, "+inf")  # -> 2
+            cache.zcount("scores", "(70", "+inf")  # -> 1
+        """
         return (yield self._command("zcount", key, version, _number(min), _number(max))) or 0
 
     zcount, azcount = twins(_zcount)
 
     def _zscore(self, key: object, value: object, version: Version = None) -> Steps[float | None]:
-        """Return a member's score, or None."""
+        """Return a member's score, or None.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zscore("scores", "ada")  # -> 70.0
+        """
         score: float | None = yield self._command("zscore", key, version, encode_member(value))
         return score
 
@@ -402,13 +587,23 @@ class CollectionMethods(KeyMethods, Steppable):
         return None if answers[0][1] is None else [answer for _, answer in answers]
 
     def _zrank(self, key: object, value: object, withscore: bool = False, version: Version = None) -> Steps[Any]:
-        """Return a member's rank from 0 for the lowest score, or ``[rank, score]``. Returns None if it is missing."""
+        """Return a member's rank from 0 for the lowest score, or ``[rank, score]``. Returns None if it is missing.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrank("scores", "bob")  # -> 0
+        """
         return (yield from self._rank("zrank", key, value, withscore, version))
 
     zrank, azrank = twins(_zrank)
 
     def _zrevrank(self, key: object, value: object, withscore: bool = False, version: Version = None) -> Steps[Any]:
-        """Like :meth:`zrank`, from 0 for the highest score."""
+        """Like :meth:`zrank`, from 0 for the highest score.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrevrank("scores", "bob")  # -> 2
+        """
         return (yield from self._rank("zrevrank", key, value, withscore, version))
 
     zrevrank, azrevrank = twins(_zrevrank)
@@ -432,7 +627,12 @@ class CollectionMethods(KeyMethods, Steppable):
         score_cast_func: Cast = float,
         version: Version = None,
     ) -> Steps[list[Any]]:
-        """Return the members, or ``(member, score)`` pairs, with ranks in an inclusive range. -1 is the last rank."""
+        """Return the members, or ``(member, score)`` pairs, with ranks in an inclusive range. -1 is the last rank.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrange("scores", 0, -1)  # -> ['bob', 'ada', 'cleo']
+        """
         name, cast = "zrevrange" if desc else "zrange", score_cast_func if withscores else None
         return (yield from self._ranked(name, key, version, [_number(start), _number(end)], cast))
 
@@ -447,7 +647,12 @@ class CollectionMethods(KeyMethods, Steppable):
         score_cast_func: Cast = float,
         version: Version = None,
     ) -> Steps[list[Any]]:
-        """Like :meth:`zrange`, from the highest score."""
+        """Like :meth:`zrange`, from the highest score.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrevrange("scores", 0, 0, withscores=True)  # -> [('cleo', 90.0)]
+        """
         return (yield from self._zrange(key, start, end, True, withscores, score_cast_func, version))
 
     zrevrange, azrevrange = twins(_zrevrange)
@@ -463,7 +668,14 @@ class CollectionMethods(KeyMethods, Steppable):
         score_cast_func: Cast = float,
         version: Version = None,
     ) -> Steps[list[Any]]:
-        """Return the members, or pairs, with scores in a range: all of them, or ``num`` after skipping ``start``."""
+        """Return the members, or pairs, with scores in a range: all of them, or ``num`` after skipping ``start``.
+
+        The bounds are written as for :meth:`zcount`.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrangebyscore("scores", 50, 100)  # -> ['ada', 'cleo']
+        """
         words, cast = [_number(min), _number(max), *_limit(start, num)], score_cast_func if withscores else None
         return (yield from self._ranked("zrangebyscore", key, version, words, cast))
 
@@ -480,7 +692,12 @@ class CollectionMethods(KeyMethods, Steppable):
         score_cast_func: Cast = float,
         version: Version = None,
     ) -> Steps[list[Any]]:
-        """Like :meth:`zrangebyscore`, from the highest score."""
+        """Like :meth:`zrangebyscore`, from the highest score.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrevrangebyscore("scores", 100, 50)  # -> ['cleo', 'ada']
+        """
         words, cast = [_number(max), _number(min), *_limit(start, num)], score_cast_func if withscores else None
         return (yield from self._ranked("zrevrangebyscore", key, version, words, cast))
 
@@ -495,13 +712,22 @@ class CollectionMethods(KeyMethods, Steppable):
         """Remove and return the lowest ``(member, score)``, or None.
 
         With ``count``, return a list of up to that many.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zpopmin("scores")  # -> ('bob', 40.0)
         """
         return (yield from self._pop_scored("zpopmin", key, count, version))
 
     zpopmin, azpopmin = twins(_zpopmin)
 
     def _zpopmax(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
-        """Like :meth:`zpopmin`, for the highest scores."""
+        """Like :meth:`zpopmin`, for the highest scores.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zpopmax("scores")  # -> ('cleo', 90.0)
+        """
         return (yield from self._pop_scored("zpopmax", key, count, version))
 
     zpopmax, azpopmax = twins(_zpopmax)
@@ -509,13 +735,23 @@ class CollectionMethods(KeyMethods, Steppable):
     # ------------------------------------------------------------------------------------------- lists
 
     def _lpush(self, key: object, *values: object, version: Version = None) -> Steps[int]:
-        """Insert items at the head of a list, one after the other. Returns its length."""
+        """Insert items at the head of a list, one after the other. Returns its length.
+
+        Example:
+            cache.lpush("jobs", "a", "b")  # -> 2
+            cache.lrange("jobs", 0, -1)  # -> ['b', 'a']
+        """
         return (yield self._command("lpush" if values else "llen", key, version, *self._encoded_items(values))) or 0
 
     lpush, alpush = twins(_lpush)
 
     def _rpush(self, key: object, *values: object, version: Version = None) -> Steps[int]:
-        """Append items to a list. Returns its length."""
+        """Append items to a list. Returns its length.
+
+        Example:
+            cache.rpush("jobs", "a", "b")  # -> 2
+            cache.lrange("jobs", 0, -1)  # -> ['a', 'b']
+        """
         return (yield self._command("rpush" if values else "llen", key, version, *self._encoded_items(values))) or 0
 
     rpush, arpush = twins(_rpush)
@@ -531,55 +767,101 @@ class CollectionMethods(KeyMethods, Steppable):
 
         Raises:
             WrongType: one of these items cannot be loaded. They all stay in the list.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lpop("jobs")  # -> 'a'
+            cache.lpop("jobs", 5)  # -> ['b', 'c']
         """
         return (yield from self._pop_items("lpop", key, count, version))
 
     lpop, alpop = twins(_lpop)
 
     def _rpop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
-        """Like :meth:`lpop`, from the tail."""
+        """Like :meth:`lpop`, from the tail.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.rpop("jobs")  # -> 'c'
+        """
         return (yield from self._pop_items("rpop", key, count, version))
 
     rpop, arpop = twins(_rpop)
 
     def _llen(self, key: object, version: Version = None) -> Steps[int]:
-        """Return the length of a list."""
+        """Return the length of a list.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.llen("jobs")  # -> 3
+        """
         return (yield self._command("llen", key, version)) or 0
 
     llen, allen = twins(_llen)
 
     def _lindex(self, key: object, index: int, version: Version = None) -> Steps[Any]:
-        """Return the item at an index, or None."""
+        """Return the item at an index, or None.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lindex("jobs", -1)  # -> 'c'
+        """
         return self._item((yield self._command("lindex", key, version, _number(index))))
 
     lindex, alindex = twins(_lindex)
 
     def _lrange(self, key: object, start: int, end: int, version: Version = None) -> Steps[list[Any]]:
-        """Return the items in an inclusive range of indexes. -1 is the last index."""
+        """Return the items in an inclusive range of indexes. -1 is the last index.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lrange("jobs", 0, 1)  # -> ['a', 'b']
+        """
         return self._items((yield self._command("lrange", key, version, _number(start), _number(end))))
 
     lrange, alrange = twins(_lrange)
 
     def _lset(self, key: object, index: int, value: object, version: Version = None) -> Steps[bool]:
-        """Replace the item at an index, and return True. Raises ``CommandError`` if there is none."""
+        """Replace the item at an index, and return True. Raises ``CommandError`` if there is none.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lset("jobs", 0, "z")  # -> True
+        """
         return bool((yield self._command("lset", key, version, _number(index), *self._encoded_items([value]))))
 
     lset, alset = twins(_lset)
 
     def _ltrim(self, key: object, start: int, end: int, version: Version = None) -> Steps[bool]:
-        """Keep only the items in an inclusive range of indexes, and return True."""
+        """Keep only the items in an inclusive range of indexes, and return True.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.ltrim("jobs", 0, 1)
+            cache.lrange("jobs", 0, -1)  # -> ['a', 'b']
+        """
         return bool((yield self._command("ltrim", key, version, _number(start), _number(end))))
 
     ltrim, altrim = twins(_ltrim)
 
     def _lrem(self, key: object, count: int, value: object, version: Version = None) -> Steps[int]:
-        """Remove the first ``count`` occurrences of a value: all for 0, the last ones if negative. Returns their number."""
+        """Remove the first ``count`` occurrences of a value: all for 0, the last ones if negative. Returns their number.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "a")
+            cache.lrem("jobs", 0, "a")  # -> 2
+        """
         return (yield self._command("lrem", key, version, _number(count), encode_member(value, is_exact=True))) or 0
 
     lrem, alrem = twins(_lrem)
 
     def _lpos(self, key: object, value: object, version: Version = None) -> Steps[int | None]:
-        """Return the index of a value's first occurrence, or None."""
+        """Return the index of a value's first occurrence, or None.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lpos("jobs", "b")  # -> 1
+        """
         index: int | None = yield self._command("lpos", key, version, encode_member(value, is_exact=True))
         return index
 
@@ -593,7 +875,14 @@ class CollectionMethods(KeyMethods, Steppable):
         value: object,
         version: Version = None,
     ) -> Steps[int]:
-        """Insert an item beside ``refvalue``. Returns the length: -1 if the list lacks ``refvalue``, 0 if it is missing."""
+        """Insert an item beside ``refvalue``, and return the list's new length.
+
+        Returns -1 if the list does not contain ``refvalue``, and 0 if the key is missing.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.linsert("jobs", "BEFORE", "b", "z")  # -> 4
+        """
         words = [encode_field(where), encode_member(refvalue, is_exact=True), *self._encoded_items([value])]
         return (yield self._command("linsert", key, version, *words)) or 0
 
@@ -602,7 +891,12 @@ class CollectionMethods(KeyMethods, Steppable):
     def _lmove(
         self, first_list: object, second_list: object, src: End = "LEFT", dest: End = "RIGHT", version: Version = None
     ) -> Steps[Any]:
-        """Move an item from one end of a list to an end of another, atomically. Returns the item, or None."""
+        """Move an item from one end of a list to an end of another, atomically. Returns the item, or None.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lmove("jobs", "running")  # -> 'a'
+        """
         words = [self._key(second_list, version), encode_field(src), encode_field(dest)]
         return self._taken_item(first_list, (yield self._command("lmove", first_list, version, *words)))
 

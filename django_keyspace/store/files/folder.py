@@ -1,6 +1,6 @@
 """The files of a store's folder, and whether its data can be trusted after a crash.
 
-docs/files.md lists the files.
+docs/internals/store.md lists the files.
 
 Without an fsync per commit, a power cut can leave a data file that looks sound and is wrong. So the state file says whether
 unsynced writes may exist, and in which boot of the machine. If they may and the boot has changed, a cache starts empty. A store
