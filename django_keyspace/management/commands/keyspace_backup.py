@@ -37,7 +37,10 @@ class Command(KeyspaceCommand):
     help = (
         "Back up a folder, node or cluster while it is in use. The file is a verified, consistent copy of all its "
         "databases, models and expiries, with every write acknowledged before the command began. Use --all to back up "
-        "every alias of the site."
+        "every alias of the site. Memory use is constant, but the store's file may grow during the backup, because "
+        "freed pages are not reused. If values are damaged, the command names their keys. If any of them is "
+        "non-evictable, the backup goes to FILE.damaged, and the exit code is 1. If the structure of the store's file "
+        "is damaged, use keyspace_salvage."
     )
     example = "keyspace_backup --location keyspace://10.0.0.1:7080 --to /backup/shop.keyspace"
 
@@ -49,9 +52,17 @@ class Command(KeyspaceCommand):
             "--to",
             metavar="FILE",
             required=True,
-            help="File to write; with --all, a folder. Replaces an earlier backup.",
+            help="File to write; with --all, a folder. Replaces an earlier backup. If the store has been lost since then, "
+            "a backup with non-evictable records is kept. A new cluster counts as such a loss only while its log is "
+            "shorter than the earlier one's.",
         )
-        flag("--all", action="store_true", help="Back up every alias in CACHES, one file per store.")
+        flag(
+            "--all",
+            action="store_true",
+            help="Back up every alias in CACHES, one file per store. A missing store is skipped with a warning, because "
+            "the site may not have used it yet. It is an error only if the folder has a backup of it with "
+            "non-evictable records.",
+        )
         flag("--node", metavar="NAME", help="Cluster member to read from (default: a follower).")
         flag(
             "--stale",

@@ -24,8 +24,8 @@ class Command(KeyspaceCommand):
     """Lists each node's connections, or the processes that have a folder open."""
 
     help = (
-        "List the clients connected to the nodes, with their address, process, settings module and call rate. "
-        "For a folder, list the processes on this host that have it open."
+        "List the clients connected to the nodes, with their address, process, settings module and call rate. For a "
+        "folder, list the processes on this host that have it open. Only root sees the processes of other users."
     )
     example = "keyspace_clients --location keyspace://10.0.0.1:7080"
 

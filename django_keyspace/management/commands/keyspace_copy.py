@@ -34,8 +34,11 @@ class Command(KeyspaceCommand):
     """Copies records from one store to another, page by page."""
 
     help = (
-        "Copy records between folders, nodes and clusters, with their types, timeouts and models. Both sides may "
-        "be in use. For a consistent snapshot, use keyspace_backup and keyspace_restore."
+        "Copy records between folders, nodes and clusters, with their types, timeouts and models. Both sides may be "
+        "in use. For a consistent snapshot, use keyspace_backup and keyspace_restore. Records stay evictable or "
+        "non-evictable. Locks are copied, but those held in the target stay. Each collection and each object is "
+        "replaced atomically. If the target already has a model, that model's keys on both sides must fit in memory. "
+        "When the source is a node, an expiry from set_expiry becomes an ordinary timeout."
     )
     example = "keyspace_copy /srv/shop/cache keyspace://10.0.0.1:7080 --mark copy.mark"
 
@@ -48,10 +51,17 @@ class Command(KeyspaceCommand):
             "--database",
             type=int,
             metavar="N",
-            help="Copy only this database (default: all). If FROM and TO name different databases, only that of FROM.",
+            help="Copy only this database (default: all). If FROM and TO name different databases, only that of FROM. "
+            "Otherwise, databases keep their numbers. If TO names a database other than 0, its other databases are "
+            "written only if they are empty.",
         )
         flag("--to-database", type=int, metavar="N", help="With --database: its number in the target.")
-        flag("--prefix", default="", metavar="PREFIX", help="Copy only stored keys with this prefix, such as :1:news.")
+        flag(
+            "--prefix",
+            default="",
+            metavar="PREFIX",
+            help="Copy only stored keys with this prefix, such as :1:news. Models are then left out.",
+        )
         flag("--keep-existing", action="store_true", help="Skip keys that exist in the target.")
         flag("--mark", metavar="FILE", help="Save progress in this file, and resume from it.")
         add_yes_argument(parser)

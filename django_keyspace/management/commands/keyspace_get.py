@@ -17,7 +17,8 @@ class Command(KeyspaceCommand):
 
     help = (
         "Show a record's type, size, expiry and value. With --location, give the key as it is stored, such as "
-        ":1:news. Exits with code 1 if the key does not exist."
+        ":1:news. Exits with code 1 if the key does not exist. For a collection, it shows the length and the first "
+        "100 members. Pickles are not loaded with --location, because only the site can check their signatures."
     )
     example = "keyspace_get news:1"
 

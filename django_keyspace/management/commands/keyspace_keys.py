@@ -22,7 +22,10 @@ VALUE_CHARACTERS_MAX: Final = 60
 class Command(KeyspaceCommand):
     """Lists keys."""
 
-    help = "List the keys with a prefix in byte order, with their type, size, expiry and the start of the value."
+    help = (
+        "List the keys with a prefix in byte order, with their type, size, expiry and the start of the value. Control "
+        "characters are escaped."
+    )
     example = "keyspace_keys news: --limit 20"
     json_help = None
 
@@ -41,7 +44,11 @@ class Command(KeyspaceCommand):
         add_database_argument(parser)
         form = parser.add_mutually_exclusive_group()
         form.add_argument("--json", action="store_true", help="Print one JSON object per line, with complete values.")
-        form.add_argument("--csv", action="store_true", help="Print CSV, with complete values.")
+        form.add_argument(
+            "--csv",
+            action="store_true",
+            help="Print CSV, with complete values. Text that looks like a formula gets a leading apostrophe.",
+        )
 
     def run(self, options: Options) -> None:
         """List, page by page."""

@@ -19,8 +19,9 @@ class Command(KeyspaceCommand):
     """Re-signs the records of all aliases, or of one."""
 
     help = (
-        "Re-sign records that depend on SECRET_KEY_FALLBACKS with the current SECRET_KEY. Run it once every process uses "
-        "the new key, before you remove the old one. Values and timeouts do not change, and the site can keep writing."
+        "Re-sign records that depend on SECRET_KEY_FALLBACKS with the current SECRET_KEY. Run it once every process "
+        "uses the new key, before you remove the old one. Values and timeouts do not change, and the site can keep "
+        "writing. Values with tags are skipped, and the site computes them again."
     )
     example = "keyspace_resign --dry-run"
 

@@ -57,9 +57,10 @@ class Command(KeyspaceCommand):
     """Restores a backup after verifying it."""
 
     help = (
-        "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and --advertise, "
-        "it creates the first member of a new cluster. --alias, --location and --all merge the records into stores in use, "
-        "or with --replace return them to the state of the backup."
+        "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and "
+        "--advertise, it creates the first member of a new cluster. --alias, --location and --all merge the records "
+        "into stores in use, or with --replace return them to the state of the backup. A merge first unpacks the file "
+        "in TMPDIR. It chooses databases and merges objects as keyspace_copy does, but leaves out the backup's locks."
     )
     example = "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace"
 
@@ -69,28 +70,43 @@ class Command(KeyspaceCommand):
         flag = parser.add_argument
         flag("file", metavar="FILE", help="The backup; with --all, the folder of backups.")
         flag("--data", metavar="DIR", help="Folder for the new store. It must be new or empty.")
-        flag("--id", metavar="NAME", help="With --data: name of the first node of a new cluster.")
+        flag(
+            "--id",
+            metavar="NAME",
+            help="With --data: name of the first node of a new cluster. The new cluster can run beside the old one. "
+            "Creating it briefly needs twice the backup's size.",
+        )
         flag("--advertise", metavar="HOST:PORT", help="With --id: the address at which that node will be reached.")
-        flag("--all", action="store_true", help="Restore every alias from a folder written by keyspace_backup --all.")
+        flag(
+            "--all",
+            action="store_true",
+            help="Restore every alias from a folder written by keyspace_backup --all. Each backup goes to the alias of the "
+            "same name, wherever that points now.",
+        )
         flag("--database", type=int, metavar="N", help="With --alias or --location: restore only this database.")
         flag("--to-database", type=int, metavar="N", help="With --database: its number in the target.")
         flag("--keep-existing", action="store_true", help="Restore only the keys and objects that the target lacks.")
         flag(
             "--replace",
             action="store_true",
-            help="Also delete what the backup lacks: in the database that the alias or URL names, or else in all.",
+            help="Also delete what the backup lacks: in the database that the alias or URL names, or else in all. If room "
+            "is short, the restore is first tried on a copy of the store in TMPDIR. In a nearly full store, a large "
+            "collection may be missing for a while, because its old version must be deleted first. After an "
+            "interruption, run the command again.",
         )
         flag(
             "--force",
             action="store_true",
-            help="With --replace: accept a backup of another alias or site, or of a damaged store.",
+            help="With --replace: accept a backup of another alias or site, or of a damaged store. A backup is another "
+            "site's if the alias could not read it with its KEY_PREFIX, model_prefix or SECRET_KEY.",
         )
         flag(
             "--skip-ids",
             type=int,
             default=SKIP_IDS_DEFAULT,
             metavar="N",
-            help=f"Ids that each model skips, so that none issued since is reused (default: {SKIP_IDS_DEFAULT}).",
+            help=f"Ids that each model skips, so that none issued since is reused (default: {SKIP_IDS_DEFAULT}). "
+            "Nothing is skipped if the target has already reached the backup's last id.",
         )
         flag("--check", action="store_true", help="Verify the file and describe it, without restoring.")
         add_yes_argument(parser)

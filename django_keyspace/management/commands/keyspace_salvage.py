@@ -35,7 +35,10 @@ class Command(KeyspaceCommand):
         parser.add_argument(
             "--guess-databases",
             action="store_true",
-            help="Also save records whose database is uncertain. Some may end up in another alias's database.",
+            help="Also save records whose database is uncertain. Some may end up in another alias's database. Without this "
+            "flag, if a power cut has mixed up several databases with non-evictable records, all of their records are "
+            "left out, and the command fails if nothing remains. If the list of databases is lost, the command "
+            "assumes database 0, or fails if the site uses another.",
         )
 
     def run(self, options: Options) -> None:

@@ -22,7 +22,9 @@ class Command(KeyspaceCommand):
 
     help = (
         f"Show the latest calls that took {SLOW_S * 1000:.0f} ms or more, with their time, duration, operation, "
-        "keys and client. Values are not logged."
+        "keys and client. Values are not logged. "
+        "A node keeps 128 calls, and times only one in 64 simple reads with get. A folder keeps a few hundred calls, "
+        "and does not time such reads."
     )
     example = "keyspace_slowlog --limit 10"
 
