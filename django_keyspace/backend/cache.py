@@ -1253,9 +1253,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
           and plain text; one moment in two time zones. A set and a frozenset have the same key.
         - A member of ``TextChoices``, ``IntegerChoices``, ``StrEnum`` or ``IntEnum`` has a different key from its plain value,
           and from equal members of other classes. ``invalidate`` with any of them forgets the results for all of them.
-        - To find those results, ``invalidate`` lists keys. An alias with a ``KEY_FUNCTION`` but no ``reverse_key_function``
-          cannot do that, so equal members share one result there. Separate them with
-          ``key=lambda choice: (type(choice), choice)``.
+        - To find those results, ``invalidate`` lists keys. An alias with a ``KEY_FUNCTION`` can do that only if the function
+          leaves the end of a key as it is, and a ``reverse_key_function`` is set. Otherwise, equal members share one result.
+          Separate them with ``key=lambda choice: (type(choice), choice)``.
 
         The alias is looked up on every call, so a memoized function follows ``override_settings`` and the test runner.
 
