@@ -124,7 +124,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--brokers", default=",".join(BROKERS), help="the first is the yardstick (%(default)s)")
     parser.add_argument("--rounds", type=int, default=5, help="how often each broker has its turn (%(default)s)")
-    parser.add_argument("--jobs", type=int, default=500, help="jobs in each turn (%(default)s)")
+    parser.add_argument("--jobs", type=int, default=300, help="jobs in each turn (%(default)s)")
     parser.add_argument("--worker", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     names = options.brokers.split(",")
