@@ -20,7 +20,7 @@ from django_keyspace.management.importers.values import SESSION_KEY, is_packed_p
 from django_keyspace.management.importers.writer import Importer, ImportOptions, Tally
 from django_keyspace.management.output.tables import counted
 
-CELERY: Final = "Celery's queues and results, which still need Redis"
+CELERY: Final = "Celery's queues and results, which cannot be imported"
 _CELERY_KEY: Final = re.compile(
     rb"celery-task(set)?-meta-|chord-unlock-|_kombu\.|\A(unacked|unacked_index|unacked_mutex)\Z|\Aredbeat:"
 )
