@@ -193,6 +193,10 @@ class Model(ModelHooks, metaclass=ModelBase):
             The object itself.
         Raises:
             DoesNotExist: it was deleted, or has expired.
+
+        Example:
+            visit = Visit.objects.get(pk="ada")
+            visit.refresh(["pages"])
         """
         yield from self.__reload(using, fields)
         return self
@@ -240,6 +244,10 @@ class Model(ModelHooks, metaclass=ModelBase):
         Raises:
             DoesNotExist: the object was deleted, or has expired.
             InvalidValue: the field cannot store the sum. Nothing was changed.
+
+        Example:
+            visit = Visit.objects.get(pk="ada")
+            visit.incr("pages")
         """
         yield from self._update(**{field: F(field) + delta})
         return getattr(self, field)
@@ -247,7 +255,7 @@ class Model(ModelHooks, metaclass=ModelBase):
     incr, aincr = model_twins(_incr, alters_data=True)
 
     def _update(self, /, **changes: Any) -> Steps[Self]:
-        """Write some fields in the store, however old the object in memory is: ``obj.update(visits=F("visits") + 1)``.
+        """Write some fields in the store, however old the object in memory is.
 
         Arguments:
             **changes: values, or expressions of the values that are stored.
@@ -255,6 +263,10 @@ class Model(ModelHooks, metaclass=ModelBase):
             The object itself, with the new values.
         Raises:
             DoesNotExist: the object was deleted, or has expired.
+
+        Example:
+            visit = Visit.objects.get(pk="ada")
+            visit.update(city="Oslo", pages=F("pages") + 1)
         """
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so there is nothing to change.")
@@ -271,6 +283,10 @@ class Model(ModelHooks, metaclass=ModelBase):
             timeout: seconds, a timedelta or None for never; ``Meta.timeout`` if not given.
         Returns:
             False if the object no longer exists.
+
+        Example:
+            visit = Visit.objects.get(pk="ada")
+            visit.touch(3600)
         """
         if self._state.adding:
             raise InvalidArgument(f"{self!r} is not stored, so it has no timeout. Nothing was changed.")
@@ -284,6 +300,10 @@ class Model(ModelHooks, metaclass=ModelBase):
 
         Raises:
             DoesNotExist: it was deleted, or has expired.
+
+        Example:
+            visit = Visit.objects.get(pk="ada")
+            seconds_left = visit.ttl()
         """
         storage = self._own_storage()
         key = storage.record_key(self.key_bytes())

@@ -197,7 +197,8 @@ def _describe(session: Session, now_ms: int) -> str:
 def _no_subcommand(name: str, word: bytes) -> ErrorReply:
     shown = word[:128].decode(errors="replace")
     return ErrorReply(
-        f"ERR unknown subcommand or wrong number of arguments for '{shown}'. Try {name.upper()} in docs/redis.md."
+        f"ERR unknown subcommand or wrong number of arguments for '{shown}'. "
+        f"See {name.upper()} in docs/reference/ports.md."
     )
 
 
