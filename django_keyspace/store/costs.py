@@ -4,9 +4,9 @@ A small request can be expensive: it may return large records, rewrite them, or 
 the bounds that each operation and command declares in ``operations/``, and the sizes in the headers of the records.
 
 Where these cannot tell, a read or a command is *rehearsed*: it runs on the present state, and its changes are discarded. When
-the time for rehearsals is used up, a command counts like the rehearsed ones of its name, within the bounds of its own
-collections. A combination counts at its upper bound then, and also if an earlier write has changed its sources.
-So does any command whose rehearsal would take too long.
+the time for rehearsals is used up, a command counts like the rehearsed ones of its name, or like a spot check, within the
+bounds of its own collections. A combination counts at its upper bound then, and also if an earlier write has changed its
+sources. So does any command whose rehearsal would take too long.
 
 The estimate of time is coarse and generous, since it only keeps one call from blocking all writes for minutes. It counts what
 a block can repeat without limit: reading and comparing. Members are removed only once, and writing them counts as copies.
@@ -49,8 +49,8 @@ REHEARSAL_US: Final = 150_000
 """A node rehearses on its event loop, while other clients wait."""
 _OPERATION_US: Final = 200
 """Any operation may take this long, whatever is stored. The limits on the size of a request bound that time."""
-_UNCHECKED_US: Final = 1_000_000
-"""A rehearsal stands for later operations until their upper bounds add up to this, and for at least 20 of them."""
+_SPOT_CHECK_INTERVAL: Final = 23
+"""A spot check stands for this many operations. It is a prime, so that checks reach each step of a repeated pattern."""
 _BYTES_PER_US: Final = 2_000
 _MEMBERS_READ_PER_US: Final = 10
 _MEMBERS_COMPARED_PER_US: Final = 2
@@ -78,8 +78,8 @@ class _Rehearsed:
     reply_bytes: int = 0
     written_bytes: int = 0
     latest_us: int = NO_LIMIT
-    latest_reply_bytes: int = NO_LIMIT
-    unchecked_us: int = 0
+    checked_reply_bytes: int | None = None
+    until_check: int = 0
 
 
 class Estimate:
@@ -191,21 +191,21 @@ class Estimate:
         """Run a function that takes the log time, and count its time. Returns None if it failed or did not run.
 
         An upper bound is far too high for a short range of a large collection. So when the time for rehearsals is used up,
-        an operation counts like the latest one of its name, and spot checks notice if the operations become slower.
+        an operation counts like the latest one of its name, and spot checks notice if the operations become larger.
         """
         rehearsed = self._rehearsed[name]
-        is_due = self._makes_spot_checks and bound_us > _OPERATION_US and rehearsed.unchecked_us <= 0
-        if self._rehearsal_us <= 0 and not is_due:
-            rehearsed.unchecked_us -= min(bound_us, _UNCHECKED_US // 20)
-            self._work(min(bound_us, rehearsed.latest_us))
-            return None
+        if self._rehearsal_us <= 0:
+            rehearsed.until_check -= 1
+            if rehearsed.until_check > 0 or bound_us <= _OPERATION_US or not self._makes_spot_checks:
+                self._work(min(bound_us, rehearsed.latest_us))
+                return None
+            rehearsed.until_check = _SPOT_CHECK_INTERVAL
         result, began_ns = None, thread_time_ns()
         with suppress(KeyspaceError):  # the call itself will report it
             result = run(max(store.read_meta(txn).log_ms, self.now_ms))
         time_us = (thread_time_ns() - began_ns) // 1000
         self._rehearsal_us -= time_us
         rehearsed.latest_us = max(time_us, bound_us) if isinstance(result, collections.TooLong) else time_us
-        rehearsed.unchecked_us = _UNCHECKED_US
         self._work(rehearsed.latest_us)
         return result
 
@@ -346,7 +346,7 @@ class Estimate:
             self._add_combination(call, addresses[0], addresses[1:], txn, store)
             return
         sizes = [self._size(address, txn, store) for address in addresses]
-        self._add_range(call, addresses[0], sizes, txn, store)
+        self._add_range(call, addresses, sizes, txn, store)
         if command.writes:
             additions = (
                 [_MISSING, (0, *_part_of(sizes[0], 1)[1:])] if _moves(command) else repeat((0, added_bytes, added))
@@ -356,12 +356,17 @@ class Estimate:
             ):
                 self._copy(address, _sum([size, addition]))
 
-    def _add_range(self, call: Call, first: Address, sizes: list[_Size], txn: Any, store: Environment) -> None:
+    def _add_range(
+        self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment
+    ) -> None:
         """Count a command that searches or returns members."""
         command, rehearsed, total = commands.command_of(call), self._rehearsed[call[2]], _sum(sizes)
         part = _part_of(sizes[0], 1) if _moves(command) else _part_read(call, total)
         removes = command.writes and command.span != "all"
         bound_us = 0 if removes else _time_us(part, compares=len(sizes) > 1)
+        if bound_us > _OPERATION_US:  # a rehearsal does not see what earlier writes have added
+            stored = _sum([self._stored_size(address, txn, store) for address in addresses])
+            self._work(bound_us - _time_us(stored, compares=len(sizes) > 1))
         is_spot_check = self._rehearsal_us <= 0
         rehearsal = self._rehearse_command(call, bound_us, txn, store)
         if isinstance(rehearsal, collections.TooLong):
@@ -375,11 +380,13 @@ class Estimate:
             reply_bytes = min(rehearsed.reply_bytes // rehearsed.count, total[1])
             written_bytes = min(rehearsed.written_bytes // rehearsed.count, total[1])
         else:
-            reply_bytes = min(part[1], rehearsed.latest_reply_bytes) if command.returns == "members" else 0
-            written_bytes = part[1]
-        if rehearsal is not None and is_spot_check:
-            rehearsed.latest_reply_bytes = reply_bytes
-        elif rehearsal is not None:
+            reply_bytes, written_bytes = part[1] if command.returns == "members" else 0, part[1]
+        if rehearsal is None:
+            if bound_us > _OPERATION_US and rehearsed.checked_reply_bytes is not None:
+                reply_bytes = min(rehearsed.checked_reply_bytes, part[1])
+        elif is_spot_check:
+            rehearsed.checked_reply_bytes = reply_bytes
+        else:
             rehearsed.count += 1
             rehearsed.reply_bytes += reply_bytes
             rehearsed.written_bytes += written_bytes
@@ -387,7 +394,8 @@ class Estimate:
         if _moves(command):
             written_bytes = max(written_bytes, part[1])  # the next item may be larger than the first
         if command.writes and written_bytes:
-            self._write_pages(first, min(self._dirty_pages.get(first, 0) + written_bytes, 2 * total[1]))
+            dirty_bytes = self._dirty_pages.get(addresses[0], 0)
+            self._write_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total[1]))
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
@@ -450,14 +458,16 @@ class _Ranges(Estimate):
 
     is_any_large = False
 
-    def _add_range(self, call: Call, first: Address, sizes: list[_Size], txn: Any, store: Environment) -> None:
+    def _add_range(
+        self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment
+    ) -> None:
         if commands.command_of(call).reads == "range" and _is_large(total := _sum(sizes)):
             self.is_any_large |= _is_large(_part_read(call, total))
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
     ) -> None:
-        self._add_range(call, target, [self._size(address, txn, store) for address in sources], txn, store)
+        self._add_range(call, sources, [self._size(address, txn, store) for address in sources], txn, store)
         super()._add_combination(call, target, sources, txn, store)
 
 

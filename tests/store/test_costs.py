@@ -234,6 +234,19 @@ def test_spot_checks_tell_short_ranges_from_long_ones(
     assert estimate(store, ("batch", [*block[1][:100], *[long] * 10_000]), rehearsal_us=1).takes_too_long
 
 
+@pytest.mark.parametrize("pattern", [[0] * 100 + [1] * 200, [0, 1] * 200], ids=["in a row", "in turns"])
+def test_large_replies_count_after_short_ones(store: Store, pattern: list[int]) -> None:
+    ranges = [command("zrangebyscore zset -2 -1"), command("zrangebyscore zset -inf +inf")]
+    found = estimate(store, ("batch", [ranges[is_long] for is_long in pattern]), rehearsal_us=1)
+    assert 150 * SET_BYTES <= found.reply_bytes <= 250 * SET_BYTES
+
+
+@pytest.mark.parametrize("text", ["lrem new 0 absent", "lrange new 0 -1"])
+def test_members_that_a_block_adds_count_for_its_later_commands(store: Store, text: str) -> None:
+    block = ("batch", [command("rpush new" + " item" * 100_000), *[command(text)] * 2_000])
+    assert estimate(store, block, rehearsal_us=1).takes_too_long
+
+
 def test_trimming_many_feeds_does_not_count_as_rewriting_them(store: Store) -> None:
     entries = " ".join(f"{number} {number:050}" for number in range(300))
     store.write_many([command(f"zadd feed:{number} {entries}") for number in range(100)])
