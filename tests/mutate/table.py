@@ -341,7 +341,7 @@ TABLE = [
         "replication.retire",
         always(None),
         MEMBERS,
-        "a_removed_leader_leads_until_its_removal_is_committed",
+        "a_removed_leader_leads_until_its_removal_is_applied",
     ),
     Mutation(
         "removed-nodes-disturb",

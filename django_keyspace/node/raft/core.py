@@ -319,7 +319,9 @@ class Raft:
         """Report that the state machine has applied everything up to `index`."""
         with self._guard() as state:
             state.log.applied_to(index)
-            if state.transferee is not None:
+            if state.is_leader and not state.is_voter and state.history.latest_index <= index:
+                replication.retire(state)
+            elif state.transferee is not None:
                 replication.hand_over(state)
 
     def advance(self, ready: Ready) -> None:

@@ -152,19 +152,17 @@ def may_commit(state: State, index: int) -> bool:
 
 
 def advance_commit(state: State) -> None:
-    """Commit the entries that a majority has. Step down if they include this leader's removal."""
+    """Commit the entries that a majority has."""
     index = majority_match(state)
     if index <= state.log.commit or not may_commit(state, index):
         return
     state.log.commit_to(index)
     while state.uncommitted and state.uncommitted[0][0] <= index:
         state.uncommitted_bytes -= state.uncommitted.popleft()[1]
-    if not state.is_voter and state.history.latest_index <= index:
-        retire(state)
 
 
 def retire(state: State) -> None:
-    """Step down after this leader's removal is committed, and hand over to the best successor (rule 40)."""
+    """Step down after this leader's removal is applied, and hand over to the best successor (rules 40, 53)."""
     send_appends(state)
     successor = best_successor(state)
     if successor is not None:

@@ -164,7 +164,7 @@ def test_rule_40_learners_do_not_campaign_and_do_vote() -> None:
     assert [message.granted for message in bench.of(VoteResponse)] == [True]
 
 
-def test_rule_40_a_removed_leader_leads_until_its_removal_is_committed() -> None:
+def test_rule_40_a_removed_leader_leads_until_its_removal_is_applied() -> None:
     bench = Bench()
     bench.lead_settled()
     bench.raft.propose_change(Change(REMOVE, "n1"))
@@ -172,8 +172,11 @@ def test_rule_40_a_removed_leader_leads_until_its_removal_is_committed() -> None
     bench.accept("n2")
     assert bench.role is Role.LEADER
     bench.accept("n3")
-    assert bench.role is Role.FOLLOWER
     messages = bench.work()
+    assert bench.role is Role.LEADER
+    bench.apply()
+    assert bench.role is Role.FOLLOWER
+    messages += bench.work()
     assert [message.commit for message in bench.of(Heartbeat, messages)] == [2, 2]
     assert len(bench.of(TimeoutNow, messages)) == 1
     bench.tick(100)

@@ -188,6 +188,19 @@ def test_rule_53_leader_that_removes_itself_logs_no_more_writes(cluster: Cluster
     assert cluster.leader().write(incr()) == [1]
 
 
+def test_rule_53_leader_that_removes_itself_answers_its_writes_and_the_change(make_cluster: Make) -> None:
+    cluster = make_cluster(apply_here_bytes_max=1)
+    leader = cluster.start()
+    cluster.run(2 * ELECTION_MS)
+    leader.thread_us["applier"] = 50_000
+    results, changed = leader.propose(incr()), list[Any]()
+    cluster.until(lambda: not leader.runtime.has_applied_all)
+    leader.runtime.change(consensus.Change(consensus.REMOVE, leader.id), changed.append)
+    cluster.until(lambda: bool(changed))
+    assert (results, changed) == ([1], [None])
+    assert not leader.runtime.leads
+
+
 def test_waiting_for_a_successor_ends_with_the_leadership(cluster: Cluster) -> None:
     leader = cluster.leader()
     for node in cluster.followers():
