@@ -16,6 +16,7 @@ from django.core.cache.backends.base import BaseCache
 from django.core.management import get_commands, load_command_class
 from django.core.management.base import BaseCommand
 from django.test import override_settings
+from django.utils.module_loading import import_string
 
 from django_keyspace import exceptions, keyspace, kv, kyoto
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, batch
@@ -23,8 +24,11 @@ from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.locks import Lock
 from django_keyspace.node.cli import add_arguments
 from django_keyspace.status_codes import Status
+from django_keyspace.testing import running_cluster, running_node
 from docs import api_reference
 from tests.doc_pages import blocks, codes, read, run_block
+from tests.test_docs import our_cache
+from tests.test_docs import shop as shop
 
 OVERRIDABLE = {"make_key", "validate_key", "make_and_validate_key", "get_backend_timeout"}  # see "Subclasses"
 RECOMMENDED = " ".join(api_reference.RECOMMENDED.values()).split()
@@ -178,8 +182,9 @@ class ThroughTwins:
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
-def test_examples(text: str, is_async: bool, store_folder: Path) -> None:
-    """Each example that promises a result runs on an empty cache."""
+def test_examples(is_async: bool, store_folder: Path) -> None:
+    """Each example that promises a result runs on an empty cache. Models and test helpers have their own tests."""
+    text = "\n".join(page(name) for name in api_reference.PAGES if name not in ("models", "testing"))
     examples = [block.text for block in blocks(text) if "# -> " in block.text]
     if is_async:  # a status belongs to the task that made the call
         examples = [example for example in examples if "last_status" not in example]
@@ -190,6 +195,56 @@ def test_examples(text: str, is_async: bool, store_folder: Path) -> None:
             cache.clear()
             namespace = {"__name__": "example", "cache": ThroughTwins(runner) if is_async else cache}
             assert run_block(example, namespace, runner.get_loop()) == example.count("# -> "), example
+
+
+def examples_of(*prefixes: str) -> dict[str, str]:
+    """The example of each entry whose path has one of the prefixes."""
+    paths = [path for path in api_reference.entries() if path.startswith(prefixes)]
+    return {path: block.text for path in paths for block in blocks(described(path)) if block.language == "python"}
+
+
+def run_example(example: str, namespace: dict[str, Any]) -> None:
+    with asyncio.Runner() as runner:
+        assert run_block(example, namespace, runner.get_loop()) == example.count("# -> ")
+
+
+MODEL_EXAMPLES = examples_of("kv.Model.", "kv.QuerySet.", "kv.Manager.")
+NODE_EXAMPLES = examples_of("testing.running_", "testing.Running")
+
+
+def test_queries_and_test_helpers_have_examples() -> None:
+    prefixes = ("kv.QuerySet.", "kv.Manager.", "testing.")
+    paths = {path for path in api_reference.entries() if path.startswith(prefixes)}
+    called_by_django = {"complex_filter", "fetch_mode", "select_related", "totally_ordered"}
+    made_by_with_blocks = {"RunningCluster", "RunningNode", "close", "NodeDidNotStart"}
+    without = {path.rpartition(".")[2] for path in paths - set(examples_of(*prefixes))}
+    assert without == called_by_django | made_by_with_blocks
+
+
+@pytest.mark.usefixtures("shop")
+@pytest.mark.parametrize("path", MODEL_EXAMPLES)
+def test_examples_of_models(path: str, store_folder: Path, settings: Any) -> None:
+    """Each example starts with the guide's model, and with the objects from the example of ``QuerySet``."""
+    settings.CACHES = our_cache(store_folder) | {"archive": our_cache(store_folder, database=1)["default"]}
+    namespace = {"__name__": "shop.models"}
+    model, objects = next(blocks(read("docs/models.md"))), next(blocks(described("kv.QuerySet")))
+    for example in (model.text, objects.text, MODEL_EXAMPLES[path]):
+        run_example(example, namespace)
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.parametrize("path", NODE_EXAMPLES)
+def test_examples_of_nodes(path: str) -> None:
+    run_example(NODE_EXAMPLES[path], {"running_node": running_node, "running_cluster": running_cluster})
+
+
+def test_examples_of_isolation(store_folder: Path, settings: Any) -> None:
+    settings.CACHES = our_cache(store_folder)
+    namespace: dict[str, Any] = {}
+    for example in examples_of("testing.isolated_caches", "testing.runner.").values():
+        run_example(example, namespace)
+    assert import_string(namespace["TEST_RUNNER"]).__bases__ == namespace["SiteTestRunner"].__bases__
 
 
 @pytest.mark.parametrize("cls", [KeyspaceCache, DjangoRedisCache, Lock, kv.Model, kv.QuerySet])

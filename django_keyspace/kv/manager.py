@@ -84,13 +84,37 @@ class BaseManager(_Base[T]):
             queryset_class: its public methods are copied, unless they have ``queryset_only = True``. Private ones are
                 copied only with ``queryset_only = False``.
             class_name: the name of the new class.
+        Example:
+            class GuestQuerySet(kv.QuerySet):
+                def active(self):
+                    return self.filter(pages__gt=0)
+
+            class Guest(kv.Model):
+                pages = models.IntegerField(default=0)
+                objects = kv.Manager.from_queryset(GuestQuerySet)()
+
+            Guest.objects.create(pages=2)
+            Guest.objects.active().count()  # -> 1
         """
         name = class_name or f"{cls.__name__}From{queryset_class.__name__}"
         methods = _methods_for(cls, queryset_class)
         return type(name, (cls,), {"_queryset_class": queryset_class, **methods})
 
     def get_queryset(self) -> QuerySet[T]:
-        """Return a new query set, from which every query of this manager starts. Override it to filter out objects."""
+        """Return a new query set, from which every query of this manager starts. Override it to filter out objects.
+
+        Example:
+            class ActiveManager(kv.Manager):
+                def get_queryset(self):
+                    return super().get_queryset().filter(pages__gt=0)
+
+            class Guest(kv.Model):
+                pages = models.IntegerField(default=0)
+                objects = ActiveManager()
+
+            Guest.objects.create(pages=0)
+            Guest.objects.count()  # -> 0
+        """
         made: QuerySet[T] = self._queryset_class(self.model)
         return made if self._db is None else made.using(self._db)
 

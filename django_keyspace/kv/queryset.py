@@ -54,6 +54,13 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     Arguments:
         model: the model.
         using: an alias of ``CACHES``; the model's own if None.
+    Example:
+        from django.db.models import Count, F, Max, Q, Sum
+
+        # The examples below start with these objects.
+        Visit.objects.create(user="ada", city="London", pages=3)
+        Visit.objects.create(user="bob", city="London", pages=1)
+        Visit.objects.create(user="eve", city="Oslo", pages=8)
     """
 
     def __init__(self, model: type[Model] | None = None, using: str | None = None) -> None:
@@ -64,7 +71,20 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     @classmethod
     def as_manager(cls) -> Manager[Any]:
-        """Return a manager with the methods of this class: ``objects = VisitorQuerySet.as_manager()``."""
+        """Return a manager with the methods of this class.
+
+        Example:
+            class GuestQuerySet(kv.QuerySet):
+                def active(self):
+                    return self.filter(pages__gt=0)
+
+            class Guest(kv.Model):
+                pages = models.IntegerField(default=0)
+                objects = GuestQuerySet.as_manager()
+
+            Guest.objects.create(pages=2)
+            Guest.objects.active().count()  # -> 1
+        """
         from django_keyspace.kv.manager import Manager
 
         manager: Manager[Any] = Manager.from_queryset(cls)()
@@ -83,12 +103,20 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     @property
     def db(self) -> str:
-        """The alias in ``CACHES``."""
+        """The alias in ``CACHES``.
+
+        Example:
+            Visit.objects.all().db  # -> 'default'
+        """
         return self._using or self.model._meta.using
 
     @property
     def ordered(self) -> bool:
-        """Whether the results have an order."""
+        """Whether the results have an order.
+
+        Example:
+            Visit.objects.order_by("city").ordered  # -> True
+        """
         return bool(self._query.order()) or self._query.is_empty()
 
     @property
@@ -125,11 +153,19 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self._with(self._query.replace(columns=None, shape="object"))
 
     def all(self) -> Self:
-        """Return a copy of the query set, which reads the objects again."""
+        """Return a copy of the query set, which reads the objects again.
+
+        Example:
+            [visit.user for visit in Visit.objects.all()]  # -> ['ada', 'bob', 'eve']
+        """
         return self._with(self._query)
 
     def none(self) -> Self:
-        """Return a query set without objects."""
+        """Return a query set without objects.
+
+        Example:
+            list(Visit.objects.none())  # -> []
+        """
         return self._with(self._query.replace(where=NOTHING))
 
     def filter(self, /, *trees: Any, **keywords: Any) -> Self:
@@ -140,56 +176,98 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             **keywords: ``field=value`` or ``field__lookup=value``; ``pk`` stands for the key field.
         Raises:
             UnknownField, QueryError, InvalidValue: the field, the lookup or the value is wrong.
+        Example:
+            Visit.objects.filter(city="London", pages__gt=1).count()  # -> 1
+            Visit.objects.filter(Q(city="Oslo") | Q(pages=1)).count()  # -> 2
         """
         return self.__matching(Q(*trees, *keywords.items()))
 
     def exclude(self, /, *trees: Any, **keywords: Any) -> Self:
-        """Return the objects that do not match. See :meth:`filter`."""
+        """Return the objects that do not match. See :meth:`filter`.
+
+        Example:
+            [visit.user for visit in Visit.objects.exclude(city="London")]  # -> ['eve']
+        """
         return self.__matching(~Q(*trees, *keywords.items()))
 
     def __matching(self, tree: Q) -> Self:
         return self._with(self.__unsliced("filter").filtered(tree) if tree else self._query)
 
     def order_by(self, *names: Any) -> Self:
-        """Order by names or expressions. A minus before a name is descending, and "?" is random."""
+        """Order by names or expressions. A minus before a name is descending, and "?" is random.
+
+        Example:
+            [visit.pages for visit in Visit.objects.order_by("-pages")]  # -> [8, 3, 1]
+        """
         query = self.__unsliced("reorder").replace(order_by=names, default_ordering=False)
         query.order()  # rejects invalid names now
         return self._with(query)
 
     def reverse(self) -> Self:
-        """Return the results in the opposite order."""
+        """Return the results in the opposite order.
+
+        Example:
+            [visit.pages for visit in Visit.objects.order_by("pages").reverse()]  # -> [8, 3, 1]
+        """
         return self._with(self.__unsliced("reverse").replace(is_reversed=not self._query.is_reversed))
 
     def distinct(self, *names: str) -> Self:
-        """Leave out repeated rows of ``values()`` and ``values_list()``."""
+        """Leave out repeated rows of ``values()`` and ``values_list()``.
+
+        Example:
+            sorted(Visit.objects.values_list("city", flat=True).distinct())  # -> ['London', 'Oslo']
+        """
         if names:
             raise QueryError("Key-value models do not support distinct() with fields. Use values(...).distinct().")
         return self._with(self.__unsliced("use distinct() on").replace(distinct=True))
 
     def using(self, alias: str | None) -> Self:
-        """Use another alias of ``CACHES``."""
+        """Use another alias of ``CACHES``.
+
+        Example:
+            Visit.objects.using("archive").create(user="joe", city="Rome")
+            Visit.objects.using("archive").count()  # -> 1
+        """
         warn_if_database(self.model._meta, alias)
         other = self._with(self._query)
         other._using = alias
         return other
 
     def annotate(self, /, *aggregates: Any, **expressions: Any) -> Self:
-        """Add computed values to each result. After ``values()``, aggregates group the objects."""
+        """Add computed values to each result. After ``values()``, aggregates group the objects.
+
+        Example:
+            Visit.objects.annotate(left=10 - F("pages")).get(pk="ada").left  # -> 7
+            cities = Visit.objects.values("city").annotate(visits=Count("user"))
+            cities.get(city="London")  # -> {'city': 'London', 'visits': 2}
+        """
         return self._with(self._query.annotated(_by_name("annotate", aggregates, expressions)))
 
     def alias(self, /, *aggregates: Any, **expressions: Any) -> Self:
-        """Name expressions for filtering and ordering, without adding them to the results."""
+        """Name expressions for filtering and ordering, without adding them to the results.
+
+        Example:
+            Visit.objects.alias(left=10 - F("pages")).filter(left__lt=5).count()  # -> 1
+        """
         return self._with(self._query.annotated(_by_name("alias", aggregates, expressions), select=False))
 
     def only(self, *names: str) -> Self:
-        """Load only these fields and the key. Other fields are read when they are used."""
+        """Load only these fields and the key. Other fields are read when they are used.
+
+        Example:
+            Visit.objects.only("city").get(pk="ada").get_deferred_fields()  # -> {'pages'}
+        """
         query, fields = self._objects()._query, self.__field_names(names)
         return self._with(
             query.replace(deferred=fields if query.loads_only else fields - query.deferred, loads_only=True)
         )
 
     def defer(self, *names: Any) -> Self:
-        """Read these fields only when they are used. ``defer(None)`` loads all fields again."""
+        """Read these fields only when they are used. ``defer(None)`` loads all fields again.
+
+        Example:
+            Visit.objects.defer("city").get(pk="ada").get_deferred_fields()  # -> {'city'}
+        """
         self.__refuse_rows("defer")
         query = self._query
         if names == (None,):
@@ -210,7 +288,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self._with(self._query)
 
     def values(self, /, *names: str, **expressions: Any) -> QuerySet[dict[str, Any]]:
-        """Return dicts instead of objects, with all fields or with those named."""
+        """Return dicts instead of objects, with all fields or with those named.
+
+        Example:
+            Visit.objects.values("city", "pages").get(pk="ada")  # -> {'city': 'London', 'pages': 3}
+        """
         query = self._query.annotated(expressions).shaped("dict", [*names, *expressions])
         return cast("QuerySet[dict[str, Any]]", self._with(query))
 
@@ -220,6 +302,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Arguments:
             flat: return the values of one field, without tuples.
             named: return named tuples.
+        Example:
+            Visit.objects.values_list("city", "pages").get(pk="ada")  # -> ('London', 3)
+            list(Visit.objects.values_list("user", flat=True))  # -> ['ada', 'bob', 'eve']
         """
         if flat and (named or len(names) > 1):
             raise TypeError("values_list(flat=True) takes one field, and cannot be combined with named=True.")
@@ -235,13 +320,31 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self._with(query.shaped("flat" if flat else "named" if named else "tuple", labels))
 
     def dates(self, field_name: str, kind: str, order: str = "ASC") -> QuerySet[datetime.date]:
-        """Return the distinct years, months, weeks or days of a field, as dates."""
+        """Return the distinct years, months, weeks or days of a field, as dates.
+
+        Example:
+            class Login(kv.Model):
+                at = models.DateTimeField(primary_key=True)
+
+            Login.objects.create(at="2025-03-14T12:30Z")
+            list(Login.objects.dates("at", "month"))  # -> [datetime.date(2025, 3, 1)]
+        """
         return self.__periods(Trunc(field_name, kind, models.DateField()), order)
 
     def datetimes(
         self, field_name: str, kind: str, order: str = "ASC", tzinfo: datetime.tzinfo | None = None
     ) -> QuerySet[datetime.datetime]:
-        """Like :meth:`dates`, with datetimes in a time zone, and also for hours, minutes and seconds."""
+        """Like :meth:`dates`, with datetimes in a time zone, and also for hours, minutes and seconds.
+
+        Example:
+            from datetime import UTC
+
+            class Login(kv.Model):
+                at = models.DateTimeField(primary_key=True)
+
+            Login.objects.create(at="2025-03-14T12:30Z")
+            [str(hour) for hour in Login.objects.datetimes("at", "hour", tzinfo=UTC)]  # -> ['2025-03-14 12:00:00+00:00']
+        """
         return self.__periods(Trunc(field_name, kind, models.DateTimeField(), tzinfo), order)
 
     def __periods(self, period: Trunc, order: str) -> QuerySet[Any]:
@@ -290,7 +393,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self._answers
 
     def iterator(self, chunk_size: int | None = None) -> Iterator[T]:
-        """Return the results without keeping them. At least ``chunk_size`` (2,000) are read at a time."""
+        """Return the results without keeping them. At least ``chunk_size`` (2,000) are read at a time.
+
+        Example:
+            [visit.user for visit in Visit.objects.iterator(chunk_size=500)]  # -> ['ada', 'bob', 'eve']
+        """
         return self.__iterate(_chunk_size(chunk_size))
 
     def __stream(self) -> Steps[Results]:
@@ -371,7 +478,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     # ------------------------------------------------------------------------------------------- single results
 
     def _get(self, /, *trees: Any, **keywords: Any) -> Steps[T]:
-        """Return the one object that matches. Raises the model's ``DoesNotExist`` or ``MultipleObjectsReturned``."""
+        """Return the one object that matches. Raises the model's ``DoesNotExist`` or ``MultipleObjectsReturned``.
+
+        Example:
+            Visit.objects.get(pk="ada").city  # -> 'London'
+        """
         query = (self.filter(*trees, **keywords) if trees or keywords else self)._query
         found = yield from self._all(query.unordered().sliced(0, 2))
         if len(found) == 1:
@@ -384,7 +495,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     get, aget = model_twins(_get)
 
     def _first(self) -> Steps[T | None]:
-        """Return the first result, or None. Without an order, the first by key."""
+        """Return the first result, or None. Without an order, the first by key.
+
+        Example:
+            Visit.objects.order_by("pages").first().user  # -> 'bob'
+        """
         if self.ordered and self._answers is not None:
             return next(iter(self._answers), None)
         return next(iter((yield from self._all(self.__in_order("first")._query.sliced(0, 1)))), None)
@@ -392,7 +507,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     first, afirst = model_twins(_first)
 
     def _last(self) -> Steps[T | None]:
-        """Return the last result, or None. Without an order, the last by key."""
+        """Return the last result, or None. Without an order, the last by key.
+
+        Example:
+            Visit.objects.order_by("pages").last().user  # -> 'eve'
+        """
         return (yield from self.__in_order("last").reverse()._first())
 
     last, alast = model_twins(_last)
@@ -406,7 +525,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self.order_by("pk")
 
     def _earliest(self, *names: Any) -> Steps[T]:
-        """Return the first object by some fields, or by ``Meta.get_latest_by``. Raises ``DoesNotExist`` if there is none."""
+        """Return the first object by some fields, or by ``Meta.get_latest_by``. Raises ``DoesNotExist`` if there is none.
+
+        Example:
+            Visit.objects.earliest("pages").user  # -> 'bob'
+        """
         order = names or self.model._meta.get_latest_by
         if not order:
             raise QueryError("earliest() and latest() need the name of a field, or Meta.get_latest_by.")
@@ -415,13 +538,21 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     earliest, aearliest = model_twins(_earliest)
 
     def _latest(self, *names: Any) -> Steps[T]:
-        """Return the last object by some fields. See :meth:`earliest`."""
+        """Return the last object by some fields. See :meth:`earliest`.
+
+        Example:
+            Visit.objects.latest("pages").user  # -> 'eve'
+        """
         return (yield from self.reverse()._earliest(*names))
 
     latest, alatest = model_twins(_latest)
 
     def _count(self) -> Steps[int]:
-        """Return the number of results."""
+        """Return the number of results.
+
+        Example:
+            Visit.objects.filter(city="London").count()  # -> 2
+        """
         if self._answers is not None:
             return len(self._answers)
         return (yield from (yield from self.__start(self._query.unordered())).count())
@@ -429,7 +560,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     count, acount = model_twins(_count)
 
     def _exists(self) -> Steps[bool]:
-        """Return True if there are results."""
+        """Return True if there are results.
+
+        Example:
+            Visit.objects.filter(city="Rome").exists()  # -> False
+        """
         if self._answers is not None:
             return bool(self._answers)
         return bool((yield from self._with(self._query.unordered().sliced(0, 1))._count()))
@@ -437,7 +572,12 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     exists, aexists = model_twins(_exists)
 
     def _contains(self, obj: Model) -> Steps[bool]:
-        """Return True if an object is among the results."""
+        """Return True if an object is among the results.
+
+        Example:
+            visit = Visit.objects.get(pk="ada")
+            Visit.objects.filter(city="London").contains(visit)  # -> True
+        """
         self.__refuse_rows("contains")
         if not hasattr(obj, "_meta"):
             raise TypeError(f"contains() takes an object of a model, not {obj!r:.80}.")
@@ -452,7 +592,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     contains, acontains = model_twins(_contains)
 
     def _aggregate(self, /, *aggregates: Any, **named: Any) -> Steps[dict[str, Any]]:
-        """Compute aggregates over all results: ``aggregate(Max("born"), total=Sum("visits"))``."""
+        """Compute aggregates over all results.
+
+        Example:
+            Visit.objects.aggregate(Max("pages"), total=Sum("pages"))  # -> {'pages__max': 8, 'total': 12}
+        """
         results = yield from self.__start(self._query.unordered())
         return (yield from results.aggregate(_by_name("aggregate", aggregates, named)))
 
@@ -466,6 +610,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Arguments:
             ids: keys (tuples, if the key has several fields), or values of ``field_name``; all objects if None.
             id_list: Django's name for ``ids``.
+        Example:
+            visits = Visit.objects.in_bulk(["ada", "joe"])
+            {user: visit.city for user, visit in visits.items()}  # -> {'ada': 'London'}
         """
         self.__unsliced("use in_bulk() on")
         self.__refuse_rows("in_bulk")
@@ -478,7 +625,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     in_bulk, ain_bulk = model_twins(_in_bulk)
 
     def _explain(self) -> Steps[str]:
-        """Describe how the objects are found: by keys, by a range of the key or of an index, or by a scan."""
+        """Describe how the objects are found: by keys, by a range of the key or of an index, or by a scan.
+
+        Example:
+            Visit.objects.filter(city="London").explain()  # -> "range of the index city, pages..."
+        """
         return str((yield from (yield from self.__start(self._query)).cursor.plan()))
 
     explain, aexplain = model_twins(_explain)
@@ -486,7 +637,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     # ------------------------------------------------------------------------------------------- writes
 
     def _create(self, /, **values: Any) -> Steps[T]:
-        """Store a new object and return it. Raises DuplicateValue if its key or a unique value is taken."""
+        """Store a new object and return it. Raises DuplicateValue if its key or a unique value is taken.
+
+        Example:
+            Visit.objects.create(user="joe", city="Rome").pages  # -> 0
+        """
         made = self.model(**values)
         yield CallMethod(made, "save", {"force_insert": True, "using": self.db})
         return cast(T, made)
@@ -500,6 +655,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
         Arguments:
             defaults: further values of a new object; callables are called.
+        Example:
+            visit, created = Visit.objects.get_or_create(user="ada", defaults={"city": "Rome"})
+            visit.city, created  # -> ('London', False)
         """
         with contextlib.suppress(self.model.DoesNotExist):
             return (yield CallMethod(self._objects(), "get", keywords)), False
@@ -531,6 +689,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
         Arguments:
             create_defaults: the values of a new object, instead of ``defaults``.
+        Example:
+            visit, created = Visit.objects.update_or_create(user="ada", defaults={"city": "Rome"})
+            visit.city, created  # -> ('Rome', False)
         """
         initial = defaults if create_defaults is None else create_defaults
         for _ in attempts(self._own_storage()):
@@ -562,6 +723,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             batch_size: the number of objects in one atomic block.
             ignore_conflicts: leave out objects whose key or unique values are taken, instead of raising DuplicateValue.
             timeout: the timeout of the new objects, in seconds.
+        Example:
+            visits = [Visit(user="joe", city="Rome"), Visit(user="kim", city="Rome")]
+            len(Visit.objects.bulk_create(visits, timeout=60))  # -> 2
         """
         checked, size = self.__own(objs), bulk_writes.block_size(batch_size)
         yield from bulk_writes.create(self._own_storage(), checked, size, ignore_conflicts, timeout)
@@ -570,7 +734,14 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     bulk_create, abulk_create = model_twins(_bulk_create, alters_data=True)
 
     def _bulk_update(self, objs: Iterable[T], fields: Collection[str], batch_size: int | None = None) -> Steps[int]:
-        """Store some fields of many objects. Returns how many of them exist and match this query set."""
+        """Store some fields of many objects. Returns how many of them exist and match this query set.
+
+        Example:
+            visits = list(Visit.objects.filter(city="London"))
+            for visit in visits:
+                visit.pages = 0
+            Visit.objects.bulk_update(visits, ["pages"])  # -> 2
+        """
         storage, size = self._own_storage(), bulk_writes.block_size(batch_size)
         names = [storage.changeable(name).name for name in fields]
         if not names:
@@ -596,7 +767,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         )
 
     def _update(self, /, **changes: Any) -> Steps[int]:
-        """Set fields of all objects to values or expressions. Returns the number of objects."""
+        """Set fields of all objects to values or expressions. Returns the number of objects.
+
+        Example:
+            Visit.objects.filter(city="London").update(pages=F("pages") + 1)  # -> 2
+        """
         storage, query = self._own_storage(), self.__to_write("update")
         checked = yield from storage.changes(changes, query.annotations, refuse_parts=True)
         results = yield from self.__start(query)
@@ -608,7 +783,11 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     update, aupdate = model_twins(_update, alters_data=True)
 
     def _delete(self) -> Steps[tuple[int, dict[str, int]]]:
-        """Delete all objects, with signals but without calling their ``delete``. Returns ``(number, {label: number})``."""
+        """Delete all objects, with signals but without calling their ``delete``. Returns ``(number, {label: number})``.
+
+        Example:
+            Visit.objects.filter(city="London").delete()  # -> (2, {'shop.Visit': 2})
+        """
         storage = self._own_storage()
         results = yield from self.__start(self.__to_write("delete").unordered())
         has_receivers = pre_delete.has_listeners(self.model) or post_delete.has_listeners(self.model)

@@ -114,15 +114,35 @@ class NodeProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code; None unless the process has exited."""
+        """The exit code; None unless the process has exited.
+
+        Example:
+            with running_node() as node:
+                node.stop()
+                node.exit_code  # -> 0
+        """
         return self._process.poll() if self._process is not None else None
 
     def is_running(self) -> bool:
-        """Return True if the process is running."""
+        """Return True if the process is running.
+
+        Example:
+            with running_node() as node:
+                node.is_running()  # -> True
+        """
         return self._process is not None and self._process.poll() is None
 
     def send_signal(self, number: int) -> None:
-        """Send the process a signal, such as ``signal.SIGSTOP``."""
+        """Send the process a signal, such as ``signal.SIGSTOP``.
+
+        Example:
+            import signal
+
+            with running_node() as node:
+                node.send_signal(signal.SIGSTOP)  # the node hangs
+                node.is_running()  # -> True
+                node.send_signal(signal.SIGCONT)
+        """
         if self._process is not None:
             self._process.send_signal(number)
 
@@ -131,6 +151,12 @@ class NodeProcess:
 
         Raises:
             subprocess.TimeoutExpired: it did not end in time.
+        Example:
+            import signal
+
+            with running_node() as node:
+                node.send_signal(signal.SIGTERM)
+                node.wait()  # -> 0
         """
         if self._process is None:
             return 0
@@ -141,7 +167,13 @@ class NodeProcess:
         return code
 
     def kill(self) -> None:
-        """Kill the process, as a crash would, and wait until it is gone. Its data folder stays."""
+        """Kill the process, as a crash would, and wait until it is gone. Its data folder stays.
+
+        Example:
+            with running_node() as node:
+                node.kill()
+                node.is_running()  # -> False
+        """
         if self._process is not None:
             self._process.kill()
             self.wait()
@@ -152,7 +184,12 @@ class NodeProcess:
             processes.request_stop(self._process)
 
     def stop(self) -> int:
-        """Shut the process down cleanly and return its exit code. Kills it and raises ``TimeoutExpired`` if it hangs."""
+        """Shut the process down cleanly and return its exit code. Kills it and raises ``TimeoutExpired`` if it hangs.
+
+        Example:
+            with running_node() as node:
+                node.stop()  # -> 0
+        """
         self.ask_to_stop()
         return self.end(time.monotonic() + STOP_TIMEOUT_S)
 
@@ -198,6 +235,12 @@ class RunningNode(NodeProcess):
 
         Raises:
             NodeDidNotStart: the node did not become ready.
+        Example:
+            with running_node() as node:
+                location = node.location
+                node.kill()
+                node.start()
+                node.location == location  # -> True
         """
         if self.launch():
             self.await_ready()
@@ -258,7 +301,12 @@ class RunningNode(NodeProcess):
             process.wait(STOP_TIMEOUT_S)
 
     def errors(self) -> str:
-        """Return the node's log, which it writes to standard error."""
+        """Return the node's log, which it writes to standard error.
+
+        Example:
+            with running_node() as node:
+                "Traceback" in node.errors()  # -> False
+        """
         return processes.read_output(self._errors).decode(errors="replace").strip()
 
     def close(self) -> None:
@@ -289,6 +337,16 @@ def running_node(
         A context manager that yields the :class:`RunningNode` once it is ready.
     Raises:
         NodeDidNotStart: the node did not become ready.
+    Example:
+        from django.core.cache import cache
+        from django.test import override_settings
+        from django_keyspace.testing import running_node
+
+        with running_node() as node:
+            alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": node.location}
+            with override_settings(CACHES={"default": alias}):
+                cache.set("weather", "rain")
+                cache.get("weather")  # -> 'rain'
     """
     flags = option_flags(options)
     with contextlib.ExitStack() as stack:

@@ -58,13 +58,25 @@ class RunningCluster:
 
     @property
     def location(self) -> str:
-        """``LOCATION`` of the first database, with the addresses of all nodes."""
+        """``LOCATION`` of the first database, with the addresses of all nodes.
+
+        Example:
+            with running_cluster() as cluster:
+                cluster.location  # -> 'keyspace://127.0.0.1:...,127.0.0.1:...,127.0.0.1:.../0'
+        """
         node = next(iter(self.nodes.values()))
         scheme = node.location.partition("://")[0] or "keyspace"
         return f"{scheme}://{','.join(self.addresses.values())}/0"
 
     def start(self) -> None:
-        """Start all stopped nodes in parallel, and wait until they are ready. Raises :class:`NodeDidNotStart`."""
+        """Start all stopped nodes in parallel, and wait until they are ready. Raises :class:`NodeDidNotStart`.
+
+        Example:
+            with running_cluster() as cluster:
+                cluster.nodes["n2"].kill()
+                cluster.start()
+                cluster.nodes["n2"].is_running()  # -> True
+        """
         launched = [node for node in self.nodes.values() if node.launch()]
         with ThreadPoolExecutor(len(self.nodes)) as pool:
             waits = [pool.submit(node.await_ready) for node in launched]
@@ -77,7 +89,13 @@ class RunningCluster:
                 raise failed
 
     def join(self, name: str) -> RunningNode:
-        """Start another node, which joins as a learner, and wait until it is ready."""
+        """Start another node, which joins as a learner, and wait until it is ready.
+
+        Example:
+            with running_cluster() as cluster:
+                cluster.join("n4")
+                list(cluster.nodes)  # -> ['n1', 'n2', 'n3', 'n4']
+        """
         members = ",".join(self.addresses.values())
         if name not in self.addresses:
             self.addresses[name] = self._find_addresses([name])[0]
@@ -86,7 +104,17 @@ class RunningCluster:
         return node
 
     def rejoin(self, name: str) -> RunningNode:
-        """Restart a node whose folder was deleted, as a learner that replaces its former self."""
+        """Restart a node whose folder was deleted, as a learner that replaces its former self.
+
+        Example:
+            import shutil
+
+            with running_cluster() as cluster:
+                node = cluster.followers()[0]
+                node.kill()
+                shutil.rmtree(node.data)
+                cluster.rejoin(node.node_id).is_running()  # -> True
+        """
         self.nodes[name].close()
         others = ",".join(address for other, address in self.addresses.items() if other != name)
         node = self.nodes[name] = self._node(name, [f"--join={others}"])
@@ -98,7 +126,14 @@ class RunningCluster:
         return ask_node(self.nodes[name], *call, timeout_s=timeout_s)
 
     def leader(self, *, other_than: str = "", timeout_s: float = WAIT_TIMEOUT_S) -> RunningNode:
-        """Wait for a leader that answers safe reads, and return it. Raises :class:`NoLeader`."""
+        """Wait for a leader that answers safe reads, and return it. Raises :class:`NoLeader`.
+
+        Example:
+            with running_cluster() as cluster:
+                former = cluster.leader()
+                former.kill()
+                cluster.leader() is former  # -> False
+        """
 
         def find_leader() -> RunningNode | None:
             for name, node in self.nodes.items():
@@ -116,7 +151,12 @@ class RunningCluster:
         return found
 
     def followers(self) -> list[RunningNode]:
-        """Return the running nodes other than the leader."""
+        """Return the running nodes other than the leader.
+
+        Example:
+            with running_cluster() as cluster:
+                len(cluster.followers())  # -> 2
+        """
         leader = self.leader()
         return [node for node in self.nodes.values() if node is not leader and node.is_running()]
 
@@ -171,6 +211,16 @@ def running_cluster(
         NodeDidNotStart: a node did not become ready.
         NoLeader: no leader was elected.
         NotSupported: on Windows.
+    Example:
+        from django.core.cache import cache
+        from django.test import override_settings
+        from django_keyspace.testing import running_cluster
+
+        with running_cluster() as cluster:
+            alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": cluster.location}
+            with override_settings(CACHES={"default": alias}):
+                cache.set("weather", "rain")
+                cache.get("weather")  # -> 'rain'
     """
     flags = option_flags(options)
     with contextlib.ExitStack() as stack:

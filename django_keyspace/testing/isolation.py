@@ -40,6 +40,13 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
     Raises:
         ConfigurationError: an alias has invalid settings.
         NodeDidNotStart: a node is needed and does not start.
+    Example:
+        from django.core.cache import cache
+        from django_keyspace.testing import isolated_caches
+
+        with isolated_caches():
+            cache.set("weather", "rain")
+        cache.get("weather")  # -> None
     """
     with contextlib.ExitStack() as nodes:
         sandbox = _SettingsSandbox(folder)

@@ -17,7 +17,15 @@ IsolatedParallelTestSuite = runner.ParallelTestSuite  # former name: Django's ow
 
 
 class IsolatedCachesMixin:
-    """Overrides ``CACHES`` with temporary folders and nodes."""
+    """Overrides ``CACHES`` with temporary folders and nodes.
+
+    Example:
+        from django.test.runner import DiscoverRunner
+        from django_keyspace.testing.runner import IsolatedCachesMixin
+
+        class SiteTestRunner(IsolatedCachesMixin, DiscoverRunner):
+            pass
+    """
 
     def setup_test_environment(self, **options: Any) -> None:
         """Set up the environment with temporary stores."""
@@ -32,4 +40,9 @@ class IsolatedCachesMixin:
 
 
 class KeyspaceTestRunner(IsolatedCachesMixin, runner.DiscoverRunner):
-    """Django's test runner, with temporary folders and nodes in ``CACHES``."""
+    """Django's test runner, with temporary folders and nodes in ``CACHES``.
+
+    Example:
+        # settings.py
+        TEST_RUNNER = "django_keyspace.testing.runner.KeyspaceTestRunner"
+    """
