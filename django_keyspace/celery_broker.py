@@ -182,10 +182,13 @@ class _Session:
     def flush(self) -> None:
         """Delete or return the settled messages."""
         settled = self.settled.copy()
-        if settled:
-            self.cache.delete_many([key for key, is_returned in settled.items() if not is_returned])
-            self._give_back([key for key, is_returned in settled.items() if is_returned], self.owner)
-        for key in settled:
+        if done := [key for key, is_returned in settled.items() if not is_returned]:
+            self.cache.delete_many(done)
+            self._forget(done)
+        self._give_back([key for key, is_returned in settled.items() if is_returned], self.owner)
+
+    def _forget(self, keys: list[str]) -> None:
+        for key in keys:
             self.settled.pop(key, None)
 
     def _give_back(self, keys: list[str], owner: str) -> None:
@@ -204,6 +207,7 @@ class _Session:
         while keys:
             step = self.step
             self.with_reserve(move)
+            self._forget(keys[-step:])  # a retry would otherwise reach the same messages with the same step
             del keys[-step:]
             self.step = min(2 * step, _STEP_MAX)
 
@@ -357,7 +361,9 @@ class Channel(virtual.Channel):
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        subscriptions = self._subscriptions(self._tag_to_queue.get(consumer_tag))
+        if consumer_tag not in self._consumers:  # a gevent worker cancels again after closing the channel
+            return
+        subscriptions = self._subscriptions(self._tag_to_queue[consumer_tag])
         super().basic_cancel(consumer_tag)
         for key in subscriptions:
             self.session.kept.pop(key, None)

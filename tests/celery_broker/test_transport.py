@@ -13,7 +13,7 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.backend.batch import Atomic
-from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, UnknownOutcome
+from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, UnknownOutcome, ValueTooLarge
 from tests.celery_broker.project import jobs_alias
 from tests.waiting import await_condition
 
@@ -161,6 +161,39 @@ def test_a_failed_call_loses_and_repeats_nothing(
             receive()[0].ack()
     await_condition(lambda: not caches["Jobs"].list_keys("celery:held:"))
     assert bodies(receive()) == ([1] if step == "take" else [])
+
+
+def test_messages_that_are_too_large_to_move_together_return_one_by_one(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lmove(block: Atomic, source: str, *args: Any) -> Any:
+        if source.startswith("celery:held:") and caches["Jobs"].llen(source):
+            if block in blocks:
+                raise ValueTooLarge("The reply would exceed the limit.")
+            blocks.append(block)
+        return block.__getattr__("lmove")(source, *args)
+
+    blocks: list[Atomic] = []
+    connection = connect(lease=0.5)
+    send(connection, 1, 2, 3, 4)
+    receive = listen(connection)
+    monkeypatch.setattr(Atomic, "lmove", lmove, raising=False)
+    for message in receive():
+        connection.transport.session.settled[message.delivery_tag] = True  # as the event loop collects them
+    await_condition(lambda: not caches["Jobs"].list_keys("celery:held:"))
+    assert bodies(receive()) == [1, 2, 3, 4]
+
+
+def test_a_closed_channel_accepts_late_calls(connect: Connect) -> None:
+    send(connection := connect(), 1)
+    arrived: list[Any] = []
+    consumer = connection.Consumer([kombu.Queue("q")], on_message=arrived.append)
+    consumer.consume()
+    connection.drain_events(timeout=0)
+    connection.close()
+    consumer.cancel()
+    arrived[0].ack()
+    assert bodies(listen(connect())()) == [1]
 
 
 @pytest.mark.parametrize(
