@@ -78,7 +78,10 @@ def _checked_alias(url: str | None) -> str:
     """Return the alias that a broker's URL names. Raises ConfigurationError if it could lose jobs."""
     scheme, _, alias = (url or "").partition("://")
     if scheme != "cache":
-        raise ConfigurationError('CELERY_BROKER_URL must name an alias of CACHES, such as "cache://jobs".')
+        raise ConfigurationError(
+            'CELERY_BROKER_URL must name an alias of CACHES, such as "cache://jobs". '
+            'To use another broker, such as "memory://" in tests, set CELERY_BROKER_TRANSPORT to None.'
+        )
     config = alias_config(alias := alias.rstrip("/"))
     for is_wrong, problem, remedy in (
         (config.evictable, "is evictable, so a full store would drop jobs", '"evictable": False'),

@@ -201,7 +201,7 @@ def test_a_closed_channel_accepts_late_calls(connect: Connect) -> None:
     [
         ("cache://nothing", {}, {}, "no alias 'nothing'"),
         ("cache://", {}, {}, "no alias ''"),
-        ("memory://Jobs", {}, {}, "CELERY_BROKER_URL"),
+        ("memory://Jobs", {}, {}, "CELERY_BROKER_URL .* CELERY_BROKER_TRANSPORT to None"),
         ("cache://Jobs", {"evictable": True}, {}, "'Jobs', is evictable"),
         ("cache://Jobs", {"on_error": "miss"}, {}, "'Jobs', has \"on_error\""),
         ("cache://Jobs", {"consistency": "dirty"}, {}, "'Jobs', allows stale reads"),
