@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from time import monotonic
@@ -338,7 +339,7 @@ def test_memoize_calls_a_function_once_per_arguments(face: Face) -> None:
     is_async = isinstance(face, AsyncFace)
     function = face.memoize(60, prefix="work")(awork if is_async else work)
     run = face._runner.run if is_async else lambda result: result
-    assert asyncio.iscoroutinefunction(function) is is_async
+    assert inspect.iscoroutinefunction(function) is is_async
 
     assert [run(function(1)), run(function(1, "x")), run(function(b="x", a=1))] == [1, 1, 1]
     assert [run(function(0)), run(function(0))] == [None, None], "a cached None is one"
