@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError
@@ -120,6 +120,14 @@ def _is_ip(text: str) -> bool:
         return False
 
 
+def split_url(url: str) -> SplitResult:
+    """Like ``urlsplit``, whose recent versions refuse a list of hosts if one of them is an IPv6 address."""
+    found = re.fullmatch(r"([^/]+//)([^/?#]*)(.*)", url)
+    if found is None or "," not in found[2] or "[" not in found[2]:
+        return urlsplit(url)
+    return urlsplit(f"{found[1]}hosts{found[3]}")._replace(netloc=found[2])
+
+
 def parse_location(location: str) -> Location:
     """Parse ``keyspace://host:port,host:port/db``, ``keyspaces://...`` or ``keyspace+unix:///node.sock?database=db``.
 
@@ -132,7 +140,7 @@ def parse_location(location: str) -> Location:
     """
     location = tidy_url(location)
     try:
-        parts = urlsplit(location)
+        parts = split_url(location)
     except ValueError as error:
         raise _bad_location(location, str(error)) from None
     if parts.scheme == "keyspace+unix":

@@ -22,7 +22,8 @@ from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode
 from tests.client.loops import every_way
 from tests.node.conftest import engine_for
-from tests.node.helpers import until, value
+from tests.node.helpers import value
+from tests.waiting import await_condition
 
 pytestmark = pytest.mark.node
 
@@ -181,7 +182,7 @@ def test_killed_between_commit_and_answer(do: Call, node: RunningNode, through: 
             proxy.hold = True
             calls = [pool.submit(do, cut, *COUNT) for _ in range(4)]
             direct = engine_for(node, timeout_ms=LONG_MS)
-            until(lambda direct=direct, expected=expected: direct.execute(*LOOK) == expected)
+            await_condition(lambda direct=direct, expected=expected: direct.execute(*LOOK) == expected)
             direct.close()
             proxy.hold = False
             node.kill()

@@ -51,6 +51,7 @@ THERE = Endpoint("127.0.0.1", 7081)
         ("keyspace://127.0.0.1:7080,127.0.0.1:7081/3", [HERE, THERE], 3),
         ("keyspace://[::1]:7080/2", [Endpoint("::1", 7080)], 2),
         ("keyspace://[::1]/2", [Endpoint("::1", 7080)], 2),
+        ("keyspace://[::1],[::2]:5/2", [Endpoint("::1", 7080), Endpoint("::2", 5)], 2),
         ("keyspace+unix:///run/n1/node.sock", [Endpoint(path="/run/n1/node.sock")], 0),
         ("keyspace+unix:///a%20b/node.sock?database=4", [Endpoint(path="/a b/node.sock")], 4),
     ],

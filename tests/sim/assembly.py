@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -43,14 +43,11 @@ class PlainCopy:
 
     def __enter__(self) -> PlainCopy:
         environment = self._store._opened()
-        descriptor = os.memfd_create("copy")
-        try:
-            with environment.begin() as transaction:
-                self.facts = self._read(transaction)
-                environment.lmdb.copyfd(descriptor, compact=True, txn=transaction)
-            self._data = os.pread(descriptor, os.fstat(descriptor).st_size, 0)
-        finally:
-            os.close(descriptor)
+        with tempfile.TemporaryFile() as file, environment.begin() as transaction:
+            self.facts = self._read(transaction)
+            environment.lmdb.copyfd(file.fileno(), compact=True, txn=transaction)
+            file.seek(0)
+            self._data = file.read()
         return self
 
     def __exit__(self, *_: object) -> None:

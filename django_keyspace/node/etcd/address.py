@@ -5,11 +5,10 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import urlsplit
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.protocol.addresses import Endpoint, parse_address, tidy_url
+from django_keyspace.protocol.addresses import Endpoint, parse_address, split_url, tidy_url
 
 SCHEMES: Final = ("etcd", "etcds")
 PORT_DEFAULT: Final = 2379
@@ -44,7 +43,7 @@ def parse_etcd_address(text: str) -> EtcdAddress:
     """
     text = tidy_url(text)
     try:
-        parts = urlsplit(text)
+        parts = split_url(text)
         if parts.scheme not in SCHEMES:
             raise ConfigurationError("it must start with etcd://, or etcds:// for TLS")
         if "@" in parts.netloc:
