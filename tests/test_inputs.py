@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import tempfile
 import threading
 from pathlib import Path
 from typing import Any
@@ -98,6 +99,19 @@ def test_writing_to_a_pipe(tmp_path: Path) -> None:
     write(pipe)
     reader.join()
     assert read == ["new"] and stat.S_ISFIFO(pipe.stat().st_mode)
+
+
+def test_writing_to_a_file_that_the_shell_has_opened(tmp_path: Path) -> None:
+    with (tmp_path / "redirected").open("w+") as redirected:
+        write(Path(f"/dev/fd/{redirected.fileno()}"))
+        redirected.seek(0)
+        assert redirected.read() == "new"
+
+
+@pytest.mark.skipif(not os.access("/dev/shm", os.W_OK), reason="needs /dev/shm")
+def test_a_file_in_shared_memory_is_no_device() -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        test_a_write_that_fails_changes_nothing(Path(folder))
 
 
 def test_a_write_that_fails_changes_nothing(tmp_path: Path) -> None:

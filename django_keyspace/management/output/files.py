@@ -13,7 +13,7 @@ from typing import IO, Final
 from django_keyspace._platform import change_owner, replace_file
 from django_keyspace.store.files.file_ownership import give_to_owner
 
-_STREAM_FOLDERS: Final = ("/dev/", "/proc/")
+_DESCRIPTOR_NAMES: Final = ("/dev/std", "/dev/fd/", "/proc/")
 
 
 @contextlib.contextmanager
@@ -32,7 +32,7 @@ def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
     except FileNotFoundError:
         status = None
     # /dev/stdout may be a regular file that a shell has open: only writing through the name reaches it.
-    if os.path.abspath(name).startswith(_STREAM_FOLDERS) or (status and not stat.S_ISREG(status.st_mode)):
+    if os.path.abspath(name).startswith(_DESCRIPTOR_NAMES) or (status and not stat.S_ISREG(status.st_mode)):
         with open(name, "w", encoding="utf-8", newline="\n") as stream:
             yield stream
         return
