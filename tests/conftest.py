@@ -117,13 +117,19 @@ def only_models(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 
 
 @pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """Shut down the stores in a test's folder before pytest deletes it."""
+    yield tmp_path
+    for path, store in list(registry._stores.items()):
+        if Path(path).is_relative_to(tmp_path):
+            forget_store(store)
+
+
+@pytest.fixture
 def store_folder(tmp_path: Path) -> Iterator[Path]:
-    """A folder that does not exist yet. Stores that a test opens in or beside it are shut down after the test."""
+    """A folder that does not exist yet."""
     yield tmp_path / "store"
     alias.forget_alias_states()
-    for path, store in list(registry._stores.items()):
-        if Path(path).is_relative_to(tmp_path.resolve()):
-            forget_store(store)
 
 
 @pytest.fixture
