@@ -1,6 +1,6 @@
 """Fail when a part of the package is covered too little: coverage_gate.py PERCENT PART [PART ...].
 
-A PART is a folder of the package, or a file (with .py).
+A PART is a folder of the package, or a file (with .py). Parts that are joined by + count as one.
 
 Two figures have to reach PERCENT for each part: lines and branches together (what coverage calls the total), and
 branches alone, which hides behind the lines otherwise. Reads the data files that a run with --cov left behind.
@@ -16,8 +16,8 @@ from pathlib import Path
 
 
 def files_of(part: str) -> str:
-    """Return the pattern of a part's files."""
-    return f"django_keyspace/{part}" if part.endswith(".py") else f"django_keyspace/{part}/*"
+    """Return the patterns of a part's files."""
+    return ",".join(f"django_keyspace/{name}{'' if name.endswith('.py') else '/*'}" for name in part.split("+"))
 
 
 def measure(part: str) -> dict[str, int]:
