@@ -17,7 +17,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv import signals
 from django_keyspace.kv.django_internals import ModelHooks, check_own_fields
 from django_keyspace.kv.earlier_releases.code_inspection import extends_check
-from django_keyspace.kv.earlier_releases.reliance import hook_that_lacks_to_python
+from django_keyspace.kv.earlier_releases.reliance import hooks_that_lack_to_python
 from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.registry import get_models
@@ -160,13 +160,13 @@ def check_to_python(app_configs: Apps = None, **kwargs: object) -> list[CheckMes
         Info(
             f"{type(plan.field).__name__} relies on to_python() running before a save, which the ORM does not do. Key-value "
             "models do it only in some cases, so even a line of logging there can change what is stored.",
-            hint=f"Begin the field's {hook}() with: value = self.to_python(value)",
+            hint=f"Begin the field's {'() and '.join(hooks)}() with: value = self.to_python(value)",
             obj=plan.field,
             id="keyspace.I131",
         )
         for model in _models(app_configs)
         for plan in model._meta.plans.values()
-        if (hook := hook_that_lacks_to_python(plan))
+        if (hooks := hooks_that_lack_to_python(plan))
     ]
 
 

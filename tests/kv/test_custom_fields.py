@@ -11,7 +11,9 @@ import functools
 import hashlib
 import io
 import json
+import logging
 import pickle
+import re
 import signal
 import uuid
 from decimal import Decimal
@@ -501,6 +503,37 @@ def test_a_check_names_a_field_that_relies_on_to_python(base: Any, to_python: An
     (message,) = checks.check_to_python()
     assert (message.id, message.obj) == ("keyspace.I131", model._meta.get_field("x"))
     assert "get_prep_value() with: value = self.to_python(value)" in message.hint and message.level < WARNING
+
+
+@pytest.mark.parametrize("hook", ["get_db_prep_value", "get_db_prep_save"])
+@pytest.mark.parametrize("bypasses", [False, True], ids=["through get_prep_value", "past get_prep_value"])
+def test_lookups_find_what_is_saved_after_the_remedy(hook: str, bypasses: bool) -> None:
+    def adapt(self: Any, value: str, connection: Any, prepared: bool = False) -> str:
+        return value if prepared else value.encode().hex().upper() if bypasses else self.get_prep_value(value)
+
+    def to_python(self: Any, value: str) -> str:
+        logging.getLogger(__name__).debug("Cleaning %s", value)
+        return value.lower()
+
+    relying = custom(
+        f.TextField,
+        lambda value: value.encode().hex().upper(),
+        to_python=to_python,
+        from_db_value=lambda self, value, *_: bytes.fromhex(value).decode(),
+        **{hook: adapt},
+    )
+    define(x=relying())
+    (message,) = checks.check_to_python()
+    named = re.findall(r"(get_\w+)\(\)", message.hint)
+    assert len(named) == 1 + bypasses
+
+    def begun_with_to_python(name: str) -> Any:
+        return lambda self, value, *args, **kwargs: getattr(relying, name)(self, self.to_python(value), *args, **kwargs)
+
+    model = define(x=type("Remedied", (relying,), {name: begun_with_to_python(name) for name in named})())
+    model.objects.create(x="Zoe")
+    assert model.objects.get(x="Zoe").x == model.objects.get(x="ZOE").x == "zoe"
+    assert checks.check_to_python() == []
 
 
 def test_the_check_accepts_a_to_python_that_parses_or_decodes() -> None:

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from decimal import Decimal
 from typing import Any, Final
 
+from django.db import models
+
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.kv.earlier_releases.hooks import LenientHooks
 from django_keyspace.kv.field_hooks import overrides
@@ -32,28 +34,37 @@ _UNTIDY: Final[dict[type, tuple[object, ...]]] = {
 _FAILED: Final = object()
 
 
-def hook_that_lacks_to_python(plan: FieldPlan) -> str | None:
-    """Return the method that should call ``to_python``, if that tidies a sample which would otherwise be stored differently.
+def hooks_that_lack_to_python(plan: FieldPlan) -> list[str]:
+    """Return the methods that should call ``to_python``, if that tidies a sample which would otherwise be stored differently.
 
     A ``to_python`` that makes objects from text, or that undoes the field's encoding, does what the ORM asks of it.
     """
     field = plan.field
     if not overrides(field, "to_python"):
-        return None
-    hooks, kind = LenientHooks(field), column_kind(field)
+        return []
+    kind = column_kind(field)
     kind = str if kind is object else kind
-    save = hooks.for_saving_uncleaned if hooks.adapts else field.get_prep_value
     with warnings.catch_warnings(action="ignore"):
         for sample in _UNTIDY.get(kind, ()):
             tidy = _tried(field.to_python, sample)
             is_tidied = type(tidy) is (type(sample) if kind is Json else kind) and tidy != sample
-            if is_tidied and _tried(field.to_python, tidy) == tidy and _needs_tidying(hooks, save, sample, tidy):
-                own = ("get_db_prep_save", "get_db_prep_value")
-                return next((hook for hook in own if overrides(field, hook)), "get_prep_value")
-    return None
+            if is_tidied and _tried(field.to_python, tidy) == tidy and _needs_tidying(field, sample, tidy):
+                return _hooks_to_change(field, sample, tidy)
+    return []
 
 
-def _needs_tidying(hooks: LenientHooks, save: Callable[[Any], Any], sample: object, tidy: object) -> bool:
+def _hooks_to_change(field: models.Field[Any, Any], sample: object, tidy: object) -> list[str]:
+    """Return the hooks that see a value first. In lookups that is ``get_prep_value``, but a save may bypass it."""
+    changed: Any = copy.copy(field)
+    changed.get_prep_value = lambda value: field.get_prep_value(field.to_python(value))
+    if not _needs_tidying(changed, sample, tidy):
+        return ["get_prep_value"]
+    return ["get_prep_value", "get_db_prep_save"]
+
+
+def _needs_tidying(field: models.Field[Any, Any], sample: object, tidy: object) -> bool:
+    hooks = LenientHooks(field)
+    save = hooks.for_saving_uncleaned if hooks.adapts else field.get_prep_value
     saved, wanted = _tried(save, sample), _tried(save, tidy)
     if wanted is _FAILED or saved == wanted:
         return False
