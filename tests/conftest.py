@@ -17,7 +17,7 @@ from django_keyspace.backend import alias
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
-from tests import cleanup, compiled_form
+from tests import cleanup, compiled_form, memory_folder
 
 PROMISED_ON_WINDOWS = {
     ".": ("contract", "dashboard", "kv", "management", "platforms", "project", "test_docs.py", "test_isolation.py"),
@@ -59,6 +59,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="write what tests/interaction/*.txt answer now into these files",
     )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    memory_folder.use(config)
 
 
 def pytest_collection_finish() -> None:

@@ -17,6 +17,7 @@ from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.output.files import writing
 from django_keyspace.protocol.addresses import Endpoint, parse_address
 from django_keyspace.protocol.locations import parse_store_location
+from tests import memory_folder
 
 # --- Text files
 
@@ -108,9 +109,9 @@ def test_writing_to_a_file_that_the_shell_has_opened(tmp_path: Path) -> None:
         assert redirected.read() == "new"
 
 
-@pytest.mark.skipif(not os.access("/dev/shm", os.W_OK), reason="needs /dev/shm")
+@pytest.mark.skipif(not memory_folder.is_usable(), reason="needs /dev/shm")
 def test_a_file_in_shared_memory_is_no_device() -> None:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+    with tempfile.TemporaryDirectory(dir=memory_folder.MEMORY) as folder:
         test_a_write_that_fails_changes_nothing(Path(folder))
 
 
