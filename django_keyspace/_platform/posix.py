@@ -250,9 +250,12 @@ def call_with_signals_blocked(start: Callable[[], _T]) -> _T:
     mask = _signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
         _signal.pthread_sigmask(signal.SIG_BLOCK, _HOST_SIGNALS)
-        return start()
-    finally:
+        started = start()
         _signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    except BaseException:  # unlike finally, this also covers an interrupt just before the line above
+        _signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        raise
+    return started
 
 
 # ---------------------------------------------------------------------------------------------------- LMDB

@@ -132,6 +132,7 @@ def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str)
     call = CALLS[name]
     number = 0
     kept = []  # a kept exception keeps its frames and their references alive
+    blocked_signals = signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
     def interrupt() -> None:
         raise TimeLimit
@@ -145,6 +146,7 @@ def test_an_exception_at_any_line_leaves_nothing_behind(store: Store, name: str)
                 kept.append(error)
         if not line.place:
             break
+        assert signal.pthread_sigmask(signal.SIG_SETMASK, blocked_signals) == blocked_signals, line.place
         await_condition(lambda: is_free(store))  # a thread may be opening it
         assert write_in_another_thread(store) == [], line.place
         assert got(store, b"old") == b"value"
