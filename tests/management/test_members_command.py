@@ -124,6 +124,48 @@ def test_promote_retries_while_another_change_is_in_progress(
     assert error is None and len(cluster.asked) == 4
 
 
+def start_election(cluster: FakeCluster) -> None:
+    """The leader steps down, and is elected again after some more requests."""
+    leading, looks = dict(cluster.statuses["n1"]), iter(range(10))
+    cluster.statuses["n1"] |= {"role": "candidate", "leader": None, "leader_address": None}
+
+    def elect(cluster: FakeCluster) -> None:
+        if next(looks, None) is None:
+            cluster.statuses["n1"] = leading
+
+    cluster.before_asking = elect
+
+
+@pytest.mark.parametrize("action", ["add", "promote"])
+def test_promotion_waits_for_an_election(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, action: str) -> None:
+    monkeypatch.setattr(keyspace_members, "REFUSALS_S", 60)
+    join(cluster)
+    start_election(cluster)
+    out, _, error = run(action, "n4")
+    assert error is None and out.startswith("n4 is a voter now.")
+
+
+def test_promotion_that_outlives_its_leader_is_a_success(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def ask(*arguments: Any, **options: Any) -> Any:
+        answer = cluster.ask(*arguments, **options)
+        if arguments[2] == "change_member":
+            start_election(cluster)
+            raise ChangeRefused("The node lost its leadership before the change was confirmed.")
+        return answer
+
+    monkeypatch.setattr(keyspace_members, "REFUSALS_S", 60)
+    monkeypatch.setattr(node_client, "ask_node", ask)
+    join(cluster)
+    out, _, error = run("add", "n4")
+    assert error is None and out.startswith("n4 is a voter now.")
+    assert len(cluster.asked) == 1
+
+
+def test_promote_of_a_voter_is_refused(cluster: FakeCluster) -> None:
+    cluster.refusals = [ChangeRefused("n2 is not a learner.")]
+    assert run("promote", "n2")[2] == "n2 is not a learner."
+
+
 def test_promote_does_not_try_for_ever(cluster: FakeCluster) -> None:
     join(cluster)
     cluster.refusals = [ChangeRefused("Too few answer. Nothing was changed.")] * 10_000

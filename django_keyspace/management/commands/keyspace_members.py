@@ -43,7 +43,7 @@ CREATE_TIMEOUT_MS: Final = 3_600_000
 WAIT_S: Final = 600
 POLL_INTERVAL_S: Final = 0.2
 REFUSALS_S: Final = 10.0
-"""How long to retry while the leader is new, or another change is in progress."""
+"""How long to wait for a leader, and to retry while it is new or another change is in progress."""
 
 
 class Command(KeyspaceCommand):
@@ -124,9 +124,7 @@ class Command(KeyspaceCommand):
         if node is None:
             raise CommandError(" ".join(why_no_leader(answers)))
         ask_node(node.endpoint, nodes.security, "found_cluster", timeout_ms=CREATE_TIMEOUT_MS)
-        give_up_s = monotonic() + REFUSALS_S
-        while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
-            sleep(POLL_INTERVAL_S)
+        answers = _wait_for_leader(nodes, options)
         if answers.leader is None:
             raise CommandError(f"{node.name} was converted, but does not lead its cluster yet. Check its log.")
         self._print_success(
@@ -139,8 +137,7 @@ class Command(KeyspaceCommand):
         name, give_up_s = options["member"], monotonic() + options["wait"]
         has_explained = False
         while True:
-            answers = ask_all(nodes, options["timeout"])
-            known = _of_leader(answers)
+            known = _leader_status(nodes, options)
             found = find(known, name)
             if found is not None:
                 break
@@ -165,7 +162,9 @@ class Command(KeyspaceCommand):
         """Wait until a learner has caught up, and promote it to voter."""
         name, give_up_s = options["member"], monotonic() + options["wait"]
         refused_since_s: float | None = None
-        self._wait_until_caught_up(nodes, options, give_up_s)
+        first = find(_leader_status(nodes, options), name)
+        if first is not None and first["role"] != "voter":  # otherwise, let the leader report what is wrong
+            self._wait_until_caught_up(nodes, options, give_up_s, first["lag"] or 0)
         while True:
             try:
                 self._ask(nodes, "change_member", "promote", name)
@@ -173,8 +172,12 @@ class Command(KeyspaceCommand):
             except ChangeRefused:
                 # The leader is new, another change is in progress, or the learner has fallen behind again.
                 refused_since_s = refused_since_s or monotonic()
-                member = find(_of_leader(ask_all(nodes, options["timeout"])), name)
-                if member is None or member["role"] == "voter" or monotonic() - refused_since_s >= REFUSALS_S:
+                member = find(_leader_status(nodes, options), name)
+                if member is None or first is None or first["role"] == "voter":
+                    raise
+                if member["role"] == "voter":  # the next leader has the change
+                    break
+                if monotonic() - refused_since_s >= REFUSALS_S:
                     raise
                 sleep(POLL_INTERVAL_S)
         self._changed(nodes, options, f"{name} is a voter now.")
@@ -211,9 +214,7 @@ class Command(KeyspaceCommand):
     def transfer(self, nodes: NodeGroup, options: Options) -> None:
         """Transfer leadership."""
         self._ask(nodes, "transfer_leadership", options["member"])
-        give_up_s = monotonic() + REFUSALS_S
-        while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
-            sleep(POLL_INTERVAL_S)
+        answers = _wait_for_leader(nodes, options)
         leader = answers.leader
         if leader is None:
             raise CommandError(
@@ -231,16 +232,12 @@ class Command(KeyspaceCommand):
         except DeadlineExceeded as error:
             raise CommandError(f"{error} The outcome is unknown: check with keyspace_members list.") from error
 
-    def _wait_until_caught_up(self, nodes: NodeGroup, options: Options, give_up_s: float) -> None:
+    def _wait_until_caught_up(self, nodes: NodeGroup, options: Options, give_up_s: float, lag: int) -> None:
         name = options["member"]
         quiet = options["verbosity"] < 1
-        first = find(_of_leader(ask_all(nodes, options["timeout"])), name)
-        if first is None or first["role"] == "voter":
-            return  # let the leader report what is wrong
-        lag = first["lag"] or 0
         with Progress(self.stderr, "Sent", f"entries to {name}", total=lag or None, quiet=quiet) as progress:
             while True:
-                known = _of_leader(ask_all(nodes, options["timeout"]))
+                known = _leader_status(nodes, options)
                 member = find(known, name)
                 if member is None or member["role"] == "voter":
                     return
@@ -300,8 +297,19 @@ def find(known: dict[str, Any], name: str) -> dict[str, Any] | None:
     return min(found, key=lambda member: str(member["role"]), default=None)
 
 
-def _of_leader(answers: Answers) -> dict[str, Any]:
-    """Return the status of the leader. Raises :class:`CommandError` if there is none."""
+def _wait_for_leader(nodes: NodeGroup, options: Options) -> Answers:
+    """Ask the nodes until one of them leads, or for :data:`REFUSALS_S`. Return their last answers."""
+    give_up_s = monotonic() + REFUSALS_S
+    while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
+        sleep(POLL_INTERVAL_S)
+    return answers
+
+
+def _leader_status(nodes: NodeGroup, options: Options) -> dict[str, Any]:
+    """Return the status of the leader, after an election if necessary. Raises :class:`CommandError` if there is none."""
+    answers = ask_all(nodes, options["timeout"])
+    if answers.leader is None and answers.freshest is not None:
+        answers = _wait_for_leader(nodes, options)
     if answers.leader is None:
         raise CommandError("\n  ".join(why_no_leader(answers)) or _alone(answers))
     return answers.leader.facts
