@@ -36,8 +36,13 @@ def terminate():
 """
 ENDINGS = {
     "terminated pool": ("with fork.Pool(2) as pool: pool.map(save, range(20))", 0),
+    # The worker stays busy, since CPython never runs the handler of a signal that arrives just before an idle worker blocks.
     "pool with a handler": (
-        "with fork.Pool(2, signal.signal, (signal.SIGTERM, lambda *_: sys.exit())) as pool: pool.map(save, range(20))",
+        "saved = fork.Event()\n"
+        "def job():\n"
+        "    save_all(); saved.set()\n"
+        "    for _ in range(6000): time.sleep(0.01)\n"
+        "with fork.Pool(1, signal.signal, (signal.SIGTERM, lambda *_: sys.exit())) as pool: pool.apply_async(job); saved.wait()",
         0,
     ),
     "executor": ("with concurrent.futures.ProcessPoolExecutor(2, fork) as pool: pool.map(save, range(20))", 0),
