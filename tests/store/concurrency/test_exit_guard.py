@@ -36,7 +36,7 @@ def terminate():
 """
 ENDINGS = {
     "terminated pool": ("with fork.Pool(2) as pool: pool.map(save, range(20))", 0),
-    # The worker stays busy, since CPython never runs the handler of a signal that arrives just before an idle worker blocks.
+    # The worker stays busy, since an idle one misses a signal that arrives just before it blocks on the pool's lock.
     "pool with a handler": (
         "saved = fork.Event()\n"
         "def job():\n"
