@@ -160,7 +160,8 @@ def check_to_python(app_configs: Apps = None, **kwargs: object) -> list[CheckMes
         Info(
             f"{type(plan.field).__name__} relies on to_python() running before a save, which the ORM does not do. Key-value "
             "models do it only in some cases, so even a line of logging there can change what is stored.",
-            hint=f"Begin the field's {'() and '.join(hooks)}() with: value = self.to_python(value)",
+            hint=f"Begin the field's {'() and '.join(hooks)}() with: value = self.to_python(value). "
+            "Then save existing objects again, or lookups may miss them.",
             obj=plan.field,
             id="keyspace.I131",
         )

@@ -536,6 +536,21 @@ def test_lookups_find_what_is_saved_after_the_remedy(hook: str, bypasses: bool) 
     assert checks.check_to_python() == []
 
 
+def test_lookups_find_earlier_objects_once_they_are_saved_again() -> None:
+    def to_python(self: Any, value: list[str]) -> list[str]:
+        logging.getLogger(__name__).debug("Sorting %s", value)  # with such a call, saves skip to_python()
+        return sorted(value)
+
+    define(x=custom(f.JSONField, list, to_python=to_python)()).objects.create(x=["b", "a"])
+    (message,) = checks.check_to_python()
+    assert "save existing objects again" in message.hint
+
+    items = define(x=custom(f.JSONField, sorted, to_python=to_python)()).objects
+    assert not items.filter(x=["b", "a"]).exists()
+    items.get().save()
+    assert items.get(x=["b", "a"]).x == ["a", "b"]
+
+
 def test_the_check_accepts_a_to_python_that_parses_or_decodes() -> None:
     define(
         stock=f.DecimalField(max_digits=9, decimal_places=2),
