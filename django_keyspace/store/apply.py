@@ -88,8 +88,8 @@ def apply(context: WriteContext, call: Call) -> Any:
     """
     write = WRITES.get(call[0])
     if write is not None:
-        if context.pieces is not None:
-            context.pieces.between_operations(context)
+        if context.partial_commits is not None:
+            context.partial_commits.between_operations(context)
         if context.environment.changes.is_wanted:
             context.environment.changes.note(context.revision, call)
         return write(context, *call[1:])
@@ -533,8 +533,8 @@ def atomic(
     for index, (database, condition) in enumerate(conditions):
         if not _holds(context, database, condition)[0]:
             return False, index
-    if context.pieces is not None and context.pieces.is_large(context, calls):
-        results = context.pieces.apply_atomic(context, calls)
+    if context.partial_commits is not None and context.partial_commits.is_large(context, calls):
+        results = context.partial_commits.apply_atomic(context, calls)
     else:
         results = _apply_in_child(context, calls)
     return results if isinstance(results, UnknownOutcome) else (True, results)

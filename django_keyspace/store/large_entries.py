@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 ENTRY_BYTES_MIN: Final = 128 * 2**20
 """An entry is too large if it copies more than this, and more than twice the reply limit."""
-PIECE_BYTES: Final = 16 * 2**20
+PART_BYTES: Final = 16 * 2**20
 
 Failures = dict[int, tuple[KeyspaceError, bool]]
 """The atomic blocks that are known to fail, by the identity of their calls: the error, and whether they wrote before it."""
@@ -44,7 +44,7 @@ def is_too_large(context: WriteContext, calls: Sequence[Call]) -> bool:
     return all(copies_exceed(limit_bytes, calls, context, time_us) for time_us in (0, inf))
 
 
-class Pieces:
+class PartialCommits:
     """Commits a transaction whenever it has grown large, and continues in a new one.
 
     Arguments:
@@ -60,14 +60,14 @@ class Pieces:
 
     def between_operations(self, context: WriteContext) -> None:
         """Commit if that is due, unless a small atomic block is running in its child transaction."""
-        if context.written_bytes - self._committed_bytes > PIECE_BYTES and context.txn is self._txn:
+        if context.written_bytes - self._committed_bytes > PART_BYTES and context.txn is self._txn:
             context.txn = self._txn = self._renew()
             self._committed_bytes = context.written_bytes
 
     def is_large(self, context: WriteContext, calls: Sequence[Call]) -> bool:
         """Return whether an atomic block needs :meth:`apply_atomic` instead of a child transaction."""
         return id(calls) in self._failures or (
-            context.txn is self._txn and copies_exceed(PIECE_BYTES, calls, context, 0)
+            context.txn is self._txn and copies_exceed(PART_BYTES, calls, context, 0)
         )
 
     def apply_atomic(self, context: WriteContext, calls: Sequence[Call]) -> list[Any] | UnknownOutcome:

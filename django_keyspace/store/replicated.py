@@ -29,7 +29,7 @@ from django_keyspace.store.costs import has_large_range
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import DAMAGE, explain
-from django_keyspace.store.large_entries import Failures, Pieces, is_too_large
+from django_keyspace.store.large_entries import Failures, PartialCommits, is_too_large
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
@@ -145,7 +145,7 @@ class ReplicatedStore(Store):
         Returns:
             One list per entry, as ``write_many`` returns it, with the error as the result of a refused operation. The
             list is shorter if the transaction grew too large; the remaining entries were not applied. It is empty if the
-            first entry needs :meth:`apply_in_pieces`.
+            first entry needs :meth:`apply_in_parts`.
         Raises:
             StorageError: no entry was applied. After this or any other error, the store is behind its log, and the node
                 must stop rather than skip an entry.
@@ -176,7 +176,7 @@ class ReplicatedStore(Store):
             self._maintenance.start()
         return results
 
-    def apply_in_pieces(self, entry: LogEntry, failures: Failures) -> list[Any]:
+    def apply_in_parts(self, entry: LogEntry, failures: Failures) -> list[Any]:
         """Apply one entry in many transactions, and return its results. Only for a copy that nothing else reads.
 
         Raises:
@@ -196,7 +196,7 @@ class ReplicatedStore(Store):
                 lock.begin.cache_clear()
                 return self._begin_write(environment)[0]
 
-            context.pieces = Pieces(context, renew, failures)
+            context.partial_commits = PartialCommits(context, renew, failures)
             results = self._apply_entry(context, entry)
             self._commit(context, context.txn.id(), meta.format, meta.flags, self._boot_ms())
             lock.begin.cache_clear()

@@ -15,7 +15,7 @@ from django_keyspace.store.sequences import enters_block
 if TYPE_CHECKING:
     from django_keyspace.store.deduplication import Sessions
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.large_entries import Pieces
+    from django_keyspace.store.large_entries import PartialCommits
     from django_keyspace.store.retention.eviction import Evictor
 
 _EVICTABLE = int(Flag.EVICTABLE)
@@ -40,7 +40,7 @@ class WriteContext:
         sessions: the current state of the client sessions that were read.
         used_sessions: the sessions whose records must be written before the commit.
         evictor: chooses what a ``cull`` deletes, in a store without a log.
-        pieces: commits in between, while an entry is applied that is too large for one transaction.
+        partial_commits: commits in between, while an entry is applied that is too large for one transaction.
     """
 
     __slots__ = (
@@ -53,7 +53,7 @@ class WriteContext:
         "kept",
         "log_time_ms",
         "needs_checkpoint",
-        "pieces",
+        "partial_commits",
         "revision",
         "sessions",
         "touched",
@@ -77,7 +77,7 @@ class WriteContext:
         self.sessions: Sessions = {}
         self.used_sessions: set[bytes] = set()
         self.evictor: Evictor | None = None
-        self.pieces: Pieces | None = None
+        self.partial_commits: PartialCommits | None = None
 
     def find(self, database: int, key: bytes) -> tuple[bytes | None, bytes | None]:
         """Return ``(stored, live)``: the stored record, and the same record or None if it has expired."""

@@ -199,7 +199,7 @@ class Machine:
         def change(folder: str) -> None:
             store = self._make(self._disk.path(folder), options)
             try:
-                results.append(store.apply_in_pieces(entry, failures))
+                results.append(store.apply_in_parts(entry, failures))
             finally:
                 store.end(_REPLACED.format(path=store.path), clean=bool(results))
 

@@ -107,8 +107,8 @@ def clear_expiries(context: WriteContext, database: int) -> int:
     """Remove the expiries of all keys in a database."""
     removed = 0
     for key in _names(context, database):
-        if context.pieces is not None:
-            context.pieces.between_operations(context)
+        if context.partial_commits is not None:
+            context.partial_commits.between_operations(context)
         removed += remove_expiry(context, database, key)
     return removed
 

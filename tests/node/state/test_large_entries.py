@@ -25,7 +25,7 @@ COUNT, FAILS = ("incr", 0, b"count", 1, 0, None, 0), ("incr", 0, b"set", 1, 0, N
 def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Machine]]:
     """A member that takes 1 MiB in a transaction, and one without a limit."""
     monkeypatch.setattr(large_entries, "ENTRY_BYTES_MIN", MIB)
-    monkeypatch.setattr(large_entries, "PIECE_BYTES", MIB // 4)
+    monkeypatch.setattr(large_entries, "PART_BYTES", MIB // 4)
     host = Host(tmp_path)
     both = [host.open("limited", options=small_options(reply_bytes_max=MIB // 2)), host.open("unlimited")]
     for machine in both:
