@@ -2,7 +2,7 @@
 
 The store is still asked on every read. A payload is reused only if the store has the same bytes, so it is never stale.
 A small dict of immutable values is kept decoded, and each caller gets a copy.
-The consistency level ``request`` keeps its records here too, within the same limit.
+The consistency level ``request`` keeps its records here too, within the same limit, and so does ``store/pieces.py``.
 """
 
 from __future__ import annotations
@@ -81,10 +81,16 @@ class ReadCache:
         entry = self._entries.get(address)
         if entry is not None:
             try:
-                if entry[0] == record or _same_signed_value(entry[0], record):
+                if entry[0] == record:
                     self._entries.move_to_end(address)
                     return entry[1]
                 self._release(self._entries.pop(address)[2])
+                if _same_signed_value(entry[0], record):  # keep the new record, which is quicker to compare
+                    held = (
+                        memoryview(record)[len(record) - len(entry[1]) :] if type(entry[1]) is memoryview else entry[1]
+                    )
+                    self._add(address, (record, held, entry[2]))
+                    return held
             except KeyError:  # another thread has dropped it
                 pass
         return None
