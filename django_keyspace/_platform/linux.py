@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import mmap
 import os
 import resource
 import sys
 import time
+from array import array
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
+
+from django_keyspace._utils.interrupts import reraise_interrupt
 
 _IS_LINUX: Final = sys.platform == "linux"
 
@@ -22,6 +26,16 @@ SYSTEM: Final[str] = "Linux" if _IS_LINUX else os.uname().sysname
 
 LMDB_PAGE_BYTES: Final[int] = mmap.PAGESIZE
 """The page size of new data files."""
+_READ_AHEAD_BYTES: Final = 128 * 1024
+"""Linux cuts a longer request down to the disk's read-ahead size, whose default is this."""
+_HAS_FILE_FLAGS: Final = _IS_LINUX and os.uname().machine in (
+    "x86_64",
+    "aarch64",
+)  # the numbers depend on the processor
+_FS_IOC_GETFLAGS: Final = 0x80086601
+_FS_IOC_SETFLAGS: Final = 0x40086602
+_FS_NOCOW_FL: Final = 0x00800000
+_FS_COMPRESSION_FLAGS: Final = 0x00000404
 
 
 def sync_file(descriptor: int) -> None:
@@ -45,6 +59,35 @@ def preallocate(descriptor: int, size_bytes: int) -> bool:
             raise
         return False
     return True
+
+
+def read_ahead(path: str) -> None:
+    """Ask the system to read a whole file into the page cache. Raises OSError."""
+    if not _IS_LINUX:
+        return
+    with open(path, "rb", buffering=0) as file:
+        for start in range(0, os.fstat(file.fileno()).st_size, _READ_AHEAD_BYTES):
+            os.posix_fadvise(file.fileno(), start, _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+
+
+def disable_copy_on_write(descriptor: int) -> bool:
+    """Have btrfs overwrite a file in place. Otherwise, writing to its mapping on a full disk kills the process.
+
+    Returns False if the file must be recreated for that, because btrfs ignores the request unless a file is empty.
+    """
+    if not _HAS_FILE_FLAGS:
+        return True
+    flags = array("I", [0])
+    try:
+        fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
+        if not flags[0] & _FS_NOCOW_FL:
+            flags[0] = flags[0] & ~_FS_COMPRESSION_FLAGS | _FS_NOCOW_FL
+            fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, flags)
+            fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
+    except OSError as error:  # the file system has no such flag
+        reraise_interrupt(error)
+        return True
+    return bool(flags[0] & _FS_NOCOW_FL)
 
 
 def mount_table() -> str:

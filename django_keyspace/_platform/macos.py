@@ -49,6 +49,14 @@ def sync_folder(path: str) -> None:
         os.close(descriptor)
 
 
+def read_ahead(path: str) -> None:
+    pass
+
+
+def disable_copy_on_write(descriptor: int) -> bool:
+    return True
+
+
 def preallocate(descriptor: int, size_bytes: int) -> bool:
     return False
 

@@ -147,6 +147,14 @@ def sync_folder(path: str) -> None:
     """Do nothing: Windows has no documented way to sync a folder."""
 
 
+def read_ahead(path: str) -> None:
+    pass
+
+
+def disable_copy_on_write(descriptor: int) -> bool:
+    return True
+
+
 def preallocate(descriptor: int, size_bytes: int) -> bool:
     return False
 

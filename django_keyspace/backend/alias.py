@@ -15,6 +15,7 @@ from django_keyspace.backend.fallbacks import OutageLog
 from django_keyspace.backend.pending_deletes import InvalidatingEngine
 from django_keyspace.backend.values.codec import Codec
 from django_keyspace.backend.values.compression_when_full import Fullness
+from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client.consistency import LeveledEngine, ReadNote
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.status_codes import Status
@@ -57,7 +58,10 @@ class AliasState:
         self.scripts: dict[str, str] = {}
         self.store_id = (config.location, config.database)
         base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)
+        if self.replica is not None:
+            self.replica.read_cache = shared_read_cache(config.read_cache_bytes)
         if isinstance(base, EmbeddedEngine):
+            base.store.use_read_cache(shared_read_cache(config.read_cache_bytes))
             self.counters, self.codec = base.store.counters, Codec(config, lacks_room=base.store.is_filling)
         else:
             self.counters, self.codec = Counters(), Codec(config, lacks_room=Fullness(base))

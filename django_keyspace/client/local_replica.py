@@ -40,6 +40,7 @@ from django_keyspace.store.files.staleness_record import (
     Freshness,
     unpack,
 )
+from django_keyspace.store.pieces import RecordCache
 from django_keyspace.store.read_only import ReadOnlyStore
 
 logger = logging.getLogger("django_keyspace.replica")
@@ -263,6 +264,7 @@ class Replica:
 
     Attributes:
         copy: its open store; None while there is none that can be used.
+        read_cache: see ``Store.use_read_cache``.
         reads: how many reads were answered here.
         fallbacks: how many eligible reads went over the network instead.
         last_error: the reason for the latest fallback; None while local reads work.
@@ -275,6 +277,7 @@ class Replica:
         self._level = logging.DEBUG if quiet else logging.WARNING
         self.reads = self.fallbacks = 0
         self.copy: LocalCopy | None = None
+        self.read_cache: RecordCache | None = None
         self._left: LocalCopy | None = None
         self.last_error: str | None = None
         self._logged = RateLimitedLog(logger)
@@ -390,7 +393,9 @@ class Replica:
                 raise NoConnection(f"The node at {path} runs alone, and is not the one that LOCATION names.")
         elif (cluster is None or cluster.id is None) and not self._is_named(facts["addresses"]):
             raise NoConnection(f"No node in LOCATION has answered yet, so the node at {path} cannot be identified.")
-        return LocalCopy(facts, self._is_foreign)
+        copy = LocalCopy(facts, self._is_foreign)
+        copy.store.use_read_cache(self.read_cache)
+        return copy
 
     def _is_foreign(self, cluster: str) -> bool:
         known = self._engine.cluster

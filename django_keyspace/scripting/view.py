@@ -272,16 +272,16 @@ class ViewCursor:
         return self._go_back(self._key)
 
     def iternext(self, keys: bool = True, values: bool = False) -> Iterator[Any]:
-        """Yield the keys from the current one on, or pairs of key and record."""
-        return self._iterate(self.next, values)
+        """Yield the keys from the current one on, their records, or pairs of both."""
+        return self._iterate(self.next, keys, values)
 
     def iterprev(self, keys: bool = True, values: bool = False) -> Iterator[Any]:
         """Like :meth:`iternext`, in descending order."""
-        return self._iterate(self.prev, values)
+        return self._iterate(self.prev, keys, values)
 
-    def _iterate(self, step: Callable[[], bool], values: bool) -> Iterator[Any]:
+    def _iterate(self, step: Callable[[], bool], keys: bool, values: bool) -> Iterator[Any]:
         while self._key is not None:
-            yield (self._key, self.value()) if values else self._key
+            yield (self._key, self.value()) if keys and values else self._key if keys else self.value()
             step()
 
     def pop(self, key: bytes) -> bytes | None:
@@ -297,6 +297,10 @@ class ViewCursor:
         deleted = self._view.delete(self._key, db=self._db)
         self.next()
         return deleted
+
+    def put(self, key: bytes, record: bytes, overwrite: bool = True) -> bool:
+        """Write a record. Returns False if the key exists and must not be overwritten."""
+        return (overwrite or self._view.peek(key, self._db) is None) and self._view.put(key, record, db=self._db)
 
     def putmulti(self, items: Iterable[tuple[bytes, bytes]]) -> None:
         """Write records."""

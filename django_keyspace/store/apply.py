@@ -39,7 +39,7 @@ from django_keyspace.operations import (
     created_keys,
     value_too_large,
 )
-from django_keyspace.store import collections, deduplication, key_limit, tag_records
+from django_keyspace.store import collections, deduplication, key_limit, pieces, tag_records
 from django_keyspace.store.collections import pages
 from django_keyspace.store.queries import READS, end_of_prefix, range_digest
 from django_keyspace.store.record import (
@@ -73,6 +73,7 @@ _PLAIN: Final = (0, bytes(12))
 """``flags_and_deadline`` of a record that is not evictable and never expires."""
 _READS_WITH_OLD_RULES: Final = frozenset({"collection_read", "list", "count", "match_regex", "match_similar"})
 """Their last argument makes them give the results of earlier releases."""
+_READS_OF_VALUES: Final = frozenset({"get", "get_many", "length", "list"})
 
 
 def apply(context: WriteContext, call: Call) -> Any:
@@ -94,8 +95,11 @@ def apply(context: WriteContext, call: Call) -> Any:
             context.environment.changes.note(context.revision, call)
         return write(context, *call[1:])
     arguments = (*call[1:], True) if context.is_old_entry and call[0] in _READS_WITH_OLD_RULES else call[1:]
+    read = READS[call[0]]
+    if not context.uses_pieces and call[0] in _READS_OF_VALUES:
+        read = partial(read, uses_pieces=False)
     try:
-        return READS[call[0]](context.txn, context.environment, context.log_time_ms, *arguments)
+        return read(context.txn, context.environment, context.log_time_ms, *arguments)
     except ValueTooLarge:
         return dropped_reply()
 
@@ -163,7 +167,7 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
     cursor = context.txn.cursor(handle)  # the write reuses the read's position, which saves a tree search
     read, put = cursor.get, cursor.put
     new_kept = payload_bytes = 0
-    all_evictable = _EVICTABLE
+    all_evictable, whole_bytes_max = _EVICTABLE, pieces.WHOLE_BYTES_MAX
     for key, (value_type, flags, payload) in values.items():
         stored = read(key)
         # Fast path: most records affect neither the deadline index nor the non-evictable count, so skip those calls.
@@ -178,6 +182,8 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         else:
             bucket = 0
             new_kept += not flags & _EVICTABLE
+        if len(payload) > whole_bytes_max:
+            value_type, flags, payload = pieces.split(context, database, key, (value_type, flags, payload))
         put(key, pack(value_type, flags, checksum(payload), revision, deadline_ms, bucket) + payload)
         payload_bytes += len(payload)
         all_evictable &= flags
@@ -205,13 +211,17 @@ def touch(context: WriteContext, database: int, key: bytes, expire: Expire) -> b
 
 def remove(context: WriteContext, database: int, key: bytes) -> bytes | None:
     stored, live = context.find(database, key)
+    live = live and context.whole(database, live)
     if stored is not None:
         context.drop(database, key, stored)
     return live
 
 
 def delete(context: WriteContext, database: int, key: bytes) -> bool:
-    return remove(context, database, key) is not None
+    stored, live = context.find(database, key)
+    if stored is not None:
+        context.drop(database, key, stored)
+    return live is not None
 
 
 def delete_many(context: WriteContext, database: int, keys: Sequence[bytes]) -> int:
@@ -251,6 +261,7 @@ def _number_at(
                 "The key does not exist, so it cannot be incremented. Nothing was changed. Set it first, or pass a default."
             )
         return default, flags, context.kept_deadline(expire, database, key, None), stored
+    live = context.whole(database, live)
     value_type, flags, _, _, _, _ = unpack_header(live)
     deadline_ms = context.kept_deadline(expire, database, key, live)
     read = (
@@ -333,6 +344,7 @@ def append(context: WriteContext, database: int, key: bytes, value: Value, expir
     stored, live = context.find(database, key)
     deadline_ms = context.kept_deadline(expire, database, key, live)
     if live is not None:
+        live = context.whole(database, live)
         old_type, flags, _, _, _, _ = unpack_header(live)
         if old_type != value_type or value_type not in (ValueType.TEXT, ValueType.BYTES, ValueType.RAW):
             raise WrongType("Only text can be appended to text, and bytes to bytes. Nothing was changed.")
@@ -363,7 +375,8 @@ def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tu
     elif kind == "revision":
         holds = revision_of(live)[0] == condition[2]
     else:
-        holds = condition[2] in (None, unpack_header(live)[0]) and live[HEADER_BYTES:] == condition[3]
+        record = context.whole(database, live)
+        holds = condition[2] in (None, unpack_header(record)[0]) and record[HEADER_BYTES:] == condition[3]
     return holds, stored, live
 
 
@@ -371,6 +384,7 @@ def cas(
     context: WriteContext, database: int, condition: Sequence[Any], value: Value | None, expire: Expire
 ) -> tuple[bool, bytes | None]:
     holds, stored, live = _holds(context, database, condition)
+    live = live and context.whole(database, live)
     if not holds:
         return False, live
     if value is not None:
@@ -419,17 +433,21 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
     context.changed = True
     if everything or not kept:
         txn.drop(handle, delete=False)
-        pages.free(context, database)
         if kept:
             context.count_kept(database, -kept)
+        if any(txn.stat(each)["entries"] for each in store.databases.values()) or pages.has_others(
+            txn, store, database
+        ):
+            store.read_ahead(store.database_bytes(txn, database))
+            pages.free(context, database)
+            expiry.forget_database(context, database)
+        else:
+            txn.drop(store.deadlines, delete=False)
     else:
+        store.read_ahead(store.database_bytes(txn, database))
         records = _clear_evictable(context, database)
     if context.has_overlay:
         expiry_by_name.forget_cleared(context, database)
-    if not any(txn.stat(other)["entries"] for other in store.databases.values()) and not pages.has_any(txn, store):
-        txn.drop(store.deadlines, delete=False)
-    elif not txn.stat(handle)["entries"]:
-        expiry.forget_database(context, database)
     return records
 
 
@@ -486,12 +504,11 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
                 keys.append(key)
                 if bucket:
                     entries.append((bucket, key))
-                size_bytes = footprint(len(key) + len(stored))
-                if size_bytes < page_bytes:
-                    small.append(key)
                 if flags >= _PAGED:
                     pages.free_record(context, database, key, stored)
-                    size_bytes += collections.size_of(stored) - len(stored)
+                size_bytes = footprint(len(key) + (pieces.size_of(stored) if flags >= _PAGED else len(stored)))
+                if size_bytes < page_bytes:
+                    small.append(key)
                 freed_bytes += size_bytes
         cursor.close()
         expiry.forget_many(context, database, entries)

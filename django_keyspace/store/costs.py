@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from django_keyspace.exceptions import KeyspaceError, ValueTooLarge
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys, presence_of, unwrap_once
 from django_keyspace.operations import collections as commands
-from django_keyspace.store import collections
+from django_keyspace.store import collections, pieces
 from django_keyspace.store.apply import is_culling_write
 from django_keyspace.store.collections.tree import PAGE_BYTES
 from django_keyspace.store.collections.words import span_of
@@ -315,6 +315,8 @@ class Estimate:
         if address in self._stored and not inflates:
             return self._stored[address]
         record = txn.get(address[1], b"", store.databases[address[0]])
+        if record and (inflates or self._decompresses):
+            record = pieces.whole(txn, store, address[0], record)
         size = _size_of(record)
         if record and not size[2] and record[FLAGS_AT] & Flag.COMPRESSED and (inflates or self._decompresses):
             with suppress(KeyspaceError):  # the call itself will report it
@@ -485,7 +487,7 @@ def _sum(sizes: Sequence[_Size]) -> _Size:
 def _size_of(record: bytes) -> _Size:
     if record and (members := collections.length_of(record)):
         return len(record), collections.size_of(record) // (2 if record[TYPE_AT] == ValueType.ZSET else 1), members
-    return len(record), 0, 0
+    return pieces.size_of(record) if record else 0, 0, 0
 
 
 def _moves(command: commands.Command) -> bool:

@@ -9,6 +9,8 @@ and crashes.
 ``session``                    when it was last used (log time), its lowest sequence, and its small results, one after the
                                other
 ``session`` + ``sequence``     a result of more than :data:`SMALL_BYTES_MAX` bytes, by itself
+the same + ``number``          a piece of a large result (see ``pieces.py``); the row above then says that the result is
+                               lost, which is what earlier releases report
 =============================  =========================================================================================
 
 A transaction writes a session's record once, however many of its writes it holds. Acknowledged results are dropped the
@@ -38,6 +40,7 @@ from django_keyspace.exceptions import (
     error_from_code,
 )
 from django_keyspace.operations import SESSION_ID_BYTES, SESSION_WINDOW, Call
+from django_keyspace.store import pieces
 from django_keyspace.store.replies import size_of
 
 if TYPE_CHECKING:
@@ -286,7 +289,10 @@ def _keep(
     else:
         session.apart[sequence] = len(content)
         session.small[sequence] = _SMALL.pack(sequence, _APART) + _SEQUENCE.pack(len(content))
-        context.txn.put(session_id + _SEQUENCE.pack(sequence), content, db=context.environment.sessions)
+        row, table = session_id + _SEQUENCE.pack(sequence), context.environment.sessions
+        if is_split := context.uses_pieces and len(content) > pieces.WHOLE_BYTES_MAX:
+            pieces.write_rows(context.txn.cursor(table), row, content)
+        context.txn.put(row, _LOST if is_split else content, db=table)
         context.environment.change_answers_bytes(context.txn, len(content))
         context.written_bytes += len(content)
     context.used_sessions.add(session_id)
@@ -318,7 +324,10 @@ def _forget_below(context: WriteContext, session_id: bytes, session: Session, lo
 def _delete_apart(context: WriteContext, session_id: bytes, session: Session, sequences: Iterable[int]) -> None:
     freed = 0
     for sequence in sequences:
-        context.txn.delete(session_id + _SEQUENCE.pack(sequence), db=context.environment.sessions)
+        row = session_id + _SEQUENCE.pack(sequence)
+        context.txn.delete(row, db=context.environment.sessions)
+        if context.uses_pieces:
+            pieces.delete_rows(context.txn, context.environment.sessions, row)
         freed += session.apart.pop(sequence)
     if freed:
         context.environment.change_answers_bytes(context.txn, -freed)
@@ -334,7 +343,8 @@ def _kept_result(context: WriteContext, session_id: bytes, session: Session, seq
 def _read_result(txn: Any, environment: Any, session_id: bytes, session: Session, sequence: int) -> Any:
     content = session.small[sequence][_SMALL.size :]
     if sequence in session.apart:
-        content = txn.get(session_id + _SEQUENCE.pack(sequence), db=environment.sessions)
+        row, table = session_id + _SEQUENCE.pack(sequence), environment.sessions
+        content = pieces.read_rows(txn, table, row, session.apart[sequence]) or txn.get(row, db=table)
     if content == _LOST:
         raise UnknownOutcome(
             "The write was applied, but its reply was lost and is too large to be sent again. Read the keys to see the result."

@@ -33,6 +33,7 @@ def digest(txn: Any, environment: Environment) -> bytes:
         txn: the transaction.
         environment: its environment.
     """
+    environment.read_ahead(environment.data_bytes(txn))
     meta = environment.read_meta(txn)
     has_overlay = bool(meta.flags & META_OVERLAY)
     facts = _META.pack(meta.format, has_overlay, meta.revision, meta.log_ms, environment.answers_bytes(txn))

@@ -20,23 +20,25 @@ from typing import Any, Final, NamedTuple
 
 import lmdb
 
-from django_keyspace._platform import FILE_SPANS_MAP, LMDB_ENGINE, free_disk_bytes, has_holes
+from django_keyspace._platform import FILE_SPANS_MAP, LMDB_ENGINE, free_disk_bytes, has_holes, read_ahead
 from django_keyspace.exceptions import ForeignStore, NoSpace
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.operations.results import StoreStatus
 from django_keyspace.store import clock
+from django_keyspace.store.collections.pages import has_any as has_pages
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.concurrency.writer_semaphore import WriterSemaphore
 from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile
 from django_keyspace.store.files.checkpoints import STAMP, STAMP_KEY, Checkpoints
 from django_keyspace.store.files.closed_descriptors import find_descriptors, lowest_free, protect_strangers
 from django_keyspace.store.files.disk_space import create_with_room, fill_holes
-from django_keyspace.store.files.file_ownership import give_to_owner, occupy_standard_files
+from django_keyspace.store.files.file_ownership import give_to_owner, ignore_os_errors, occupy_standard_files
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
 from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
 from django_keyspace.store.key_walk import VisibleCounts
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
+from django_keyspace.store.pieces import RecordCache
 from django_keyspace.store.recent_changes import RecentChanges
 from django_keyspace.store.record import META_KEY as META_KEY
 from django_keyspace.store.retention.access_frequency import Usage
@@ -54,6 +56,8 @@ _DESCRIPTORS: Final = 3
 """LMDB opens the reader table once and the data file twice."""
 _CHECKS_MAX: Final = 100
 """How often a reader tries to get a consistent view of the file while other processes write."""
+_READ_AHEAD_SHARE: Final = 16
+"""Reading a whole file in order is quicker than reading one page in this many at random."""
 _AS_THE_FILE_IS: Any = None  # lmdb documents None; its stub says int
 
 _KEPT_KEYS: Final = (b"\0kept", b"\0kept-models")
@@ -138,9 +142,9 @@ class Environment:
         checkpoints: protects the last synced state.
         opening_meta: the meta record when the environment was opened.
         changes: the keys of the latest writes.
+        read_cache: keeps the values in pieces that this process has joined.
         history: past revisions; only nodes add to it.
         usage: how often records are used.
-        file_bytes: size of the file's pages, used or free, as last measured by :meth:`used_bytes`.
         opened_ms: when it was opened, by the wall clock.
         outgrown_bytes: file size at which the file should be compacted; see ``compaction.py``.
     """
@@ -182,11 +186,11 @@ class Environment:
             raise
         self.begin_unchecked: Any = self.begin_read if self.recovery.is_pending else self.begin
         self.changes = RecentChanges()
+        self.read_cache: RecordCache | None = None
         self._visible_counts = VisibleCounts()
         self.history = RevisionHistory(self.opening_meta.log_ms, self.opening_meta.revision)
         self.page_bytes = int(self.lmdb.stat()["psize"])
         self.usage = Usage(folder.path, options.max_bytes, makes_file=not read_only)
-        self.file_bytes = 0
         self._size_checked_in = 0  # id of the last write transaction that checked the file's size
         self.outgrown_bytes = 2**63 if options.replicated else 2 * options.max_bytes + GROWTH_LEAST
 
@@ -507,12 +511,18 @@ class Environment:
         """
         used_bytes = self.data_bytes(txn) if has_written else self._data_bytes_before(txn)
         info = self.lmdb.info()
-        self.file_bytes = (info["last_pgno"] + 1) * self.page_bytes
+        file_bytes = (info["last_pgno"] + 1) * self.page_bytes
         if txn.id() > info["last_txnid"] and txn.id() != self._size_checked_in:
             self._size_checked_in = txn.id()
-            if self.file_bytes > self.outgrown_bytes and is_mostly_free(self.file_bytes, used_bytes):
+            if file_bytes > self.outgrown_bytes and is_mostly_free(file_bytes, used_bytes):
                 raise OutgrownFile("the file has outgrown its data")
         return used_bytes
+
+    def read_ahead(self, size_bytes: int) -> None:
+        """Prepare for a pass over this many bytes of pages. In a cold file, each page would be a disk read of its own."""
+        with ignore_os_errors():
+            if size_bytes * _READ_AHEAD_SHARE >= self.file_size():
+                read_ahead(self.folder.file(DATA_FILE))
 
     def is_mostly_free(self) -> bool:
         """Return whether a copy of the data would take much less room than the file does."""
@@ -530,6 +540,11 @@ class Environment:
             stat = txn.stat(handle)
             pages += stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
         return pages * self.page_bytes
+
+    def database_bytes(self, txn: Any, database: int) -> int:
+        """Estimate the size of a database's pages. If it has pieces or large collections, those of all databases count."""
+        tables = [self.databases[database], *([self.pages] if has_pages(txn, self, database) else [])]
+        return sum(int(stat["leaf_pages"] + stat["overflow_pages"]) for stat in map(txn.stat, tables)) * self.page_bytes
 
     def _data_bytes_before(self, txn: Any) -> int:
         """Like :meth:`data_bytes`, but from the page counts that the last commit saved in the unnamed database."""

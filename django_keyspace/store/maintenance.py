@@ -1,4 +1,4 @@
-"""Background upkeep of a store: syncs once a second, deletes expired records, clears dead readers.
+"""Background upkeep of a store: syncs, deletes expired records, clears dead readers.
 
 It starts with the first write of a process and sleeps while there is nothing to do. Each writing process runs its own
 thread. Duplicate work is cheap to avoid: the sweep first checks in a read transaction whether anything is due.
@@ -51,8 +51,7 @@ class Maintenance(BackgroundThread):
     def __init__(self, store: Store) -> None:
         super().__init__("keyspace-maintenance")
         self._store = store
-        self._seen_commits = 0
-        self._unsynced = False
+        self._seen_commits = self._seen_revision = 0
         self._is_clean = True
         self._is_recovering = False
         self._progress: bytes | None = None
@@ -92,6 +91,8 @@ class Maintenance(BackgroundThread):
             seen, self._progress = self._progress, store.recovery_progress()
             if self._progress is None or seen not in (None, self._progress):
                 return
+            if seen is None:
+                store.read_ahead()
             self._progress = store.recover_slice()
             if self.sleep(max((monotonic() - began_s) / 2, _SLICE_PAUSE_S)):
                 break  # a checkpoint is due, which the tick takes without the writer lock
@@ -127,29 +128,30 @@ class Maintenance(BackgroundThread):
         self._history.note_if_due()
 
     def _keep_durable(self) -> None:
-        """Sync if the durability option requires it, and track how long the store has been idle."""
+        """Sync if that protects something, and mark the store clean once no process is writing to it."""
         store = self._store
-        commits = store.counters.commits
-        written, self._seen_commits = commits != self._seen_commits, commits
-        self._unsynced |= written
-        self._idle_ticks = 0 if written else self._idle_ticks + 1
         if self._must_write_anew:
             self._must_write_anew = False
             store.write_anew()
         if store.options.durability != "interval":
             return
+        commits, revision = store.counters.commits, store.last_revision()
+        has_written, self._seen_commits = commits != self._seen_commits, commits
+        self._idle_ticks = self._idle_ticks + 1 if revision == self._seen_revision else 0
+        self._seen_revision = revision
+        self._is_clean &= not has_written
+        # After a failed sync the store counts as unclean until this process shuts down cleanly.
+        has_fallen_idle = not self._is_clean and not self._has_failed and self._idle_ticks >= _IDLE_TICKS_UNTIL_CLEAN
         try:
-            if self._unsynced:
-                self._unsynced = False  # a write that lands from here on is counted
-                self._is_clean = False
+            # A power cut empties a busy cache, however recently it was synced.
+            if has_fallen_idle or (has_written and store.folder.holds_kept_records()):
                 store.sync()
             store.repair_checkpoint()
         except KeyspaceError:
             if store.folder.has_failed_sync():
                 self._has_failed = self._must_write_anew = True
             raise
-        # After a failed sync the store counts as unclean until this process shuts down cleanly.
-        if not self._is_clean and not self._has_failed and self._idle_ticks >= _IDLE_TICKS_UNTIL_CLEAN:
+        if has_fallen_idle and store.last_revision() == revision:
             self._is_clean = True
             store.mark_clean()
 

@@ -3,6 +3,8 @@
 ``READS[name](txn, store, now_ms, *arguments)``: ``txn`` is an LMDB transaction (a read-only one, or the write
 transaction of a batch), ``store`` has the handles and limits, ``now_ms`` is the log time that decides what is expired.
 The functions change nothing. Their results depend on no other input, so folders, nodes and simulations agree.
+
+Reads return whole records. ``uses_pieces`` is False only in the log entries of earlier releases: see ``WriteContext``.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import lmdb
 from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge, WrongType
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED, Call
 from django_keyspace.operations.results import Changes, Members, StoreStatus
-from django_keyspace.store import collections, search
+from django_keyspace.store import collections, pieces, search
 from django_keyspace.store.key_walk import count_keys, spans_reserved, walk
 from django_keyspace.store.key_walk import end_of_prefix as end_of_prefix
 from django_keyspace.store.record import (
@@ -53,13 +55,18 @@ BATCH_S_MAX: Final = 0.2
 """The processor time after which a node gives up a batch of reads, so that other clients get a turn."""
 
 
-def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"") -> bytes | None:
+def get(
+    txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"", uses_pieces: bool = True
+) -> bytes | None:
     """Return the record under a key, or None; ``UNCHANGED`` if it matches the fingerprint ``held``."""
     record: bytes | None = txn.get(key, None, store.databases[database])
     usage = store.usage
     if record is not None:
         value_type, deadline_ms = type_and_deadline(record)
         if not deadline_ms or deadline_ms > now_ms:
+            if value_type == TAGGED and uses_pieces:
+                record = (held and _held_start(held, record)) or pieces.cached_whole(txn, store, database, key, record)
+                value_type = record[TYPE_AT]
             if value_type == TAGGED:
                 record = _with_checked_tags(txn, store, database, record)
                 if type(record) is not Current:
@@ -69,9 +76,19 @@ def get(txn: Any, store: Environment, now_ms: int, database: int, key: bytes, he
             usage.hits += 1
             if usage.scores is not None:
                 usage.note_read(database, key)
-            return UNCHANGED if held and (record.startswith(held) or same_signature(held, record)) else record
+            return UNCHANGED if held and _matches(held, record) else record
     usage.misses += 1
     return None
+
+
+def _held_start(held: bytes, record: bytes) -> bytes | None:
+    """Fast path: return only the fingerprint of a value in pieces if the caller holds it, and it has no tags to check."""
+    start = pieces.fingerprint_of(record) if pieces.is_stub(record) else record
+    return start if start[TYPE_AT] != TAGGED and _matches(held, start) else None
+
+
+def _matches(held: bytes, record: bytes) -> bool:
+    return record.startswith(held) or same_signature(held, record)
 
 
 def _with_checked_tags(txn: Any, store: Environment, database: int, record: bytes) -> bytes:
@@ -90,7 +107,9 @@ def _with_checked_tags(txn: Any, store: Environment, database: int, record: byte
     return Current(record)
 
 
-def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes]) -> list[bytes | None]:
+def get_many(
+    txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes], uses_pieces: bool = True
+) -> list[bytes | None]:
     """Return the records of many keys, in order. Raises :class:`ValueTooLarge` at a node's reply limit."""
     records: list[bytes | None] = []
     misses, room_bytes = 0, store.options.reply_bytes_max
@@ -100,8 +119,10 @@ def get_many(txn: Any, store: Environment, now_ms: int, database: int, keys: Seq
             value_type, deadline_ms = type_and_deadline(record)
             if deadline_ms > now_ms or not deadline_ms:
                 if value_type == TAGGED:
+                    if uses_pieces:
+                        record = pieces.cached_whole(txn, store, database, keys[len(records)], record)
                     record = _with_checked_tags(txn, store, database, record)
-                    misses += type(record) is not Current
+                    misses += record[TYPE_AT] == TAGGED and type(record) is not Current
                 records.append(record)
                 if is_limited and (room_bytes := room_bytes - len(record)) < 0:
                     raise reply_too_large(store.options.reply_bytes_max)
@@ -126,9 +147,11 @@ def exists(txn: Any, store: Environment, now_ms: int, database: int, key: bytes)
     return get(txn, store, now_ms, database, key) is not None
 
 
-def length(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> int | None:
+def length(
+    txn: Any, store: Environment, now_ms: int, database: int, key: bytes, uses_pieces: bool = True
+) -> int | None:
     """Return the stored size of the payload, or None. Raises :class:`WrongType` for a collection."""
-    record = get(txn, store, now_ms, database, key)
+    record = get(txn, store, now_ms, database, key, b"", uses_pieces)
     if record is not None and record[TYPE_AT] in COLLECTION_TYPES:
         raise WrongType("The key holds a collection, not a single value. Nothing was changed.")
     return None if record is None else len(record) - HEADER_BYTES
@@ -155,6 +178,7 @@ def list_page(
     rows: int,
     with_values: bool,
     with_reserved: bool = False,
+    uses_pieces: bool = True,
 ) -> tuple[list[Any], bool]:
     """Return one page of an ordered listing. See "List commands" in Keyspace's Python API, and docs/internals/store.md.
 
@@ -175,6 +199,9 @@ def list_page(
             return page, True
         else:
             rows -= 1
+            if with_values and record[TYPE_AT] == TAGGED and uses_pieces:
+                record = pieces.whole(txn, store, database, record)
+                row = key, record
             page.append(row if with_values else key)
             page_bytes += len(key) + len(record) if with_values else len(key)
     return page, False

@@ -99,7 +99,7 @@ class Flag(IntFlag):
     AUTOMATIC = 64
     """With ``COMPRESSED``: compression was automatic, so ``cache.length`` ignores it. 0.1.0 ignores this flag."""
     PAGED = 128
-    """The record is a collection with pages, which are deleted with it: see ``store/collections/pages.py``."""
+    """The record has pages or pieces, which are deleted with it: see ``store/collections/pages.py``."""
 
 
 META_KEY: Final = b"\0keyspace"

@@ -21,7 +21,7 @@ import lmdb
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call, expands, is_retry
 from django_keyspace.operations.collections import LIMITS_SINCE
-from django_keyspace.store import clock, deduplication
+from django_keyspace.store import clock, deduplication, pieces
 from django_keyspace.store.apply import apply
 from django_keyspace.store.collections.pages import LostPages
 from django_keyspace.store.concurrency.locking import WriterLock
@@ -117,6 +117,7 @@ class ReplicatedStore(Store):
     def _reset(self) -> None:
         super()._reset()
         self._applied_index = 0
+        self._has_pieces = False
         self._sessions_due_ms = 0
         self._lost_pages = LostPages()
 
@@ -211,6 +212,8 @@ class ReplicatedStore(Store):
                 "changed. The node's journal and its store do not fit together: start the node again."
             )
         context.revision, context.is_old_entry = entry.index, entry.version < LIMITS_SINCE
+        context.uses_pieces = entry.version >= pieces.PIECES_SINCE
+        self._has_pieces |= context.uses_pieces and bool(entry.calls)
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)
         context.environment.history.note(context.log_time_ms, entry.index)
         results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)
@@ -290,6 +293,10 @@ class ReplicatedStore(Store):
         return self.read_transaction(
             "plan", lambda txn, environment: has_large_range(calls, self._seen(txn, environment, 0))
         )
+
+    def needs_pieces(self, calls: Sequence[Call]) -> bool:
+        """Return whether operations write a value in pieces, or may meet one."""
+        return self._has_pieces or any(map(pieces.writes_pieces, calls))
 
     def growing(self, calls: Sequence[Call]) -> list[bool]:
         """Return which operations may need new space, and so are not logged when there is none.
@@ -380,6 +387,8 @@ class ReplicatedStore(Store):
     def _open_environment(self) -> Environment:
         environment = super()._open_environment()
         self._applied_index = environment.opening_meta.revision
+        with environment.begin_checked() as txn:
+            self._has_pieces = pieces.has_any(txn, environment)
         return environment
 
     def reopen_if_replaced(self) -> bool:

@@ -66,6 +66,7 @@ from django_keyspace.store.files.startup import open_environment, open_with_lock
 from django_keyspace.store.handle import StoreHandle
 from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.options import Counters, StoreOptions
+from django_keyspace.store.pieces import RecordCache
 from django_keyspace.store.queries import READS
 from django_keyspace.store.replies import drop_excess
 from django_keyspace.store.retention import expiry
@@ -82,6 +83,8 @@ ATTEMPTS_MAX: Final = 40
 T = TypeVar("T")
 REFRESH_INTERVAL_MS: Final = 2000
 _FORK_WAIT_S: Final = 0.1
+_SYNCS_AHEAD_MAX: Final = 4
+_SHORT_SYNC_S: Final = 0.1
 _ATTEMPTS: Final = range(ATTEMPTS_MAX)
 _SINGLE_WRITES: Final = frozenset(
     name
@@ -90,6 +93,7 @@ _SINGLE_WRITES: Final = frozenset(
 )
 _WITH_VALUE: Final = _SINGLE_WRITES & WITH_VALUE
 _NOT_DONE: Final[Any] = object()
+_SYNC_FIRST: Final[Any] = object()
 
 
 def _single_bytes(name: str, arguments: Sequence[Any]) -> int:
@@ -159,6 +163,7 @@ class Store:
         self.options = options
         self.limits = options.limits
         self.counters = Counters()
+        self._read_cache: RecordCache | None = None
         self.model_commits = 0  # lets the rollback of tests skip a store whose objects are unchanged
         self.handle = StoreHandle(path, self._open_files, self._after_opening, self._after_closing, self._after_fork)
         self._reset()
@@ -211,7 +216,14 @@ class Store:
         self._floor_ms, self._seen_clock = meta.log_ms, (meta.log_ms, meta.boot_ms)
         return environment, lock
 
+    def use_read_cache(self, cache: RecordCache | None) -> None:
+        """Keep joined values in the read cache of an alias, whose option ``read_cache_bytes`` then limits them."""
+        self._read_cache = cache
+        if (environment := self._environment) is not None:
+            environment.read_cache = cache
+
     def _after_opening(self) -> None:
+        self.use_read_cache(self._read_cache)
         if self._lock is not None:
             self.fit_to_disk()
             self._watch_checkpoints()
@@ -563,7 +575,7 @@ class Store:
             wait_s: how long to wait for the writer lock.
             held: the writer lock, if the caller holds it and keeps it.
         """
-        handle = self.handle
+        handle, may_sync_ahead = self.handle, held is None
         acquire: Callable[[float], None]
         release: Callable[[], None]
         for attempt in _ATTEMPTS:
@@ -588,10 +600,10 @@ class Store:
             try:
                 acquire(wait_s)
                 self.gate.enter("write")
-                result: T = self._attempt(run, environment, lock, outer)
+                result: T = self._attempt(run, environment, lock, outer, may_sync_ahead)
                 self.gate.leave(outer)
                 release()
-                if result is not _NOT_DONE:
+                if result is not _NOT_DONE and result is not _SYNC_FIRST:
                     return result
             except LockClosed:
                 continue
@@ -599,18 +611,28 @@ class Store:
                 self._clean_up(lock, outer)
                 release()
                 raise
+            if result is _SYNC_FIRST:
+                may_sync_ahead = False
+                self._sync_ahead()
         raise StorageError(
             f"The store {self.path} could not be written in {ATTEMPTS_MAX} attempts. See the log for why."
         )
 
     def _attempt(
-        self, run: Callable[[Environment], Any], environment: Environment, lock: WriterLock, outer: str | None
+        self,
+        run: Callable[[Environment], Any],
+        environment: Environment,
+        lock: WriterLock,
+        outer: str | None,
+        may_sync_ahead: bool,
     ) -> Any:
-        """Make one attempt under the writer lock. Return ``_NOT_DONE`` if it has to be retried."""
+        """Make one attempt under the writer lock. Return ``_NOT_DONE`` or ``_SYNC_FIRST`` if it has to be retried."""
         try:
             return run(environment) if environment is self.handle.environment else _NOT_DONE
         except lmdb.Error as error:
             self._clean_up(lock, outer)
+            if may_sync_ahead and isinstance(error, UnsyncedFile):
+                return _SYNC_FIRST
             if not lock.overtaken:  # otherwise a reentrant write has aborted this one
                 self._recover(error, lock)
             return _NOT_DONE
@@ -997,6 +1019,23 @@ class Store:
             else:
                 environment.sync()
 
+    def _sync_ahead(self) -> None:
+        """Sync a cache's backlog of writes without the writer lock, so that little is left for a sync under the lock."""
+        for _ in range(_SYNCS_AHEAD_MAX if self.folder.refresh().clean is False else 0):
+            began_s = monotonic()
+            with contextlib.suppress(StorageError):  # it is recorded, and marking the store clean rewrites the data
+                self.sync()
+            if monotonic() - began_s < _SHORT_SYNC_S:
+                return
+
+    def last_revision(self) -> int:
+        """Return the revision of the last write of any process, or 0 if the store is not open."""
+        with self._inside("look for writes") as environment:
+            if environment is None:
+                return 0
+            with environment.begin_checked() as txn:
+                return int(environment.read_meta(txn).revision)
+
     def take_checkpoint(self, *, only_abandoned: bool = False) -> None:
         """Move the checkpoint to the last commit, if the store has one that is behind. Needs no writer lock.
 
@@ -1067,6 +1106,15 @@ class Store:
         """The age of the oldest read transaction in any process, in seconds; 0 if there is none."""
         return self._maintenance.readers.oldest_s
 
+    def read_ahead(self, database: int | None = None) -> None:
+        """Prepare for a pass in slices over a database, or over the whole store: see :meth:`Environment.read_ahead`."""
+
+        def measure(txn: Any, environment: Environment) -> int:
+            return environment.data_bytes(txn) if database is None else environment.database_bytes(txn, database)
+
+        size_bytes = self.read_transaction("measure", measure)
+        self._opened().read_ahead(size_bytes)
+
     def copy(self, read: Callable[[Any], Any] = lambda transaction: None) -> StoreCopy:
         """Return a copy of the store's current state. The store stays in use meanwhile. See :class:`StoreCopy`."""
         return StoreCopy(self, read)
@@ -1132,6 +1180,7 @@ class Store:
         """Mark the store clean if this process has written. Otherwise, or without the writer lock, take a checkpoint."""
         if self.counters.commits:
             with contextlib.suppress(KeyspaceError):
+                self._sync_ahead()
                 self.mark_clean(wait_s)
         with contextlib.suppress(KeyspaceError):
             self.take_checkpoint()

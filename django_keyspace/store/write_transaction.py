@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import KEEP, MODELS_BASE, Expire
+from django_keyspace.store import pieces
 from django_keyspace.store.collections import pages
 from django_keyspace.store.record import HEADER_BYTES, Flag, deadline_of, flags_and_bucket, pack_header
 from django_keyspace.store.retention import expiry, expiry_by_name
@@ -37,6 +38,7 @@ class WriteContext:
         kept: change of the number of non-evictable records, for each database in which one was written or deleted.
         has_overlay: whether keys may have expiries of their own; otherwise the overlay is skipped.
         is_old_entry: whether earlier releases apply the entry too, so that limits, listings and messages must be theirs.
+        uses_pieces: False if releases without ``pieces.py`` apply the entry too. Then no value is split, and no stub is resolved.
         sessions: the current state of the client sessions that were read.
         used_sessions: the sessions whose records must be written before the commit.
         evictor: chooses what a ``cull`` deletes, in a store without a log.
@@ -59,6 +61,7 @@ class WriteContext:
         "touched",
         "txn",
         "used_sessions",
+        "uses_pieces",
         "written_bytes",
     )
 
@@ -71,6 +74,7 @@ class WriteContext:
         self.log_time_ms = log_time_ms
         self.revision = revision
         self.changed = self.needs_checkpoint = self.is_old_entry = False
+        self.uses_pieces = True
         self.written_bytes = self.touched = 0
         self.kept: dict[int, int] = {}
         self.has_overlay = has_overlay
@@ -80,7 +84,10 @@ class WriteContext:
         self.partial_commits: PartialCommits | None = None
 
     def find(self, database: int, key: bytes) -> tuple[bytes | None, bytes | None]:
-        """Return ``(stored, live)``: the stored record, and the same record or None if it has expired."""
+        """Return ``(stored, live)``: the stored record, and the same record or None if it has expired.
+
+        Either may be a stub, so call :meth:`whole` before using the value.
+        """
         stored = self.txn.get(key, None, self.databases[database])
         if stored is None:
             return None, None
@@ -90,6 +97,10 @@ class WriteContext:
         if self.environment.usage.scores is not None:
             self.environment.usage.note_read(database, key)
         return stored, stored
+
+    def whole(self, database: int, record: bytes) -> bytes:
+        """Return a stored record with its value, which may be in pieces."""
+        return pieces.whole(self.txn, self.environment, database, record) if self.uses_pieces else record
 
     def deadline(self, expire: Expire) -> int:
         """Return the deadline for an ``expire`` argument, 0 for none. The caller handles ``KEEP``."""
@@ -146,6 +157,8 @@ class WriteContext:
             bucket = self.replace(database, key, flags, deadline_ms, stored)
         if database >= MODELS_BASE and enters_block(key, value_type, payload, stored):
             self.needs_checkpoint = True
+        if len(payload) > pieces.WHOLE_BYTES_MAX:
+            value_type, flags, payload = pieces.split(self, database, key, (value_type, flags, payload))
         record = pack_header(value_type, flags, crc32(payload), self.revision, deadline_ms, bucket) + payload
         self.txn.put(key, record, True, True, False, self.databases[database])
         self.written_bytes += len(record) + len(key)

@@ -33,16 +33,16 @@ NEXT = (
     Change("__init__.py", f'__version__ = "{django_keyspace.__version__}"\n', '__version__ = "99.1"\n'),
     Change("protocol/frames.py", "PROTOCOL_VERSION: Final = 1\n", "PROTOCOL_VERSION: Final = 2\n"),
     Change("node/cluster/handshake.py", "PEER_VERSION: Final = 1\n", "PEER_VERSION: Final = 2\n"),
-    Change("node/state/entries.py", "ENTRY_VERSION: Final = 3\n", "ENTRY_VERSION: Final = 4\n"),
+    Change("node/state/entries.py", "ENTRY_VERSION: Final = 4\n", "ENTRY_VERSION: Final = 5\n"),
     Change(
         "operations/__init__.py",
         "_OPERATIONS: Sequence[Operation] = (\n",
         "_OPERATIONS: Sequence[Operation] = (\n"
-        '    Operation("double", (_DATABASE, _KEY), True, "keep", "Double an integer.", _SMALL, since=4),\n',
+        '    Operation("double", (_DATABASE, _KEY), True, "keep", "Double an integer.", _SMALL, since=5),\n',
     ),
     Change("store/apply.py", "\nWRITES: Final[dict[str, Callable[..., Any]]] = {\n", _DOUBLE),
 )
-"""The next release: it speaks what this one speaks and more, and its operation ``double`` needs entries of version 4."""
+"""The next release: it speaks what this one speaks and more, and its operation ``double`` needs entries of version 5."""
 LATER = (
     *NEXT,
     Change("protocol/frames.py", "PROTOCOL_VERSION_OLDEST: Final = 1\n", "PROTOCOL_VERSION_OLDEST: Final = 2\n"),

@@ -88,6 +88,31 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path, monkeypatch: pytest.Mon
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
 
 
+def test_large_values_are_stored_at_each_step_of_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("ebdcdf1", tmp_path))
+    monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
+    page = "text " * 10_000
+
+    def uses_pieces() -> bool:
+        assert cache.seize("k") == page + "!" and cache.add("k", page) and not cache.add("k", "other")
+        assert cache.append("k", "!") == len(page) + 1
+        assert await_found(lambda: len(digests(cluster)) == 1 or None)
+        return any("writes entries of version 4" in node.errors() for node in cluster.nodes.values())
+
+    with running_cluster(3, secret=SECRET) as cluster:
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
+        cache.set("k", page + "!")
+        for name in ("n1", "n2"):
+            restart(cluster, name, OURS)
+            for leader in ("n3", name):
+                hand_over(cluster, leader)
+                assert not uses_pieces()
+        restart(cluster, "n3", OURS)
+        for leader in cluster.nodes:
+            hand_over(cluster, leader)
+            assert uses_pieces()
+
+
 def test_values_with_tags_are_stored_at_each_step_of_an_upgrade(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -71,14 +71,14 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
 
         # Mixed: all go on, under a leader of either release, and nothing is written that a member cannot read.
         restart(cluster, first, next_release)
-        await_true(lambda: versions(cluster, first) == {leader: 3, second: 3, first: 4}, "they have not met")
+        await_true(lambda: versions(cluster, first) == {leader: 4, second: 4, first: 5}, "they have not met")
         assert {cluster.ask(name, "node_status")["release"] for name in cluster.nodes} == {__version__, "99.1"}
         await_refusal(cluster, first, double, f": {min(leader, second)}, {max(leader, second)}. Nothing")
         restart(cluster, leader, next_release)
         await_refusal(cluster, first, double, f": {second}. Nothing")
         await_refusal(cluster, first, ("atomic", (), (("delete", 0, b"number"), double)), "Finish the upgrade")
         assert do(cluster, "exists", 0, b"number")
-        assert "entries of version 4" not in "".join(node.errors() for node in cluster.nodes.values())
+        assert "entries of version 5" not in "".join(node.errors() for node in cluster.nodes.values())
 
         # A downgrade is still possible.
         restart(cluster, leader, OURS)
@@ -87,7 +87,7 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
         # The last one is upgraded.
         restart(cluster, second, next_release)
         assert do_new(cluster, *double) in (6, 12)  # a client that loses its leader retries
-        await_log(cluster, cluster.leader().node_id, "writes entries of version 4, which all members support")
+        await_log(cluster, cluster.leader().node_id, "writes entries of version 5, which all members support")
 
         # A downgraded node cannot read the new entries.
         leader = cluster.leader().node_id
@@ -98,7 +98,7 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
             old.start()
         assert old.wait(END_S) == 1
         assert (
-            "has version 4, but this release supports 1, 2, 3. The leader runs a newer release. Upgrade this node."
+            "has version 5, but this release supports 1, 2, 3, 4. The leader runs a newer release. Upgrade this node."
             in old.errors()
         )
         do(cluster, "set", 0, b"others", value("go on"), None, "always")

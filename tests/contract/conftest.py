@@ -68,7 +68,7 @@ def place(request: pytest.FixtureRequest, store_folder: Any, long_lived: Callabl
         found.empty()
         yield found
     else:
-        with ENGINES[request.param](store_folder) as found:
+        with (ENGINES | GUARDED)[request.param](store_folder) as found:
             yield found
 
 

@@ -30,6 +30,7 @@ from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
 from tests.certificates import Certificates
 from tests.node.etcd.servers import RealEtcd
+from tests.store.helpers import tiny_pieces
 
 DATABASES = 16
 VALUE_BYTES_MAX = 2**22
@@ -223,6 +224,13 @@ def embedded(folder: Path) -> Iterator[Place]:
 
 
 @contextlib.contextmanager
+def in_pieces(folder: Path) -> Iterator[Place]:
+    """The same, with nearly every evictable value in pieces."""
+    with tiny_pieces():
+        yield EmbeddedPlace(folder)
+
+
+@contextlib.contextmanager
 def node(folder: Path) -> Iterator[Place]:
     """One node."""
     with running_node(data=folder, value_bytes_max=VALUE_BYTES_MAX) as running:
@@ -316,6 +324,7 @@ ENGINES: dict[str, Factory] = {"embedded": embedded, "node": node}
 """By name: makes a place in a folder for as long as a block runs."""
 
 GUARDED: dict[str, Factory] = {
+    "pieces": in_pieces,
     "node-tls": node_tls,
     "node-beside": node_beside,
     "cluster": cluster,
@@ -324,12 +333,12 @@ GUARDED: dict[str, Factory] = {
     "fleet-beside": fleet_beside,
     "elsewhere": elsewhere,
 }
-"""The same, for the tests of the contract itself only: what is built on the contract cannot tell them from a node."""
+"""The same, for the tests of the contract itself only: what is built on the contract cannot tell them from those above."""
 
 ON_REQUEST = frozenset({"cluster-beside", "fleet", "fleet-beside", "elsewhere"})
 """Engines that run only on request, because others cover most of their behavior or they need another program."""
 if IS_WINDOWS:
     ON_REQUEST |= {"node-beside", "cluster"}
 
-LONG_LIVED = frozenset({"node", *GUARDED})
+LONG_LIVED = frozenset({"node", *GUARDED} - {"pieces"})
 """Engines whose place is made once per session and emptied for each test."""

@@ -16,7 +16,7 @@ from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import StoreOptions, clock, deduplication
+from django_keyspace.store import StoreOptions, clock, deduplication, pieces
 from django_keyspace.store import store as store_module
 from tests.sim.clients import use_time_of
 from tests.sim.profiles import Plan
@@ -78,6 +78,7 @@ def patched(world: World, plan: Plan) -> Iterator[None]:
         patch.object(clock, "boot_ms", no_clock(clock.boot_ms)),
         patch.object(store_module, "StoreCopy", PlainCopy),
         patch.object(deduplication, "EXPIRY_MS", plan.session_ms),
+        patch.object(pieces, "WHOLE_BYTES_MAX", 500),
     ):
         yield
 

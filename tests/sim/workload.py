@@ -158,8 +158,9 @@ class Workload:
         return Wish("write", ("delete_many", 0, tuple(self._random.sample(BULKY, 10))))
 
     def _kept_large(self) -> Wish:
-        """A result that the session's table has to keep by itself."""
-        return Wish("write", ("cas", 0, ("present", b"p1"), self.value(600), None))
+        """A result that the session's table has to keep by itself, and a value in pieces that the other operations meet."""
+        tag, _, payload = self.value(600)
+        return Wish("write", ("cas", 0, ("present", b"p1"), (tag, int(Flag.EVICTABLE), payload), None))
 
     def _change_queue(self) -> Wish:
         push = ("rpush", self.value(700)[2], self.value(700)[2])

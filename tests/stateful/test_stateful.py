@@ -13,6 +13,7 @@ from django_keyspace.backend.planner import Planner
 from django_keyspace.backend.tagging import tag_store
 from tests.contract.public_api import public_names
 from tests.stateful.run import METHODS, run
+from tests.store.helpers import tiny_pieces
 
 EXPAND = Planner._expand
 WITH_OWN_ACTIONS = {"batch", "atomic", "memoize", "incr_version", "decr_version"}
@@ -37,6 +38,13 @@ def test_every_public_method_is_covered_or_exempt() -> None:
 @pytest.mark.parametrize("seed", range(16))
 def test_folder(seed: int) -> None:
     run(seed, on_node=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16, 20))
+def test_folder_with_tiny_pieces(seed: int) -> None:
+    with tiny_pieces():
+        run(seed, on_node=False)
 
 
 @pytest.mark.node

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from typing import Any
+from unittest import mock
 
-from django_keyspace.store import Store, StoreOptions
+from django_keyspace.store import Store, StoreOptions, pieces
+from django_keyspace.store.collections.pages import OWNERS
 from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType
 
 EVICTABLE = int(Flag.EVICTABLE)
@@ -34,6 +37,18 @@ def counted(store: Store, prefix: bytes = b"") -> int:
         more, last = store.read("count", 0, prefix, last, "after", True, 0)
         number += more
     return int(number)
+
+
+def page_rows(store: Store) -> list[bytes]:
+    """The keys of all pieces, pages and owners."""
+    return store.read_transaction(
+        "test", lambda txn, found: [row for row, _ in txn.cursor(found.pages) if row >= OWNERS]
+    )
+
+
+def tiny_pieces() -> AbstractContextManager[Any]:
+    """Store nearly every evictable value in pieces."""
+    return mock.patch.multiple(pieces, WHOLE_BYTES_MAX=1, PIECE_BYTES=29)
 
 
 def small_options(**options: Any) -> StoreOptions:

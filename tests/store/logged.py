@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from django_keyspace.operations import SESSION_ID_BYTES
-from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.store import StoreOptions
+from django_keyspace.store.pieces import PIECES_SINCE
 from django_keyspace.store.replicated import ReplicatedStore
 from tests.store.helpers import MIB, val
 from tests.store.strategies import START_MS
@@ -23,7 +23,7 @@ class Logged(NamedTuple):
     index: int  # type: ignore[assignment]
     log_ms: int
     calls: Sequence[Any]
-    version: int = LIMITS_SINCE
+    version: int = PIECES_SINCE
 
 
 def options(**more: Any) -> StoreOptions:

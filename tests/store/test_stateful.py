@@ -15,11 +15,13 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import OPERATIONS, WRITES
-from django_keyspace.store import Store, StoreOptions, clock
+from django_keyspace.store import Store, StoreOptions, clock, pieces
 from django_keyspace.store import store as store_module
+from django_keyspace.store.collections import pages
 from django_keyspace.store.environment import META_OVERLAY
 from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unpack_header
 from django_keyspace.store.retention.expiry import bucket_of
+from tests.store.helpers import tiny_pieces
 from tests.store.model import Model
 from tests.store.strategies import (
     DATABASES,
@@ -216,7 +218,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         environment = self.store._opened()
         with environment.begin() as txn:
             return {
-                (number, key): record
+                (number, key): pieces.whole(txn, environment, number, record)
                 for number, handle in environment.databases.items()
                 for key, record in txn.cursor(db=handle)
             }
@@ -262,7 +264,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     def deadline_index_leads_to_every_record_in_time(self) -> None:
         environment = self.store._opened()
         with environment.begin() as txn:
-            entries = {key for key, _ in txn.cursor(db=environment.deadlines)}
+            entries = {key for key, _ in txn.cursor(db=environment.deadlines) if key < pages.OWNERS}
         wanted = set()
         for (database, key), record in self.records().items():
             _, _, _, _, deadline_ms, bucket = unpack_header(record)
@@ -274,6 +276,19 @@ class StoreAgainstModel(RuleBasedStateMachine):
         assert entries == wanted, "an entry for each record with a deadline, and no others"
 
     @invariant()
+    def every_piece_belongs_to_an_evictable_record(self) -> None:
+        environment = self.store._opened()
+        with environment.begin() as txn:
+            rows = {row: data for row, data in txn.cursor(db=environment.pages) if row >= pages.OWNERS}
+        large = [
+            (key, record.payload)
+            for (_, key), record in self.model.stored.items()
+            if record.evictable and len(record.payload) > pieces.WHOLE_BYTES_MAX
+        ]
+        assert sorted(key for row, key in rows.items() if row < pages.PAGES) == sorted(key for key, _ in large)
+        assert sum(len(data) for row, data in rows.items() if row > pages.PAGES) == sum(len(data) for _, data in large)
+
+    @invariant()
     def counts_are_recounts(self) -> None:
         figures = self.store.read("status")
         for database in range(DATABASES):
@@ -282,8 +297,14 @@ class StoreAgainstModel(RuleBasedStateMachine):
             assert figures["kept_records_by_database"][database] == sum(not record.evictable for record in here)
 
 
-TestStoreAgainstModel = StoreAgainstModel.TestCase
-TestStoreAgainstModel.settings = settings(
+class TinyPiecesAgainstModel(StoreAgainstModel):
+    def __init__(self) -> None:
+        super().__init__()
+        self.exit.enter_context(tiny_pieces())
+
+
+TestStoreAgainstModel, TestTinyPiecesAgainstModel = StoreAgainstModel.TestCase, TinyPiecesAgainstModel.TestCase
+TestStoreAgainstModel.settings = TestTinyPiecesAgainstModel.settings = settings(
     phases=[Phase.generate],  # shrinking takes minutes: add Phase.shrink by hand to look into a failure
     max_examples=50,
     stateful_step_count=30,

@@ -30,6 +30,7 @@ from django_keyspace.node.write_queue import Done, Proposal, bytes_of, calls_of
 from django_keyspace.operations import Call, expands, is_retry, may_take_long
 from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.protocol.arriving import LONG_BYTES
+from django_keyspace.store.pieces import PIECES_SINCE
 from django_keyspace.store.retention.capacity import culls
 
 if TYPE_CHECKING:
@@ -162,6 +163,8 @@ class EntryBuilder:
             version = max(self._core.logged_version(), max(map(version_needed, calls), default=0))
             if max(version, self._version) < LIMITS_SINCE <= readers.version and self._needs_new_limits(calls):
                 version = LIMITS_SINCE
+            if readers.version >= PIECES_SINCE and self._machine.store.needs_pieces(calls):
+                version = max(version, PIECES_SINCE)
             if version > self._version:
                 self._version = version
                 logger.info(

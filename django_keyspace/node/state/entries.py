@@ -21,8 +21,8 @@ from django_keyspace.operations import BLOCKS, OPERATIONS, Call, collections, un
 from django_keyspace.protocol.arriving import LONG_BYTES, ArrivingBody
 from django_keyspace.protocol.large_frames import packed_parts
 
-ENTRY_VERSION: Final = 3
-"""The newest version that this release writes and reads. Release 0.3.0 added version 2, and 0.4.0 version 3."""
+ENTRY_VERSION: Final = 4
+"""The newest version that this release writes and reads. Release 0.3.0 added version 2, 0.4.0 version 3, and 0.6.0 version 4."""
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
 _VERSIONS: Final = frozenset(range(ENTRY_VERSION_OLDEST, ENTRY_VERSION + 1))

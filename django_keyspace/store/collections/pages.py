@@ -9,6 +9,8 @@ it, count it towards ``max_bytes`` and skip these rows, so no store needs a migr
 A record with :attr:`Flag.PAGED` names the id in its payload. It is valid only under the key in the owner row, because
 an earlier release may have copied it without its pages. Such a release may also delete the record alone;
 :class:`LostPages` finds the orphaned pages.
+
+``store/pieces.py`` keeps large values in such rows too.
 """
 
 from __future__ import annotations
@@ -42,6 +44,11 @@ def address_of(database: int, collection_id: bytes) -> bytes:
 def row_of(address: bytes, number: int) -> bytes:
     """Return the key of a page's row."""
     return PAGES + address + number.to_bytes(8)
+
+
+def is_page_row(key: bytes) -> bool:
+    """Return whether a key has the form of :func:`row_of`."""
+    return key.startswith(PAGES) and len(key) == len(PAGES) + ADDRESS_BYTES + 8
 
 
 def id_of(record: bytes) -> bytes:
@@ -92,9 +99,22 @@ def free(context: WriteContext, database: int, collection_id: bytes = b"") -> No
     cursor.close()
 
 
-def has_any(txn: Any, store: Environment) -> bool:
-    """Return whether any collection of the store has pages."""
-    return bool(txn.cursor(store.pages).set_range(OWNERS))
+def has_any(txn: Any, store: Environment, database: int) -> bool:
+    """Return whether any record of a database has pages."""
+    cursor, prefix = txn.cursor(store.pages), OWNERS + _DATABASE.pack(database)
+    return bool(cursor.set_range(prefix) and cursor.key().startswith(prefix))
+
+
+def has_others(txn: Any, store: Environment, database: int) -> bool:
+    """Return whether any other database has pages."""
+    cursor = txn.cursor(store.pages)
+    return any(
+        cursor.set_range(start)
+        and (row := cursor.key()).startswith(kind)
+        and not row.startswith(kind + _DATABASE.pack(database))
+        for kind in (OWNERS, PAGES)
+        for start in (kind, kind + _DATABASE.pack(database + 1))
+    )
 
 
 def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_id: bytes) -> bool:

@@ -96,6 +96,7 @@ class StoreCopy:
             try:
                 with environment.begin_checked() as transaction:
                     self._begun.put(self._read(transaction))
+                    environment.read_ahead(environment.data_bytes(transaction))
                     environment.lmdb.copyfd(self._channel.descriptor, compact=True, txn=transaction)
             finally:
                 store.gate.leave()

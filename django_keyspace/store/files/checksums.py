@@ -10,6 +10,7 @@ import lmdb
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedStore
+from django_keyspace.store import pieces
 from django_keyspace.store.collections import pages
 from django_keyspace.store.collections.collection import checked_page, size_of
 from django_keyspace.store.files.damaged_file import (
@@ -36,7 +37,7 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
         catalogue = dict(file.main_records())
         if META_KEY not in catalogue:
             raise DamagedStore(_DAMAGED)
-        owners, sizes = _collection_pages(_all_rows(file, pages_tree(catalogue)))
+        owners, sizes, checksums = _pages_and_pieces(_all_rows(file, pages_tree(catalogue)))
         damaged, kept = [], 0
         for database, tree in record_trees(catalogue).items():
             for key, record in _all_rows(file, tree):
@@ -45,7 +46,11 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
                     continue
                 if record[FLAGS_AT] & Flag.PAGED:
                     address = pages.address_of(database, pages.id_of(record))
-                    if owners.get(address) == key and len(record) + sizes[address] != size_of(record):
+                    if pieces.is_stub(record):
+                        is_intact = checksums[address] == content_of(pieces.fingerprint_of(record))[2]
+                    else:
+                        is_intact = len(record) + sizes[address] == size_of(record)
+                    if owners.get(address) == key and not is_intact:
                         damaged.append((database, key))
                         continue
                 kept += not record[FLAGS_AT] & Flag.EVICTABLE
@@ -64,13 +69,14 @@ def _all_rows(file: DamagedFile, tree: bytes) -> Iterator[Row]:
         raise DamagedStore(_DAMAGED)
 
 
-def _collection_pages(rows: Iterator[Row]) -> tuple[dict[bytes, bytes | None], Counter[bytes]]:
-    """Return the key that owns each address, and the size of the intact pages there."""
-    owners, sizes = {}, Counter[bytes]()
+def _pages_and_pieces(rows: Iterator[Row]) -> tuple[dict[bytes, bytes | None], Counter[bytes], Counter[bytes]]:
+    """Return the key that owns each address, the size of the intact pages there, and the checksum of all its rows."""
+    owners, sizes, checksums = {}, Counter[bytes](), Counter[bytes]()
     for row, data in rows:
         address = row[len(pages.PAGES) :][: pages.ADDRESS_BYTES]
         if row.startswith(pages.OWNERS):
             owners[address] = data
         elif row.startswith(pages.PAGES):
             sizes[address] += len(checked_page(data) or b"")
-    return owners, sizes
+            checksums[address] = crc32(data or b"", checksums[address])
+    return owners, sizes, checksums

@@ -93,12 +93,14 @@ def copy_data(environment: Environment, path: str) -> bool:
     Raises:
         lmdb.Error, OSError: the copy failed. The partial file is removed.
     """
-    if free_disk_bytes(environment.folder.path) < environment.committed_bytes() * 5 // 4:
+    data_bytes = environment.committed_bytes()
+    if free_disk_bytes(environment.folder.path) < data_bytes * 5 // 4:
         return False
     with contextlib.suppress(FileNotFoundError):
         os.remove(path)
     descriptor = create_file(path)
     try:
+        environment.read_ahead(data_bytes)
         environment.lmdb.copyfd(descriptor, compact=True)
         sync_file(descriptor)
     except BaseException:

@@ -9,12 +9,17 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
+import stat
 from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
 from django_keyspace._platform import (
+    NO_FOLLOW,
     allocated_bytes,
+    change_mode,
+    disable_copy_on_write,
     file_size_limit,
     free_disk_bytes,
     open_file,
@@ -144,6 +149,7 @@ def create_with_room(path: str, size_bytes: int) -> None:
         os.remove(temporary)
     descriptor = create_file(temporary)
     try:
+        disable_copy_on_write(descriptor)
         _take_room(descriptor, size_bytes)
         replace_file(temporary, path)
     except BaseException:
@@ -151,6 +157,23 @@ def create_with_room(path: str, size_bytes: int) -> None:
         raise
     finally:
         os.close(descriptor)
+
+
+def replace_if_copied_on_write(path: str) -> None:
+    """Replace a mapped file that btrfs would not overwrite in place. No process may have it open."""
+    temporary = f"{path}.new"
+    with ignore_os_errors(), open(open_file(path, os.O_RDONLY | NO_FOLLOW), "rb") as old:
+        if disable_copy_on_write(old.fileno()):
+            return
+        try:
+            with open(create_file(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, for_path=path), "wb") as new:
+                if not disable_copy_on_write(new.fileno()):
+                    return
+                shutil.copyfileobj(old, new)
+                change_mode(new.fileno(), stat.S_IMODE(os.fstat(old.fileno()).st_mode))
+            replace_file(temporary, path)
+        finally:
+            os.remove(temporary)
 
 
 def fill_holes(path: str, size_bytes: int) -> None:

@@ -58,8 +58,9 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
                 txn.put(PROGRESS_KEY, progress)
                 return bytes(progress)
             if _is_dropped(record := cursor.value(), cutoff):
+                touched = context.touched  # each piece counts as a record
                 context.account_drop(database, key, record)
-                found, visits_left = cursor.delete(), visits_left - _VISITS_PER_DELETE
+                found, visits_left = cursor.delete(), visits_left - _VISITS_PER_DELETE * (context.touched - touched)
             else:
                 found, visits_left = cursor.next(), visits_left - 1
     txn.delete(PROGRESS_KEY)

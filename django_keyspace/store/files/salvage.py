@@ -18,6 +18,7 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, StorageError
 from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
 from django_keyspace.store import clock
+from django_keyspace.store.collections.pages import is_page_row
 from django_keyspace.store.collections.salvage import SalvagedCollections
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.errors import advice, explain
@@ -271,7 +272,8 @@ class _Salvage:
 
 
 def _is_key(key: bytes) -> bool:
-    return 0 < len(key) <= STORED_KEY_BYTES_MAX
+    """Return whether a row may be a record. A piece of a cached value is none, whatever its bytes look like."""
+    return 0 < len(key) <= STORED_KEY_BYTES_MAX and not is_page_row(key)
 
 
 def _is_intact(key: bytes, record: bytes) -> bool:

@@ -29,10 +29,12 @@ from django_keyspace.store.environment import (
 from django_keyspace.store.errors import DAMAGE, MissingDatabases, advice, explain
 from django_keyspace.store.files.compaction import compact
 from django_keyspace.store.files.conversion import convert_if_foreign
-from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, Folder
+from django_keyspace.store.files.disk_space import replace_if_copied_on_write
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, READERS_FILE, Folder
 from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.files.recovery import delete_slice, evictable_counts, start_recovery
 from django_keyspace.store.options import Counters, StoreOptions
+from django_keyspace.store.retention.access_frequency import USAGE_FILE
 from django_keyspace.store.sequences import skip_blocks
 from django_keyspace.store.write_transaction import WriteContext
 
@@ -131,8 +133,10 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
 def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
     """Open a data file, and sync the writes of a killed process. Also compact it if no other process has it open."""
     large_bytes = 2**63 if options.replicated else options.max_bytes * 5 // 4 + GROWTH_LEAST
-    is_large = os.path.getsize(folder.file(DATA_FILE)) > large_bytes
-    is_alone = (is_large or folder.state.clean is None) and not folder.is_in_use()
+    is_alone = not folder.is_in_use()
+    if is_alone:
+        for name in (READERS_FILE, USAGE_FILE):  # an earlier release or a copy may have made them
+            replace_if_copied_on_write(folder.file(name))
     try:
         environment = Environment(folder, options, is_new=False)
     except MissingDatabases:

@@ -33,7 +33,7 @@ from itertools import combinations
 from threading import get_ident
 from typing import Any, Final
 
-from django_keyspace._platform import NO_FOLLOW, has_holes, open_file, replace_mapped_file
+from django_keyspace._platform import NO_FOLLOW, disable_copy_on_write, has_holes, open_file, replace_mapped_file
 from django_keyspace._utils.checksum import crc32
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.operations.arguments import KEY_SCORES_MAX
@@ -471,6 +471,7 @@ def _write(path: str, start: bytes, zeros: int, end: bytes) -> None:
     """Write a file of ``start``, zeros and ``end``, with all its blocks allocated. Raises OSError."""
     descriptor = create_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     with open(descriptor, "wb") as file:
+        disable_copy_on_write(descriptor)
         file.write(start)
         piece = bytes(min(zeros, 2**20))
         for _ in range(zeros // len(piece) if piece else 0):

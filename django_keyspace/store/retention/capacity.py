@@ -18,7 +18,6 @@ from django_keyspace.operations.collections import command_of
 from django_keyspace.store import collections
 from django_keyspace.store.apply import apply, is_culling_write
 from django_keyspace.store.costs import estimate_of
-from django_keyspace.store.errors import free_disk_bytes
 from django_keyspace.store.record import unpack_header
 from django_keyspace.store.retention.eviction import Address, Ahead, Evictor, has_evictable
 
@@ -34,10 +33,6 @@ PLAN_HOLDS_MS: Final = 5_000
 _ROUNDS_MAX: Final = 256
 _ROUND_RECORDS_MAX: Final = 150
 """The most records that one eviction round in a write deletes: one to two milliseconds' work."""
-_EVICTION_BYTES: Final = 2**23
-"""Two consecutive rounds may write this many bytes of pages. The file of a large store grows by as much."""
-_SPREAD: Final = 16
-"""Free pages for this many values of one size are likely to include a contiguous run for one value."""
 _ROUNDS_AHEAD_MAX: Final = 64
 """The most transactions that may make room for one large write."""
 _RECORD_BYTES_LEAST: Final = 64
@@ -66,8 +61,7 @@ class Admission:
     def __init__(self, path: str, options: StoreOptions, counters: Counters) -> None:
         self.room_bytes = self._step_bytes = options.max_bytes >> 6
         self._evictor = Evictor()
-        self._limit = self._goal = self._max_bytes = options.max_bytes
-        self._file_bytes = 0
+        self._limit = self._max_bytes = options.max_bytes
         self._is_full = False
         self._round_records = _ROUND_RECORDS_MAX
         self._rounds_ahead = 0
@@ -83,7 +77,7 @@ class Admission:
         Arguments:
             limit_bytes: the new limit; ``max_bytes`` is never exceeded.
         """
-        self._limit = self._goal = min(limit_bytes, self._max_bytes)
+        self._limit = min(limit_bytes, self._max_bytes)
         self.room_bytes = self._step_bytes = 0
 
     def shorten_eviction_rounds(self) -> None:
@@ -118,12 +112,8 @@ class Admission:
             return None  # nearly every write returns here; needs_plan() has the same check
         incoming = max(incoming, context.environment.page_bytes)
         used = self._measure_fill(context, incoming)
-        if limit >> 6 <= incoming < limit:
-            refusal = self._disk_refuses(used, incoming)
-            if refusal is not None:
-                return refusal
-            if self._evict_ahead(context, calls, used, incoming):
-                return COMMIT_FIRST
+        if limit >> 6 <= incoming < limit and self._evict_ahead(context, calls, used, incoming):
+            return COMMIT_FIRST
         if not self._is_full or not any(map(grows, calls)):
             return None
         has_more = False
@@ -205,7 +195,7 @@ class Admission:
         used -= sum(self._planned.values())
         chosen: dict[Address, int] = {}
         has_more = False
-        if self._goal < used + incoming and incoming < self._limit:
+        if self._limit < used + incoming and incoming < self._limit:
             chosen, has_more = self._choose(context, used, incoming, generator)
             self._planned_ms = now_ms
             self._planned_revision = context.environment.read_meta(context.txn).revision
@@ -225,46 +215,15 @@ class Admission:
     def _measure_fill(self, context: WriteContext, incoming: int) -> int:
         """Return the store's fill in bytes, and note whether it leaves too little room."""
         used = context.environment.used_bytes(context.txn, has_written=context.changed)
-        self._watch_file(context.environment.file_bytes)
         # Other processes write too, so measure again after a quarter of the remaining room.
-        self._step_bytes = min(max((self._goal - used) >> 2, _STEP_BYTES), self._limit >> 6)
+        self._step_bytes = min(max((self._limit - used) >> 2, _STEP_BYTES), self._limit >> 6)
         self._note_fill(used + incoming)
         context.environment.usage.begin(used, context.log_time_ms)
         return used
 
     def _note_fill(self, used: int) -> None:
-        self._is_full = used > self._goal
+        self._is_full = used > self._limit
         self.room_bytes = 0 if self._is_full else self._step_bytes
-
-    def _watch_file(self, file_bytes: int) -> None:
-        """Lower the target fill while the file grows beyond the limit.
-
-        A large value needs contiguous pages. With mixed sizes, free pages are scattered, so LMDB extends the file
-        instead. More free pages make a contiguous run more likely.
-        """
-        grown, self._file_bytes = file_bytes - (self._file_bytes or file_bytes), file_bytes
-        spare = self._limit - self._goal
-        evictions_own = min(self._limit >> 3, _EVICTION_BYTES) - (_EVICTION_BYTES >> 2)
-        if grown > 0 and file_bytes > self._limit + self._limit // 12 + max(evictions_own, 0):
-            spare = min(spare + 4 * grown, self._limit // 7)
-        self._goal = self._limit - spare + (spare >> 10)
-
-    def _disk_refuses(self, used: int, incoming: int) -> NoSpace | None:
-        """Return the error for a large write that could fill a small disk, None if there is room.
-
-        The write needs contiguous pages. If the file has few free ones, LMDB extends it. The rest of the disk must stay
-        free for deletes and smaller writes, because the file never shrinks.
-        """
-        if self._limit == self._max_bytes or used + min(_SPREAD * incoming, used) < self._file_bytes:
-            return None
-        free_bytes = free_disk_bytes(self._path)
-        if free_bytes >= incoming + (self._limit >> 4):
-            return None
-        self._counters.no_space += 1
-        return NoSpace(
-            f"The disk of {self._path} has {free_bytes:,} bytes left, which is too little to write {incoming:,} bytes at once. "
-            "Nothing was written. Make room on the disk, or store less."
-        )
 
     def _judge(self, context: WriteContext, used: int, incoming: int, limit: int, has_more: bool) -> NoSpace | None:
         """Admit or refuse growing operations after an eviction. If there is more to evict, the next write continues."""
@@ -295,7 +254,7 @@ class Admission:
     ) -> tuple[dict[Address, int], bool]:
         """Choose what to evict, in the same rounds as :meth:`_evict`. Also return whether there is more to evict."""
         tolerance = self._limit >> 5
-        target = self._goal - min(tolerance, _STEP_BYTES)
+        target = self._limit - min(tolerance, _STEP_BYTES)
         chosen: dict[Address, int] = {}
         for _ in range(_ROUNDS_MAX):
             more = self._evictor.choose(context, used + incoming - target, generator, self._planned)
@@ -339,12 +298,11 @@ class Admission:
         Returns:
             The fill afterwards, and whether there is more to evict.
         """
-        # Each round writes pages too. If the goal was lowered, many rounds in one transaction would extend the file
-        # further.
-        target, enough = self._goal - min(limit >> 5, _STEP_BYTES), limit + (limit >> 5)
+        target, enough = limit - min(limit >> 5, _STEP_BYTES), limit + (limit >> 5)
         records_max, self._round_records = self._round_records, min(self._round_records + 1, _ROUND_RECORDS_MAX)
         for _ in range(_ROUNDS_MAX):
-            chosen = self._evictor.choose(context, used + incoming - target, records_max=records_max)
+            is_brief = used + incoming <= limit + (limit >> 6)
+            chosen = self._evictor.choose(context, used + incoming - target, records_max=records_max, is_brief=is_brief)
             if not chosen:
                 return used, False
             self._counters.evicted += int(apply(context, ("evict", list(chosen))))

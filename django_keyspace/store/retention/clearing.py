@@ -73,6 +73,7 @@ def delete_evictable(
         "clear", lambda txn, environment: _needs_slices(txn, environment, database)
     ):
         return None
+    store.read_ahead(database)
     deleted, key = 0, b""
     while True:
         found, next_key = _evictable_from(store, database, key, 1, _SCAN_RECORDS)

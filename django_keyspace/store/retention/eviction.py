@@ -22,10 +22,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from heapq import nlargest
 from itertools import accumulate, islice
-from math import log2
+from math import inf, log2
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from django_keyspace.store.collections import size_of
+from django_keyspace.store.pieces import size_of
 from django_keyspace.store.record import Flag, deadline_of, flags_and_revision, unpack_header
 from django_keyspace.store.retention.access_frequency import HALF_LIFE, TICKS, UNKNOWN
 from django_keyspace.store.retention.expiry import bucket_of, due_entries
@@ -53,6 +53,14 @@ _BARREN_MAX: Final = 128
 """A stretch ends after this many consecutive records that are not chosen. The hand then jumps."""
 _STRETCH_ROWS_MAX: Final = 1536
 """A longer stretch ends the round: sparse victims rewrite many pages, which would make the file grow."""
+_BRIEF_RECORDS: Final = 48
+_BRIEF_ROWS: Final = 96
+"""A brief round ends after visiting this many records, if it has found a victim."""
+_PAGES_READ_MAX: Final = 512
+_ROWS_PER_PAGE: Final = 8
+"""LMDB reads a whole record to return its header, which is slow in a cold file. So once a round has read ``_PAGES_READ_MAX``
+pages of large records, each further page counts as this many records, and stretches get short.
+"""
 _STRETCHES: Final = {_IDLE: 6, _NEW: 6, _READ: 36, _SMALL: 6}
 """How many more stretches a round searches before it settles for the records of a tier that it has passed."""
 _SHORT_STRETCHES: Final = {_IDLE: 3, _NEW: 0, _READ: 0, _SMALL: 36}
@@ -112,7 +120,8 @@ class Evictor:
         self._least: Worth = (_IDLE, UNKNOWN - 1, 0, 0)  # below all records: the first round takes a sample
         self._stride = self._entries = 1
         self._rows_scanned = self._revision = self._new_after = self._rounds = self._short_until = 0
-        self._small_bytes = self._latest_after = 0
+        self._small_bytes = self._latest_after = self._pages_read = 0
+        self._ends_at_row, self._has_victim = inf, False
         self._places: deque[Address] = deque(maxlen=_PLACES_KEPT)  # where stretches last found victims
         self._worths: deque[Worth] = deque(maxlen=_WORTHS_KEPT)
 
@@ -123,6 +132,7 @@ class Evictor:
         generator: random.Random = HOST_RANDOM,
         besides: Collection[Address] = (),
         records_max: int = ROUND_ADDRESSES_MAX,
+        is_brief: bool = False,
     ) -> dict[Address, int]:
         """Choose evictable records worth about ``bytes_to_free`` bytes.
 
@@ -132,11 +142,15 @@ class Evictor:
             generator: the random generator for samples.
             besides: records that were chosen earlier and are not deleted yet; they are skipped.
             records_max: how many records at most.
+            is_brief: stop early, because later writes can evict the rest.
         Returns:
             Addresses ``(database, key)``, with the approximate page space of each; empty if there is nothing to evict.
         """
         chosen: dict[Address, int] = {}
-        freed = 0
+        freed = self._pages_read = 0
+        self._ends_at_row = self._rows_scanned + _BRIEF_ROWS if is_brief else inf
+        self._has_victim = False
+        records_max = min(records_max, _BRIEF_RECORDS) if is_brief else records_max
         for source in (_expired, self._walk, _scan):
             if chosen and source is _scan:
                 break
@@ -222,14 +236,15 @@ class Evictor:
         is_short = self._rounds <= self._short_until
         for tier, stretches in (_SHORT_STRETCHES if is_short else _STRETCHES).items():
             for stretch in range(stretches):
-                if len(passed) >= self._entries:
+                if len(passed) >= records:
                     break
                 rows = self._rows_scanned
                 is_barren = yield from self._stretch(context, passed)
-                if self._rows_scanned - rows >= _STRETCH_ROWS_MAX:
-                    return
                 if is_barren:
                     self._jump(context, generator, stretch % 3)
+                is_over = self._has_victim and self._rows_scanned >= self._ends_at_row
+                if is_over or self._rows_scanned - rows >= _STRETCH_ROWS_MAX:
+                    return
             ranked = sorted((worth, address) for address, worth in passed.items() if worth[0] <= tier)
             if tier == _IDLE and ranked:  # the threshold is too low for what the store holds now
                 self._worths.clear()
@@ -254,10 +269,14 @@ class Evictor:
         database, least, barren, has_found = self._database, self._least, 0, False
         cursor = context.txn.cursor(db=context.databases[database])
         weigh = self._weigher(context, database, self._small_bytes, self._latest_after)
-        last_row = self._rows_scanned + _STRETCH_ROWS_MAX
+        last_row = min(self._rows_scanned + _STRETCH_ROWS_MAX, self._ends_at_row)
+        page_bytes = context.environment.page_bytes
         for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
             worth = weigh(key, record)
             barren += 1
+            if pages := (len(record) + page_bytes // 2) // page_bytes:
+                self._pages_read += pages
+                barren += pages * _ROWS_PER_PAGE if self._pages_read > _PAGES_READ_MAX else 0
             if worth is not None:
                 address = database, key
                 passed[address] = worth
@@ -267,7 +286,7 @@ class Evictor:
                 if worth <= least:
                     if not has_found:
                         self._places.append(address)
-                    barren, has_found, self._key = 0, True, key
+                    barren, has_found, self._has_victim, self._key = 0, True, True, key
                     yield address, context.environment.footprint(len(key) + size_of(record))
                     if self._rows_scanned >= last_row:
                         return False
@@ -366,6 +385,7 @@ def _extent(context: WriteContext, databases: Sequence[int]) -> tuple[int, int]:
     """Return the number of records in some databases, and their page space."""
     stats = [context.txn.stat(context.environment.databases[number]) for number in databases]
     pages: int = sum(stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+    pages += context.txn.stat(context.environment.pages)["overflow_pages"]  # the pieces of large values
     entries: int = sum(stat["entries"] for stat in stats)
     return entries, pages * context.environment.page_bytes
 

@@ -24,6 +24,7 @@ from django_keyspace._platform import replace_file
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import KeyspaceError, Overloaded, StorageError
 from django_keyspace.operations import BLOCKS, CHANGES, KEY_BYTES_MAX, MODELS_BASE, Call, unwrap
+from django_keyspace.store import pieces
 from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.disk_space import create_with_room
@@ -97,6 +98,7 @@ def _is_missing(txn: Any, environment: Environment, now_ms: int, database: int, 
     record = txn.get(key, None, handle)
     if record is None:
         return True
+    record = pieces.whole(txn, environment, database, record)
     value_type, deadline_ms = type_and_deadline(record)
     if 0 < deadline_ms <= now_ms:
         return True

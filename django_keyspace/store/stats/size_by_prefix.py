@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store.collections import size_of
+from django_keyspace.store.pieces import size_of
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 if TYPE_CHECKING:
@@ -98,6 +98,7 @@ def survey(store: Store, pause: Callable[[], None]) -> Contents:
     Raises:
         StorageError: the store cannot be read.
     """
+    store.read_ahead()
     contents = Contents()
     numbers = range(store.options.databases)
     for database in (*numbers, *(MODELS_BASE + number for number in numbers)):

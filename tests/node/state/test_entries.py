@@ -169,6 +169,27 @@ def test_stored_entries_of_each_version(sample: bytes, calls: Any) -> None:
     assert pack_calls(5, calls, logged.version) == pack_calls(logged.log_ms, logged.calls, logged.version) == sample
 
 
+def test_a_stored_entry_of_version_4() -> None:
+    logged = logged_calls(Entry(1, 1, COMMANDS, b"\x04\x92\x05\x91\x93\xa6remove\x00\xc4\x01t"))
+    assert logged == LoggedCalls(1, 5, (("remove", 0, b"t"),), 4)
+
+
+def test_rule_34_pieces_wait_for_all_members_and_for_a_large_evictable_value(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    one, other = (follower.id for follower in cluster.followers())
+
+    def version_of(size_bytes: int, flags: int) -> int:
+        assert leader.write(("set", 0, b"k", (1, flags, bytes(size_bytes)), None, "always")) == [True]
+        index = leader.machine.applied_index
+        return leader.runtime.parts.journal.entries(index, index, 0)[0].data[0]
+
+    leader.entry_versions |= {one: 4, other: 3}
+    assert version_of(20_000, 4) == 1
+    leader.entry_versions[other] = 4
+    assert version_of(20_000, 0) == version_of(200, 4) == 1, "a downgrade is still possible"
+    assert version_of(20_000, 4) == version_of(200, 4) == 4
+
+
 def test_rule_34_new_commands_and_limits_wait_for_all_members(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -243,9 +243,7 @@ def upkept(store_folder: Path) -> Store:
     return store
 
 
-def test_a_tick_syncs_what_was_written_and_marks_an_idle_store_clean(
-    upkept: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_cache_is_synced_only_when_it_falls_idle(upkept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     for name in ("sync", "mark_clean"):
         real = getattr(upkept, name)
@@ -256,13 +254,54 @@ def test_a_tick_syncs_what_was_written_and_marks_an_idle_store_clean(
     upkept._maintenance.tick()
     put(upkept, b"k")
     upkept._maintenance.tick()
-    assert calls == ["sync", "sync"]
+    assert calls == []
     for _ in range(5):
         upkept._maintenance.tick()
-    assert calls == ["sync", "sync", "mark_clean"]
+    assert calls == ["sync", "mark_clean"]
     assert upkept.folder.state.clean is True
     put(upkept, b"k")
     assert upkept.folder.state.clean is False
+
+
+def test_each_tick_syncs_the_writes_to_a_store_with_non_evictable_records(upkept: Store) -> None:
+    put(upkept, b"order", kept=True)
+    for _ in range(2):
+        put(upkept, b"k")
+        assert upkept._opened().checkpoints.is_behind()
+        upkept._maintenance.tick()
+        assert not upkept._opened().checkpoints.is_behind()
+
+
+def test_an_idle_process_does_not_mark_a_busy_store_clean(upkept: Store) -> None:
+    put(upkept, b"k")
+    own_commits = upkept.counters.commits
+    for _ in range(8):
+        put(upkept, b"k")
+        upkept.counters.commits = own_commits  # as if another process had written
+        upkept._maintenance.tick()
+        assert upkept.folder.refresh().clean is False
+    for _ in range(3):
+        upkept._maintenance.tick()
+    assert upkept.folder.refresh().clean is True
+
+
+@pytest.mark.parametrize(
+    "occasion",
+    [
+        Store.shutdown,
+        lambda store: put(store, b"order", kept=True),
+        lambda store: [store._maintenance.tick() for _ in range(4)],
+    ],
+    ids=["shutdown", "first non-evictable write", "idleness"],
+)
+def test_the_backlog_of_a_cache_is_synced_without_the_writer_lock(
+    upkept: Store, monkeypatch: pytest.MonkeyPatch, occasion: Any
+) -> None:
+    put(upkept, b"k")
+    sync, held = upkept._opened().sync, []
+    monkeypatch.setattr(upkept._opened(), "sync", lambda: (held.append(upkept.is_writing), sync()))
+    occasion(upkept)
+    assert held[0] is False and upkept.folder.refresh().clean is not False
 
 
 def test_tick_sweeps_and_checks_for_dead_readers(upkept: Store, monkeypatch: pytest.MonkeyPatch) -> None:

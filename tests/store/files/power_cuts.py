@@ -31,7 +31,7 @@ from typing import Any
 
 from django_keyspace.exceptions import LockTimeout, NoSpace, StorageError, UncleanStore
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store import Store
+from django_keyspace.store import Store, pieces
 from django_keyspace.store.concurrency import exit_guard
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.environment import Environment
@@ -214,7 +214,7 @@ class Run:
         cache._opened()
         self.disk = Disk(path / "live")
         listeners.append(lambda *event: self.disk.note(None, *event))
-        put(cache, b"cached")  # it begins as a cache with unsynced writes
+        put(cache, b"cached", bytes(50))  # it begins as a cache with unsynced writes
         listeners.pop()
         cache._close()
 
@@ -264,7 +264,14 @@ class Run:
         calls = [
             ("incr", MODELS_BASE, choose.choice(SEQUENCES), choose.choice([1, 1, 60]), 0, None, 0),
             ("append", 0, b"log", val(name + b" ", kept=True), None),
-            ("set", choose.randrange(2), b"cached%d" % choose.randrange(20), val(name * 50), 600_000, "always"),
+            (
+                "set",
+                choose.randrange(2),
+                b"cached%d" % choose.randrange(20),
+                val(name * (50, 5000)[len(self.changes) % 2]),
+                600_000,
+                "always",
+            ),
         ]
         for key, value in changes.items():
             calls.append(("set", 0, key, val(value, kept=True), None, "always") if value else ("delete", 0, key))
@@ -357,6 +364,7 @@ class Run:
         while store.recovery_progress():
             store.recover_slice()
         assert records(store) == found, "the slices have deleted other records than the hidden ones"
+        assert all(found[key] == found[key][: len(found[key]) // 50] * 50 for key in found if key.startswith(b"cached"))
         log = found.get(b"log", b"").split()
         assert log == self.log[: len(log)], "a history that never was"
         assert len(log) >= self.durable, "synced writes are lost"
@@ -379,8 +387,12 @@ class Run:
 
 def records(store: Store) -> dict[bytes, bytes]:
     with store.snapshot() as snapshot:
-        cursors = [snapshot.txn.cursor(snapshot.environment.databases[number]) for number in range(2)]
-        return {key: record[HEADER_BYTES:] for cursor in cursors for key, record in cursor}
+        txn, environment = snapshot.txn, snapshot.environment
+        return {
+            key: pieces.whole(txn, environment, number, record)[HEADER_BYTES:]
+            for number in range(2)
+            for key, record in txn.cursor(environment.databases[number])
+        }
 
 
 def main() -> None:

@@ -90,7 +90,8 @@ def test_upkeep_rewrites_the_data_and_does_not_mark_it_clean(tmp_path: Path, mon
     with monkeypatch.context() as broken:
         broken.setattr(store._opened(), "lmdb", Failing(store._opened().lmdb, "sync", lmdb.Error("Input/output error")))
         with pytest.raises(StorageError):
-            store._maintenance.tick()
+            for _ in range(4):
+                store._maintenance.tick()
     assert written == []
     for _ in range(8):
         store._maintenance.tick()

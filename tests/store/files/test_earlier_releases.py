@@ -12,9 +12,11 @@ import pytest
 
 from django_keyspace.exceptions import UncleanStore
 from django_keyspace.store.files import startup
+from django_keyspace.store.replicated import ReplicatedStore
 from tests.earlier_releases import RELEASES, release_source
+from tests.store import logged
 from tests.store.files.helpers import cut_power, make
-from tests.store.helpers import MIB, got, put
+from tests.store.helpers import MIB, got, page_rows, put, val
 
 PROGRAM = """
 import sys
@@ -26,6 +28,17 @@ for line in sys.stdin:
         print(eval(line), flush=True)
     except Exception as error:
         print(type(error).__name__, flush=True)
+"""
+CACHE = """
+from django.conf import settings
+from django_keyspace.backend import KeyspaceCache
+settings.configure(SECRET_KEY="k" * 50)
+cache = KeyspaceCache(sys.argv[1], {})
+"""
+MEMBER = """
+from types import SimpleNamespace as Logged
+from django_keyspace.store.replicated import ReplicatedStore
+member = ReplicatedStore(sys.argv[1] + "/theirs", StoreOptions("none", databases=2, replicated=True))
 """
 INCR = ("incr", 0, b"n", 1, 0, None, 4)
 
@@ -46,6 +59,51 @@ def old(source: Path, tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 def ask(process: subprocess.Popen[str], expression: str) -> str:
     print(expression, file=process.stdin, flush=True)
     return process.stdout.readline().strip()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["73b7dc9", "ebdcdf1"], indirect=True)
+def test_an_earlier_release_misses_values_in_pieces_and_frees_them(old: subprocess.Popen[str], tmp_path: Path) -> None:
+    store, page = make(tmp_path), os.urandom(50_000)
+    put(store, b":1:order", page, kept=True)
+    assert ask(old, f"exec({CACHE!r})") == "None" and ask(old, "len(cache.get('order'))") == "50000"
+    for call in ("delete('k')", "set('k', 1)", "add('k', 1)", "get_or_set('k', 1)", "prune('k')", "clear()"):
+        put(store, b":1:k", page)
+        assert ask(old, "cache.get('k'), cache.get_many(['k']), cache.has_key('k')") == "(None, {}, False)"
+        ask(old, f"cache.{call}")
+        assert got(store, b":1:k") == (b"1" if "1" in call else None) and not page_rows(store), call
+    store.shutdown()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["ebdcdf1"], indirect=True)
+def test_both_releases_apply_an_old_entry_to_pieces_alike(old: subprocess.Popen[str], tmp_path: Path) -> None:
+    """A member may hold pieces and still get old entries, after a downgrade or in a cluster that began as a single node."""
+    page = bytes(20_000)
+    ours, theirs = (ReplicatedStore(str(tmp_path / name), logged.options()) for name in ("ours", "theirs"))
+    for store in (ours, theirs):
+        logged.write(
+            store, *(logged.set_call(key, page) for key in (b"a", b"b", b"c")), logged.once(("remove", 0, b"c"))
+        )
+    theirs.end("the earlier release takes over")
+    calls = [
+        *((name, 0, b"a") for name in ("get", "length", "exists", "ttl")),
+        ("get_many", 0, [b"a"]),
+        ("list", 0, b"", b"", False, True, 9, True),
+        ("incr", 0, b"a", 1, None, None, 0),
+        ("append", 0, b"a", val(b"x"), None),
+        ("cas", 0, ("value", b"a", None, page), None, None),
+        ("rename", 0, b"a", b"d"),
+        ("remove", 0, b"b"),
+        logged.set_call(b"e", page),
+        ("get", 0, b"e"),
+    ]
+    entry = logged.Logged(2, 0, [("once", logged.session_id(), 2, 2, False, ("batch", calls), None)], 3)
+    assert ask(old, f"exec({MEMBER!r})") == "None"
+    assert ask(old, f"member.apply_entries([{entry}]), member.digest()") == str(
+        (ours.apply_entries([entry]), ours.digest())
+    )
+    ours.end("the test is over")
 
 
 def test_compaction_waits_until_the_earlier_release_has_left(old: subprocess.Popen[str], tmp_path: Path) -> None:

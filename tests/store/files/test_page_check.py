@@ -33,7 +33,7 @@ def leave_short(store: Store) -> None:
     """Allocate pages at the end of the file, free them in the same transaction, and end: LMDB does not write them."""
     for number in range(6):  # their free pages are what the last transaction writes to
         put(store, b"%d" % number)
-    store.write_many([("set", 0, b"page", val(b"v" * 50_000), None, "always"), ("delete", 0, b"page")])
+    store.write_many([("set", 0, b"page", val(b"v" * 50_000, kept=True), None, "always"), ("delete", 0, b"page")])
     store._close()
 
 

@@ -202,6 +202,20 @@ def test_values_of_many_sizes_do_not_let_the_file_outgrow_the_limit(make_store: 
     assert sum(file.stat().st_blocks * 512 for file in store_folder.iterdir()) < FILE_SHARE_MAX * 8 * MIB
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("workload", ["mixed", "shifting"])
+def test_an_aged_file_stays_near_the_limit(make_store: MakeStore, workload: str) -> None:
+    limit, written, draw = 8 * MIB, 0, Random(1)
+    store = make_store(max_bytes=limit)
+    put(store, b"order", kept=True)  # so that the file is never replaced
+    while written < 8 * limit:
+        is_large = draw.random() < 0.02 if workload == "mixed" else written // (2 * limit) % 2
+        size_bytes = draw.randrange(20_000, 120_000) if is_large else int(300 * 50 ** draw.random())
+        put(store, draw.randbytes(8), bytes(size_bytes), 600_000)
+        written += size_bytes
+    assert store.read("status")["file_bytes"] < 1.25 * limit and used(store) > 0.9 * limit
+
+
 def test_refused_large_write_stores_nothing_and_spares_kept_records(make_store: MakeStore) -> None:
     store = make_store(max_bytes=2 * MIB)
     for number in range(400):

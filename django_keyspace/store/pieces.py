@@ -1,0 +1,203 @@
+"""Stores large evictable values in pieces, so that an aged file can reuse its free pages.
+
+LMDB needs adjacent pages for a value. Small values break up the runs that large ones have freed, so a large value would search
+the whole free list, and then extend the file.
+
+The key holds a *stub*, and the pieces are rows of ``collections/pages.py``, which releases since 0.3.0 delete and rename with
+their record. A stub has the flag ``PAGED`` and the form of a tagged value without tags, which every client treats as a miss. That
+is what earlier releases see, and what remains if pieces are lost. Its payload:
+
+======  =====  ==========================================================================
+field   bytes  meaning
+======  =====  ==========================================================================
+id      8      of the pieces; the first byte is 1, the format of tagged values
+format  1      1
+size    8      of the value's payload, little-endian
+zeros   4      the length of a tagged value's keys
+start   42     the value's header without revision and deadline, and its first 16 bytes
+======  =====  ==========================================================================
+"""
+
+from __future__ import annotations
+
+import struct
+from functools import partial
+from io import BytesIO
+from itertools import count, islice
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.operations import BLOCKS, WITH_VALUE, Call, Value, unwrap_once
+from django_keyspace.store.collections import pages
+from django_keyspace.store.collections import size_of as size_with_pages
+from django_keyspace.store.record import (
+    COLLECTION_TYPES,
+    FLAGS_AT,
+    HEADER_BYTES,
+    SIGNATURE_BYTES,
+    TYPE_AT,
+    Flag,
+    pack_header,
+    revision_of,
+)
+from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGGED
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+    from django_keyspace.store.write_transaction import WriteContext
+
+# All members of a cluster must cut alike, so changing either size needs a new entry version. They are not Final, which the
+# compiler would inline: tests lower them.
+WHOLE_BYTES_MAX = 2 * 4096 - 24 - HEADER_BYTES
+"""The largest payload that stays whole. It takes two pages, and an aged file has enough such pairs."""
+PIECE_BYTES = 4096 - 24
+"""One page, less LMDB's header, so that any free page will do."""
+PIECES_SINCE: Final = 4
+"""The first version of log entries that writes and reads pieces."""
+FORMAT: Final = 1
+
+_PAYLOAD: Final = struct.Struct(f"<8sBQ4xBBI20x{SIGNATURE_BYTES}s")
+_STUB: Final = struct.Struct(f"<xB4xQQI8sxQ4xBBI20x{SIGNATURE_BYTES}s")
+_SIZE: Final = struct.Struct(f"<{HEADER_BYTES}x9xQ")
+_FORMAT_AT: Final = HEADER_BYTES + pages.ID_BYTES
+_pack_number = struct.Struct(">Q").pack
+_ID_START: Final = b"\1"
+_EVICTABLE: Final = int(Flag.EVICTABLE)
+_OVERLAID: Final = int(Flag.OVERLAID)
+_PAGED: Final = int(Flag.PAGED)
+_KINDS: Final = int(Flag.EVICTABLE | Flag.LEASE | Flag.PAGED)
+
+
+class RecordCache(Protocol):
+    """The part of an alias's read cache that :func:`cached_whole` uses."""
+
+    def payload(self, address: tuple[object, bytes], record: bytes) -> Any:
+        """Return what was offered for this record, or None."""
+
+    def offer(self, address: tuple[object, bytes], record: bytes, payload: bytes) -> None:
+        """Keep a payload if there is room."""
+
+
+def is_stub(record: bytes) -> bool:
+    """Return whether a record stands for a value in pieces."""
+    return (
+        record[FLAGS_AT] >= _PAGED
+        and record[TYPE_AT] == TAGGED
+        and len(record) == _STUB.size
+        and record[_FORMAT_AT] == FORMAT
+    )
+
+
+def size_of(record: bytes) -> int:
+    """Return the bytes of any stored record, including its pieces or the pages of a collection. Reads neither."""
+    return HEADER_BYTES + int(_SIZE.unpack_from(record)[0]) if is_stub(record) else size_with_pages(record)
+
+
+def fingerprint_of(stub: bytes) -> bytes:
+    """Return the first ``FINGERPRINT_BYTES`` of the record that a stub stands for."""
+    own_flags, revision, deadline_ms, bucket, _, _, value_type, flags, checksum, start = _STUB.unpack(stub)
+    return pack_header(value_type, flags | own_flags & _OVERLAID, checksum, revision, deadline_ms, bucket) + bytes(
+        start
+    )
+
+
+def whole(txn: Any, store: Environment, database: int, record: bytes) -> bytes:
+    """Return the record that a stub stands for. Any other record is returned as it is, and so is a stub that lacks pieces."""
+    if not is_stub(record):
+        return record
+    own_flags, revision, deadline_ms, bucket, pieces_id, size_bytes, value_type, flags, checksum, _ = _STUB.unpack(
+        record
+    )
+    header = pack_header(value_type, flags | own_flags & _OVERLAID, checksum, revision, deadline_ms, bucket)
+    return (
+        read_rows(txn, store.pages, pages.PAGES + pages.address_of(database, pieces_id), size_bytes, header) or record
+    )
+
+
+def cached_whole(txn: Any, store: Environment, database: int, key: bytes, stub: bytes) -> bytes:
+    """Like :func:`whole`. Fast path: with a read cache, a popular value is joined only once.
+
+    The stub identifies the value by its revision, size, checksum and signature.
+    """
+    cache = store.read_cache
+    if cache is None or stub[FLAGS_AT] < _PAGED:
+        return whole(txn, store, database, stub)
+    address = store.databases[database], key
+    record: bytes | None = cache.payload(address, stub)
+    if record is None:
+        record = whole(txn, store, database, stub)
+        if revision_of(stub)[0]:  # 0 is a script's write, which may never be committed
+            cache.offer(address, stub, record)
+    return record
+
+
+def split(context: WriteContext, database: int, key: bytes, value: Value) -> Value:
+    """Write the pieces of a value, and return its stub. A value that must stay whole is returned as it is."""
+    # Earlier releases on the same folder must be able to read the log of invalidated tags.
+    if not (context.uses_pieces and _needs_pieces(value)) or key.startswith(RESERVED_PREFIX):
+        return value
+    value_type, flags, payload = value
+    cursor = context.txn.cursor(context.environment.pages)
+    # Ids follow the revision, so that consecutive writes change the same pages of the table.
+    for number in count(context.revision << 24 | crc32(key) >> 8):
+        pieces_id = _ID_START + (number % 2**56).to_bytes(7)
+        address = pages.address_of(database, pieces_id)
+        if cursor.put(pages.OWNERS + address, key, overwrite=False):
+            break
+    write_rows(cursor, pages.PAGES + address, payload)
+    context.written_bytes += len(payload)
+    context.touched += 2
+    stub = _PAYLOAD.pack(pieces_id, FORMAT, len(payload), value_type, flags & ~_OVERLAID, crc32(payload), payload)
+    return TAGGED, _EVICTABLE | _PAGED | flags & _OVERLAID, stub
+
+
+def _needs_pieces(value: Value) -> bool:
+    return len(value[2]) > WHOLE_BYTES_MAX and value[1] & _KINDS == _EVICTABLE and value[0] not in COLLECTION_TYPES
+
+
+def write_rows(cursor: Any, prefix: bytes, data: bytes) -> None:
+    """Write data into numbered rows of a cursor's table."""
+    parts = iter(partial(BytesIO(data).read, PIECE_BYTES), b"")
+    cursor.putmulti(zip(map(prefix.__add__, map(_pack_number, count())), parts, strict=False))
+
+
+def read_rows(txn: Any, table: Any, prefix: bytes, size_bytes: int, header: bytes = b"") -> bytes | None:
+    """Return a header followed by the data of :func:`write_rows`, or None if the rows do not add up to its size."""
+    cursor = txn.cursor(table)
+    if not (
+        cursor.set_range(prefix + _pack_number(0)) and cursor.key().startswith(prefix) and (first := cursor.value())
+    ):
+        return None
+    rows = -(-size_bytes // len(first))
+    data = b"".join([header, *islice(cursor.iternext(False, True), rows)])
+    return data if len(data) == len(header) + size_bytes and cursor.key() == prefix + _pack_number(rows - 1) else None
+
+
+def delete_rows(txn: Any, table: Any, prefix: bytes) -> None:
+    """Delete the rows of :func:`write_rows`."""
+    for number in count():
+        if not txn.delete(prefix + _pack_number(number), db=table):
+            return
+
+
+def writes_pieces(call: Call) -> bool:
+    """Return whether an operation, or one inside of it, carries a value that is stored in pieces."""
+    call = unwrap_once(call)
+    if call[0] in WITH_VALUE:
+        return call[3] is not None and _needs_pieces(call[3])
+    if call[0] == "set_many":
+        return any(_needs_pieces(value) for _, value in call[2])
+    return call[0] in BLOCKS and any(map(writes_pieces, call[-1]))
+
+
+def has_any(txn: Any, store: Environment) -> bool:
+    """Return whether a store has a value in pieces."""
+    cursor = txn.cursor(store.pages)
+    for database, handle in store.databases.items():
+        prefix = pages.OWNERS + pages.address_of(database, _ID_START)  # the id of a collection may begin alike
+        found = cursor.set_range(prefix)
+        while found and cursor.key().startswith(prefix):
+            if (record := txn.get(cursor.value(), None, handle)) and is_stub(record):
+                return True
+            found = cursor.next()
+    return False
