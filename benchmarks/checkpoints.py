@@ -10,7 +10,6 @@ import json
 import os
 import random
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -23,7 +22,7 @@ from django.core.cache import caches
 
 from benchmarks import data
 from benchmarks.django_setup import configure
-from benchmarks.servers import Workspace
+from benchmarks.servers import Workspace, disk_writes
 
 BACKEND = "django_keyspace.backend.KeyspaceCache"
 KEYS = 20_000
@@ -35,28 +34,18 @@ CALLS: dict[str, Callable[[Any], object]] = {
 }
 
 
-def disk_bytes() -> int:
-    """Return how many bytes all processes have written to the temporary folder's disk; 0 if it is no block device.
-
-    The figure in ``/proc/self/io`` would count a whole folio of the page cache for each changed block.
-    """
-    device = os.stat(tempfile.gettempdir()).st_dev
-    stat = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
-    return int(stat.read_text().split()[6]) * 512 if stat.exists() else 0
-
-
 def measure(call: Callable[[Any], object], rounds: int, count: int) -> dict[str, list[float]]:
     """Return the microseconds and the kilobytes of one call, by alias."""
     totals = {"pure": [0.0, 0.0], "checkpoints": [0.0, 0.0]}
     for turn in range(rounds + 1):
         for alias, total in totals.items():
-            cache, began_s, began_bytes = caches[alias], time.process_time(), disk_bytes()
+            cache, began_s, began_bytes = caches[alias], time.process_time(), disk_writes().size_bytes
             for _ in range(count):
                 call(cache)
             cache._alias_state.engine.store.sync()  # otherwise the next turn would pay for it
             if turn:  # the first one warms up
                 total[0] += (time.process_time() - began_s) * 1e6 / (rounds * count)
-                total[1] += (disk_bytes() - began_bytes) / 1e3 / (rounds * count)
+                total[1] += (disk_writes().size_bytes - began_bytes) / 1e3 / (rounds * count)
     return totals
 
 

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -138,6 +139,26 @@ def free_port() -> int:
 def used_ns(pid: int) -> int:
     """Return the processor time of all threads of a process so far. Linux only."""
     return time.clock_gettime_ns(~pid << 3 | 2)  # the clock that clock_getcpuclockid returns
+
+
+class DiskWrites(NamedTuple):
+    """A disk's counters."""
+
+    operations: int
+    size_bytes: int
+
+
+def disk_writes() -> DiskWrites:
+    """Return what all processes have written to the temporary folder's disk; zeros if it is no block device. Linux only.
+
+    The figure in ``/proc/self/io`` would count a whole folio of the page cache for each changed block.
+    """
+    device = os.stat(tempfile.gettempdir()).st_dev
+    stat = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    if not stat.exists():
+        return DiskWrites(0, 0)
+    fields = stat.read_text().split()
+    return DiskWrites(int(fields[4]), int(fields[6]) * 512)
 
 
 def child_environment() -> dict[str, str]:
