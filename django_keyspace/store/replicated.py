@@ -35,7 +35,7 @@ from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
 from django_keyspace.store.replies import drop_excess, size_of
 from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.capacity import grows
+from django_keyspace.store.retention.capacity import grows, written_keys
 from django_keyspace.store.retention.eviction import Address
 from django_keyspace.store.store import Store
 from django_keyspace.store.write_transaction import WriteContext
@@ -92,6 +92,7 @@ class ReplicatedStore(Store):
 
     Attributes:
         now_ms: the log time for reads that specify none (scripts, operators). Never less than that of the last entry.
+        dirtied_bytes: about how many bytes of pages this process has written, for pacing during a copy.
         limit_bytes: the data size that :meth:`plan` enforces: ``max_bytes``, or less after :meth:`limit_to`.
     """
 
@@ -108,6 +109,7 @@ class ReplicatedStore(Store):
             raise StorageError("The store of a replicated node is opened with replicated=True and durability='none'.")
         self.boot = boot
         self.now_ms: Callable[[], int] = lambda: 0
+        self.dirtied_bytes = 0
         self._upkeep = upkeep
         self._boot_ms = boot_ms
         self._ended = ""  # why the store must not be reopened
@@ -169,6 +171,10 @@ class ReplicatedStore(Store):
             if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX or is_too_large(context, entry.calls):
                 break
             results.append(self._apply_entry(context, entry))
+            if self.handle.copies:  # Fast path: nothing else needs this count
+                records = sum(len(call[1]) if call[0] == "evict" else written_keys(call) for call in entry.calls)
+                context.touched += 2 * records  # each one's page, and that of its deadline
+        self.dirtied_bytes += context.dirtied_bytes()
         self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
         lock.begin.cache_clear()
         self._applied_index = context.revision

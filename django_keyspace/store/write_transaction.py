@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 _EVICTABLE = int(Flag.EVICTABLE)
 _PAGED = int(Flag.PAGED)
+_PAGES_PER_COMMIT = 7
+"""About how many pages a commit writes besides the leaves with its records."""
 
 
 class WriteContext:
@@ -197,6 +199,10 @@ class WriteContext:
             expiry.forget(self, database, key, bucket)
         self.touched += 1
         self.changed = True
+
+    def dirtied_bytes(self) -> int:
+        """Estimate the size of the pages that the commit writes."""
+        return self.written_bytes + (_PAGES_PER_COMMIT + self.touched) * self.environment.page_bytes
 
     def count_kept(self, database: int, change: int) -> None:
         """Record a write of non-evictable records, and the change in their number."""

@@ -19,6 +19,8 @@ LATER_MS = 5
 """The longest delay for entries that no request is waiting for. They are then applied in one transaction."""
 LARGE_BYTES = 256 * 1024
 """An entry of this size is applied without delay: it is worth a transaction, and is still in the CPU cache."""
+PAUSES_MAX = 20
+"""How many times a transaction waits ``LATER_MS`` for a snapshot. After that, a larger file is the lesser harm."""
 GROUP_ENTRIES_MAX = 256
 GROUP_BYTES_MAX = 4 * 1024 * 1024
 
@@ -30,6 +32,9 @@ class Applies(Protocol):
 
     def apply(self, entries: Sequence[LoggedCalls]) -> list[list[Any]]:
         """Apply consecutive entries in one transaction. Returns the results of each entry that it had room for."""
+
+    def outruns_copy(self) -> bool:
+        """Return whether the next entries should wait for a snapshot in progress."""
 
 
 class Applier:
@@ -63,7 +68,7 @@ class Applier:
         self._is_busy = False
         self._was_full = False
         self._is_later = False
-        self._life = 0
+        self._life = self._pauses = 0
 
     @property
     def is_idle(self) -> bool:
@@ -72,7 +77,7 @@ class Applier:
 
     @property
     def is_busy(self) -> bool:
-        """Whether another thread is applying entries, or a retry on a full disk is pending."""
+        """Whether another thread is applying entries, or entries wait for a snapshot or for room on the disk."""
         return self._is_busy
 
     def put(self, entries: Sequence[Entry], *, at_once: bool = True) -> None:
@@ -106,6 +111,11 @@ class Applier:
 
     def _apply_queued(self) -> None:
         while self._queue and not self._is_busy:
+            if self._pauses < PAUSES_MAX and self._machine.outruns_copy():
+                self._is_busy, self._pauses = True, self._pauses + 1
+                self._scheduler.call_later(LATER_MS, self._retry)
+                return
+            self._pauses = 0
             group, size_bytes = self._take()
             if size_bytes > self._here_bytes_max:
                 self._apply_in_thread(group)

@@ -31,6 +31,7 @@ from django_keyspace.store.retention.eviction import Address
 
 logger = logging.getLogger("django_keyspace.node")
 
+_UNPACED_BYTES: Final = 2**20
 _REPLACED: Final = "The store {path} was replaced by one from a snapshot. Nothing was done. Try again."
 _CLOSED: Final = "The store {path} was closed with its node. Nothing was done. Try again with another node."
 
@@ -62,23 +63,42 @@ class MachineCopy:
         log_ms: the log clock at that entry.
     """
 
-    def __init__(self, copy: StoreCopy) -> None:
-        self._copy = copy
+    def __init__(self, copy: StoreCopy, store: ReplicatedStore) -> None:
+        self._copy, self._store = copy, store
+        self._size_bytes = self._left_bytes = self._dirtied_before = 0
         self.index = self.log_ms = 0
 
     def __enter__(self) -> MachineCopy:
+        size_bytes = self._store.copy_bytes()
         self._copy.__enter__()
         if self._copy.facts is None:
             self._copy.__exit__()
             raise StorageError("The copy was cancelled because the store needed exclusive access. Try again.")
         self.index, self.log_ms = self._copy.facts
+        self._size_bytes, self._left_bytes, self._dirtied_before = size_bytes, size_bytes, self._store.dirtied_bytes
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._left_bytes = 0
         self._copy.__exit__()
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._copy)
+        for piece in self._copy:
+            self._left_bytes -= len(piece)
+            yield piece
+        self._left_bytes = 0
+
+    def is_outrun(self) -> bool:
+        """Return whether writes at the present pace would take the file a sixth beyond its limit before the copy ends.
+
+        LMDB reuses no page that is freed during a copy.
+        """
+        if self._left_bytes <= 0:
+            return False
+        store = self._store
+        room_bytes = max(store.limit_bytes - self._size_bytes, 0) + store.limit_bytes // 6
+        share = 1 - 0.9 * self._left_bytes / self._size_bytes  # writes get a head start
+        return store.dirtied_bytes - self._dirtied_before > max(share * room_bytes, _UNPACED_BYTES)
 
 
 class Machine:
@@ -103,6 +123,7 @@ class Machine:
         self._random = generator
         self._make = make
         self._store: ReplicatedStore | None = None
+        self._latest_copy: MachineCopy | None = None
         self._now_ms: Callable[[], int] = lambda: 0
         self._generations = Generations(disk, self._retire)
         self.is_trustworthy = self._generations.is_trustworthy(boot_id)
@@ -253,7 +274,12 @@ class Machine:
             meta = store._opened().read_meta(transaction)
             return meta.revision, meta.log_ms
 
-        return MachineCopy(store.copy(facts))
+        self._latest_copy = copy = MachineCopy(store.copy(facts), store)
+        return copy
+
+    def outruns_copy(self) -> bool:
+        """Return whether the next entries should wait for a snapshot in progress: see :meth:`MachineCopy.is_outrun`."""
+        return self._latest_copy is not None and self._latest_copy.is_outrun()
 
     def begin(self) -> None:
         """Begin with an empty store, at index 0."""

@@ -41,8 +41,6 @@ STAMP: Final = struct.Struct("<QQQQ")
 BUDGET_BYTES_MAX: Final = 32 * 2**20
 """At most this many bytes are written between two checkpoints. The file needs that much more room."""
 _BUDGET_BYTES_MIN: Final = 2**20
-_PAGES_PER_COMMIT: Final = 7
-"""About how many pages a commit writes besides the leaves with its records."""
 _CAPTURES_MAX: Final = 1000
 _OVERDUE_S: Final = 2.0
 
@@ -125,7 +123,7 @@ class Checkpoints:
                 return False
             pinned = self._latest[1], *self._latest
         written_bytes, checkpoint, checkpoint_bytes = pinned
-        size_bytes = context.written_bytes + (_PAGES_PER_COMMIT + context.touched) * self._environment.page_bytes
+        size_bytes = context.dirtied_bytes()
         self.is_urgent = context.needs_checkpoint or self._durability == "commit"
         if self.is_urgent:
             size_bytes += BUDGET_BYTES_MAX  # if this process is killed first, the next writer takes the checkpoint

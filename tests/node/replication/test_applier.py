@@ -38,6 +38,9 @@ class Bench:
         self.applied_groups.append([entry.index for entry in entries])
         return [[f"{entry.index}.{at}" for at in range(len(entry.calls))] for entry in entries]
 
+    def outruns_copy(self) -> bool:
+        return False
+
     # As a scheduler.
     def in_thread(self, name: str, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
         assert name == "applier"
@@ -65,6 +68,18 @@ class Bench:
 def entry(index: int, size_bytes: int = 50, calls: int = 1) -> Entry:
     data = pack_calls(1, [("set", bytes(max(size_bytes - 32 - 20, 0)))] * calls)
     return Entry(index, 1, COMMANDS, data)
+
+
+@pytest.mark.parametrize("outruns", [3, 1000])
+def test_entries_wait_briefly_for_a_snapshot(outruns: int) -> None:
+    bench, pauses = Bench(), 0
+    bench.outruns_copy = lambda: pauses < outruns
+    bench.applier.put([entry(1)])
+    bench.applier.put([entry(2)])
+    while bench.later:
+        pauses += 1
+        bench.later.popleft()()
+    assert bench.applied_groups == [[1, 2]] and pauses == min(outruns, applier_module.PAUSES_MAX)
 
 
 def test_small_entries_are_applied_at_once_and_together() -> None:

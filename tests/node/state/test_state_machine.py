@@ -435,3 +435,17 @@ def test_applying_and_reading_on_two_threads(host: Host) -> None:
         thread.join(WAIT_S)
     assert not errors
     assert machine.applied_index == 60
+
+
+@pytest.mark.parametrize(("max_bytes", "waits"), [(12 * MIB, True), (256 * MIB, False)])
+def test_writes_to_a_full_store_keep_pace_with_a_copy(host: Host, max_bytes: int, waits: bool) -> None:
+    machine = host.open("n1", options=small_options(max_bytes=max_bytes))
+    machine.begin()
+    write(machine, *(set_call(b"%d" % number, bytes(MIB)) for number in range(11)))
+    with machine.copy() as copy:
+        assert not machine.outruns_copy()
+        write(machine, set_call(b"new", bytes(MIB * 3 // 2)))
+        verdicts = [machine.outruns_copy() for _ in copy]
+        assert verdicts[0] is waits and not verdicts[-1]
+        write(machine, set_call(b"new", bytes(4 * MIB)))
+        assert not machine.outruns_copy(), "the copy's transaction has ended"
