@@ -102,6 +102,7 @@ def _remote(config: Config) -> RemoteEngine:
         timeout_ms=config.timeout_ms,
         leader_timeout_ms=config.leader_timeout_ms,
         security=config.security,
+        waits_for_restart=config.on_error != "miss",
     )
 
 

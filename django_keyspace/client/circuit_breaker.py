@@ -3,6 +3,7 @@
 Sans-IO: callers pass in the time. The breaker is closed while calls succeed. After :data:`FAILURES_MAX` consecutive
 calls without a reply, it opens for about a second, and calls fail at once. Then it lets one call through as a probe. If
 the probe gets a reply, the breaker closes; otherwise it stays open twice as long, up to :data:`OPEN_S_MOST`.
+A refused connection is cheap to probe, so it opens the breaker only for :data:`OPEN_S_REFUSED`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from django_keyspace.exceptions import (
 FAILURES_MAX: Final = 5
 OPEN_S_LEAST: Final = 1.0
 OPEN_S_MOST: Final = 8.0
+OPEN_S_REFUSED: Final = 0.25
 
 
 class Breaker:
@@ -36,6 +38,7 @@ class Breaker:
 
     Attributes:
         failures: the number of consecutive calls without a reply.
+        is_refused: whether the last of them was refused a connection.
     """
 
     __slots__ = (
@@ -48,6 +51,7 @@ class Breaker:
         "_open_s_most",
         "_open_until_s",
         "failures",
+        "is_refused",
     )
 
     def __init__(
@@ -59,6 +63,7 @@ class Breaker:
         open_s_most: float = OPEN_S_MOST,
     ) -> None:
         self.failures = 0
+        self.is_refused = False
         self._jitter = jitter
         self._failures_max = failures_max
         self._open_s = self._open_s_least = open_s_least
@@ -66,6 +71,11 @@ class Breaker:
         self._open_until_s = 0.0
         self._is_probing = False
         self._last: KeyspaceError | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether only probes are let through."""
+        return self.failures >= self._failures_max
 
     def check(self, now_s: float) -> None:
         """Let a call through, or raise :class:`NoConnection` at once.
@@ -81,7 +91,7 @@ class Breaker:
 
     def lets_through(self, now_s: float) -> bool:
         """Return True if a call may be made. A call that an open breaker lets through is the probe, and must be made."""
-        if self.failures < self._failures_max:
+        if not self.is_open:
             return True
         if now_s < self._open_until_s:
             return False
@@ -94,23 +104,26 @@ class Breaker:
         """Let the next call through, even if the breaker is open."""
         self._open_until_s = 0.0
 
-    def failed(self, error: KeyspaceError, now_s: float) -> None:
+    def failed(self, error: KeyspaceError, now_s: float, *, is_refused: bool = False) -> None:
         """Record a failed call. Only a missing reply counts, since a node that refuses a call is reachable."""
         if not isinstance(error, TransportError | UnknownOutcome) or isinstance(error, Overloaded | ProtocolError):
             self.succeeded()
             return
         self.failures += 1
-        self._last = error
-        if self._is_probing:
+        self._last, self.is_refused = error, is_refused
+        if is_refused:
+            self._open_s = self._open_s_least
+        elif self._is_probing:
             self._open_s = min(self._open_s * 2, self._open_s_most)
-        elif self.failures < self._failures_max or now_s < self._open_until_s:
+        elif not self.is_open or now_s < self._open_until_s:
             return  # not open yet, or the call was already in flight when the breaker opened
         self._is_probing = False
-        self._open_until_s = now_s + self._open_s * (0.75 + self._jitter() / 2)
+        if self.is_open:
+            self._open_until_s = now_s + (OPEN_S_REFUSED if is_refused else self._open_s) * (0.75 + self._jitter() / 2)
 
     def succeeded(self) -> None:
         """Note that a node has answered."""
         self.failures = 0
         self._open_s, self._open_until_s = self._open_s_least, 0.0
-        self._is_probing = False
+        self._is_probing = self.is_refused = False
         self._last = None

@@ -9,7 +9,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from django_keyspace.client.async_pool import LoopConnections, acarry_out
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import Ask, Route
-from django_keyspace.client.retry_limits import Answer, Failure
+from django_keyspace.client.retry_limits import Answer, Failure, RestartPolicy
 from django_keyspace.client.sync_pool import BlockingPool, carry_out
 from django_keyspace.client.topology import Cluster
 from django_keyspace.operations import CHANGES
@@ -36,6 +36,7 @@ class _Driver(Generic[C]):
         sessions: the engine's sessions.
         timeout_ms: the total time that a call may take.
         leader_timeout_ms: how much of that time a call may spend without a leader.
+        restarts: how long to wait for nodes that are down.
     """
 
     def __init__(
@@ -45,7 +46,9 @@ class _Driver(Generic[C]):
         sessions: Sessions,
         timeout_ms: int,
         leader_timeout_ms: int | None,
+        restarts: RestartPolicy,
     ) -> None:
+        self._restarts = restarts
         self._cluster = cluster
         self._make = make
         self._sessions = sessions
@@ -67,6 +70,7 @@ class _Driver(Generic[C]):
             self._timeout_ms,
             self._leader_timeout_ms,
             prefers_leader=prefers_leader,
+            restarts=self._restarts,
         )
 
     def close(self) -> int:

@@ -59,6 +59,11 @@ def closed_before_hello(endpoint: Endpoint, *, uses_tls: bool) -> NoConnection:
     return NoConnection(f"The node at {endpoint} closed the connection during the handshake. {advice}")
 
 
+def is_node_down(error: KeyspaceError) -> bool:
+    """Return True for the errors of connecting to a node that restarts. It, or its proxy, may hang up on a TLS handshake."""
+    return isinstance(error, NoConnection) or isinstance(error.__cause__, ssl.SSLEOFError | ssl.SSLZeroReturnError)
+
+
 @contextmanager
 def socket_errors(endpoint: Endpoint, timeout_ms: int, *, is_connected: bool) -> Iterator[None]:
     """Translate what sockets raise in the block; see :func:`socket_error`."""

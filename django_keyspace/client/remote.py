@@ -18,9 +18,10 @@ from django_keyspace.client.async_pool import LoopConnections
 from django_keyspace.client.cluster_calls import BlockingCluster, LoopCluster
 from django_keyspace.client.deduplication import Sessions, error_of_answer
 from django_keyspace.client.errors import ClusterMet
+from django_keyspace.client.outages import outage_of
 from django_keyspace.client.request_splitting import TOO_LARGE, in_parts
 from django_keyspace.client.retries import SingleNode, attempt_s
-from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT, Link, require_single
+from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT, Link, RestartPolicy, require_single
 from django_keyspace.client.single_node_calls import BlockingSingleNode, LoopSingleNode
 from django_keyspace.client.sync_connection import BlockingConnection
 from django_keyspace.client.sync_pool import BlockingPool
@@ -45,6 +46,8 @@ class RemoteEngine(Steppable):
         leader_timeout_ms: how much of that time a call may spend reaching a node; None means a few attempts of any
             length.
         security: the credentials to present to nodes, and to require of them.
+        waits_for_restart: whether calls wait during the first ``timeout_ms`` of an outage, if this process has reached the
+            location before. It has no effect with a ``leader_timeout_ms``.
     Raises:
         ConfigurationError: there is no endpoint, or a timeout is invalid.
     """
@@ -58,6 +61,7 @@ class RemoteEngine(Steppable):
         timeout_ms: int = TIMEOUT_MS_DEFAULT,
         leader_timeout_ms: int | None = None,
         security: Security = NO_SECURITY,
+        waits_for_restart: bool = False,
     ) -> None:
         self.endpoints = check_endpoints(endpoints)
         check_timeout_ms("timeout of a call", timeout_ms)
@@ -66,6 +70,8 @@ class RemoteEngine(Steppable):
         self.timeout_ms = timeout_ms
         self._leader_timeout_ms = leader_timeout_ms
         self._security = security
+        wait_s = timeout_ms / 1000 if waits_for_restart and leader_timeout_ms is None else 0.0
+        self._restarts = RestartPolicy(outage_of(self.endpoints), wait_s)
         self._sessions = Sessions()
         self._cluster: Cluster | None = None
         self._cluster_clients: dict[str, _ClusterClients] = {}
@@ -76,7 +82,8 @@ class RemoteEngine(Steppable):
             self._become_cluster()
         else:
             make_link = partial(Link, meet=self._meet_single, secret=security.secret)
-            retries = partial(SingleNode, self.endpoints[0], timeout_ms, leader_timeout_ms)  # each with its own breaker
+            # Each gets its own breaker.
+            retries = partial(SingleNode, self.endpoints[0], timeout_ms, leader_timeout_ms, self._restarts)
             self._blocking = BlockingSingleNode(retries(), security, self._sessions, make_link)
             self._loops = LoopSingleNode(retries(), security, self._sessions, make_link)
         self.read = self.write = self.execute
@@ -115,8 +122,8 @@ class RemoteEngine(Steppable):
 
         return (
             cluster,
-            BlockingCluster(cluster, make_pool, sessions, timeout_ms, self._leader_timeout_ms),
-            LoopCluster(cluster, make_loops, sessions, timeout_ms, self._leader_timeout_ms),
+            BlockingCluster(cluster, make_pool, sessions, timeout_ms, self._leader_timeout_ms, self._restarts),
+            LoopCluster(cluster, make_loops, sessions, timeout_ms, self._leader_timeout_ms, self._restarts),
         )
 
     def execute(self, name: str, *arguments: Any) -> Any:
@@ -250,12 +257,13 @@ def ask_node(endpoint: Endpoint, security: Security, name: str, *arguments: Any,
         raise connection.failure(error).error from error
     finally:
         connection.close()
+    outage_of((endpoint,)).end()  # a process that reads from a local replica may have sent nothing else
     if status == OK:
         return result
     raise error_of_answer(status, result)
 
 
-_engines: dict[tuple[tuple[Endpoint, ...], int, int | None, Security], RemoteEngine] = {}
+_engines: dict[tuple[tuple[Endpoint, ...], int, int | None, Security, bool], RemoteEngine] = {}
 
 
 def remote_engine(
@@ -264,8 +272,9 @@ def remote_engine(
     timeout_ms: int = TIMEOUT_MS_DEFAULT,
     leader_timeout_ms: int | None = None,
     security: Security | None = None,
+    waits_for_restart: bool = False,
 ) -> RemoteEngine:
-    """Return this process's engine for a location. Aliases with the same addresses and timeout share its connections.
+    """Return this process's engine for a location. Aliases with the same addresses and arguments share its connections.
 
     Arguments:
         location: ``keyspace://host:port/db`` or anything else that ``protocol.addresses.parse_location`` accepts. The
@@ -274,20 +283,27 @@ def remote_engine(
         leader_timeout_ms: how much of that time a call may spend reaching a node; None means a few attempts.
         security: the credentials to present to nodes, and to require of them. None means the environment's secret, and
             TLS if the location asks for it.
+        waits_for_restart: see :class:`RemoteEngine`.
     Returns:
-        An engine; always the same one for the same addresses and timeout.
+        An engine; always the same one for the same addresses and arguments.
     Raises:
         ConfigurationError: the location or the timeout is invalid.
     """
     found = parse_location(location)
     if security is None:
         security = make_security(uses_tls=found.uses_tls)
-    key = (found.endpoints, timeout_ms, leader_timeout_ms, security)
+    key = (found.endpoints, timeout_ms, leader_timeout_ms, security, waits_for_restart)
     engine = _engines.get(key)
     if engine is None:
         # A new engine opens nothing, so if several are created at once, all callers get the first and the rest are
         # dropped.
-        engine = RemoteEngine(key[0], timeout_ms=timeout_ms, leader_timeout_ms=leader_timeout_ms, security=security)
+        engine = RemoteEngine(
+            key[0],
+            timeout_ms=timeout_ms,
+            leader_timeout_ms=leader_timeout_ms,
+            security=security,
+            waits_for_restart=waits_for_restart,
+        )
         engine = _engines.setdefault(key, engine)
     return engine
 

@@ -22,8 +22,16 @@ from typing import Any, Final, NamedTuple, cast
 from django_keyspace.client.circuit_breaker import Breaker
 from django_keyspace.client.consistency import note_seen, seen_index
 from django_keyspace.client.deduplication import Request
-from django_keyspace.client.errors import time_is_over, unknown_outcome
-from django_keyspace.client.retry_limits import ATTEMPTS_MAX, Answer, Failure, RetryLimits, shape_result
+from django_keyspace.client.errors import is_node_down, time_is_over, unknown_outcome
+from django_keyspace.client.retry_limits import (
+    ATTEMPTS_MAX,
+    NO_WAITING,
+    Answer,
+    Failure,
+    RestartPolicy,
+    RetryLimits,
+    shape_result,
+)
 from django_keyspace.client.topology import Cluster
 from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import (
@@ -105,8 +113,8 @@ def attempt_s(timeout_ms: int) -> float:
 class Attempts(RetryLimits):
     """Decides what follows each failed attempt of a call to a single node.
 
-    A call that had no effect is retried a few times, while time remains. A write that may have been applied is retried
-    until it gets a reply or times out.
+    A call that had no effect is retried a few times, or for as long as the node may be restarting. A write that may have
+    been applied is retried until it gets a reply or times out.
 
     Arguments:
         name: the operation.
@@ -116,6 +124,7 @@ class Attempts(RetryLimits):
         leader_timeout_ms: how long to keep trying while no node accepts the call. None means a few attempts of any
             length.
         jitter: gives a random number from 0 to 1.
+        restarts: how long to wait for nodes that are down.
     """
 
     def __init__(
@@ -126,11 +135,13 @@ class Attempts(RetryLimits):
         timeout_ms: int,
         leader_timeout_ms: int | None = None,
         jitter: Callable[[], float] = random.random,
+        restarts: RestartPolicy = NO_WAITING,
     ) -> None:
         super().__init__(deadline_at_s - timeout_ms / 1000, timeout_ms, leader_timeout_ms, jitter)
         self.deadline_at_s = deadline_at_s
         self.name = name
         self.endpoint = endpoint
+        self._restarts = restarts
         self._is_silent = False
         self._pauses = 0
         self._reason: KeyspaceError | None = None
@@ -172,6 +183,8 @@ class Attempts(RetryLimits):
         error = failure.error
         if not isinstance(error, DeadlineExceeded):
             self._reason = error  # more informative than a timeout of the last attempt
+        if pause_s := self._restart_pause_s(failure, now_s):
+            return pause_s
         if not isinstance(error, TransportError) or isinstance(error, ProtocolError | TooStale):
             raise error
         if failure.reached:
@@ -194,6 +207,18 @@ class Attempts(RetryLimits):
         if now_s + delay_s >= self.deadline_at_s:
             raise error
         return delay_s
+
+    def _restart_pause_s(self, failure: Failure, now_s: float) -> float:
+        """Return the pause if the node may be restarting, otherwise 0. Raises the call's error once it has waited in vain."""
+        waited_for, self._restart_error = self._restart_error, None
+        is_down = not failure.sent and is_node_down(failure.error)
+        if is_down and (left_s := self._restarts.left_s(self.name, now_s, self.deadline_at_s)):
+            self._restart_error = failure.error
+            self._pauses += 1
+            return min(self._pause_s(self._pauses - 1), left_s)
+        if waited_for and not self.may_be_done and (is_down or (now_s >= self.deadline_at_s and not failure.reached)):
+            raise waited_for
+        return 0.0
 
     def _gives_up(self, error: TransportError) -> bool:
         """Return True after enough attempts. A search for a leader, or for the outcome of a write, ends by time alone."""
@@ -221,12 +246,16 @@ class SingleNode:
         timeout_ms: the total time that a call may take.
         leader_timeout_ms: how much of that time a call may spend reaching the node; None means a few attempts of any
             length.
+        restarts: how long to wait for nodes that are down.
 
     Attributes:
         breaker: counts calls without a reply. It does not stop calls that have a ``leader_timeout_ms``.
     """
 
-    def __init__(self, endpoint: Endpoint, timeout_ms: int, leader_timeout_ms: int | None) -> None:
+    def __init__(
+        self, endpoint: Endpoint, timeout_ms: int, leader_timeout_ms: int | None, restarts: RestartPolicy = NO_WAITING
+    ) -> None:
+        self._restarts = restarts
         self.endpoint = endpoint
         self.timeout_ms = timeout_ms
         self._leader_timeout_ms = leader_timeout_ms
@@ -244,22 +273,33 @@ class SingleNode:
             KeyspaceError: the node's error, or the reason why it could not be reached in time.
         """
         breaker = self.breaker if self._leader_timeout_ms is None else None
+        endpoint, restarts = self.endpoint, self._restarts
+        is_probe = is_refused = False
         # Otherwise the call was already sent, and its outcome must be determined.
-        if breaker is not None and failure is None:
-            breaker.check(now_s)
-        endpoint = self.endpoint
-        attempts = Attempts(request.name, endpoint, deadline_at_s, self.timeout_ms, self._leader_timeout_ms)
+        if breaker is not None and failure is None and breaker.is_open:
+            # Health checks may have opened the breaker during a restart.
+            is_probe = not (breaker.is_refused and restarts.left_s(request.name, now_s, deadline_at_s))
+            if is_probe:
+                breaker.check(now_s)
+        attempts = Attempts(
+            request.name, endpoint, deadline_at_s, self.timeout_ms, self._leader_timeout_ms, restarts=restarts
+        )
         try:
             while True:
                 is_new = False
                 if failure is not None:
-                    yield Pause(attempts.after(failure, now_s, has_session=request.has_session))
+                    _, now_s = yield Pause(attempts.after(failure, now_s, has_session=request.has_session))
                     is_new = request.prepare(failure)
-                parts = request.parts()
+                parts, asked_s = request.parts(), now_s
                 outcome, now_s = yield Ask(endpoint, *parts, deadline_at_s, attempts.connect_by_s, is_new, request)
                 if type(outcome) is not tuple:
                     failure = cast("Failure", outcome)
-                elif outcome[1] != OK:
+                    is_refused = failure.is_refusal(now_s - asked_s)
+                    if is_probe and is_refused and not attempts.may_be_done:
+                        raise failure.error  # probes are frequent, so they must not pause
+                    continue
+                restarts.outage.end()
+                if outcome[1] != OK:
                     failure = request.refused(outcome[1], outcome[2])
                 else:
                     result = shape_result(request.name, request.arguments, outcome[2])
@@ -268,7 +308,7 @@ class SingleNode:
                     return result
         except KeyspaceError as error:
             if breaker is not None:
-                breaker.failed(error, now_s)
+                breaker.failed(error, now_s, is_refused=is_refused)
             raise
 
 
@@ -283,6 +323,7 @@ class Route(RetryLimits):
         leader_timeout_ms: how much of that time it may spend without a leader; None means all of it.
         prefers_leader: whether a read that any node may answer goes to the leader, if one is known.
         jitter: gives a random number from 0 to 1.
+        restarts: how long to wait for nodes that are down.
     """
 
     # Class-level defaults, since few calls change them.
@@ -301,11 +342,14 @@ class Route(RetryLimits):
         *,
         prefers_leader: bool = False,
         jitter: Callable[[], float] = random.random,
+        restarts: RestartPolicy = NO_WAITING,
     ) -> None:
         super().__init__(begin_s, timeout_ms, leader_timeout_ms, jitter)
         self._cluster = cluster
         self._request = request
-        self._now_s = begin_s
+        self._name = request.name  # before a read is wrapped
+        self._restarts = restarts
+        self._now_s = self._asked_s = begin_s
         self._attempt_s = attempt_s(timeout_ms)
         # A client's position refers to the leader's list of changes.
         self._prefers_leader = prefers_leader or (request.name == "at" and request.arguments[3][0] == "changes")
@@ -449,6 +493,7 @@ class Route(RetryLimits):
         """
         if self._now_s >= self.deadline_at_s:
             raise self._over()
+        self._asked_s = self._now_s
         outcome, self._now_s = yield self._attempt(endpoint, name, arguments, attempt_s)
         self._is_new = self._broke = False
         return self._take(endpoint, name, outcome)
@@ -464,6 +509,7 @@ class Route(RetryLimits):
         """Handle the outcome of an attempt. Returns and raises like :meth:`_ask`."""
         if type(outcome) is tuple:
             self._cluster.answered(endpoint, self._now_s)
+            self._restarts.outage.end()
             if outcome[1] == OK:
                 self._answer = outcome
                 return True
@@ -510,7 +556,8 @@ class Route(RetryLimits):
             self._broke = True
             self._asked.discard(endpoint)  # a connection broke: a new one may well work
         else:
-            cluster.failed(endpoint, NoConnection(str(error)), self._now_s)
+            is_refused = failure.is_refusal(self._now_s - self._asked_s)
+            cluster.failed(endpoint, NoConnection(str(error)), self._now_s, is_refused=is_refused)
 
     def _follow(self, endpoint: Endpoint, error: NotLeader) -> None:
         """Follow a leader hint on the next attempt. The hint may be wrong, or name the node that gave it."""
@@ -550,6 +597,10 @@ class Route(RetryLimits):
         """Back off after a round without a reply, or raise the error that ends the call."""
         self._rounds += 1
         last = self._last
+        if left_s := self._restart_left_s():
+            self._restart_error = last
+            yield from self._pause(left_s)
+            return
         if not self._reached and not self.may_be_done:
             for error in self._errors.values():  # raise errors that a retry cannot fix
                 if not isinstance(error, TransportError) or isinstance(error, ProtocolError):
@@ -559,14 +610,26 @@ class Route(RetryLimits):
         if self._leader_timeout_ms is None and not self.may_be_done and not self._reached:
             if self._rounds >= ATTEMPTS_MAX or (self._rounds == 1 and self._cluster.is_given_up):
                 raise last or self._no_connection()
+        yield from self._pause(self.connect_by_s - self._now_s)
+
+    def _restart_left_s(self) -> float:
+        """Return how much longer to wait if all nodes are down, as when a deploy restarts them together; otherwise 0."""
+        if not all(map(is_node_down, self._errors.values())):
+            return 0.0
+        return self._restarts.left_s(self._name, self._now_s, self.deadline_at_s)
+
+    def _pause(self, left_s: float) -> Steps:
+        """Pause before the next round."""
         # While nodes answer, an election is under way, and long pauses would outlast it.
         pause_s = self._pause_s((self._rounds - 1) // (_ROUNDS_PER_PAUSE if self._reached else 1))
-        pause_s = min(pause_s, max(self.connect_by_s - self._now_s, 0.001))
+        pause_s = min(pause_s, max(left_s, 0.001))
         self._asked.clear()
         _, self._now_s = yield Pause(pause_s)
 
     def _over(self) -> KeyspaceError:
         """Return the error for a call that has timed out, or has spent too long without a leader."""
+        if self._restart_error is not None and not (self._reached or self.may_be_done):
+            return self._restart_error
         error = self._timed_out()
         error.reached = self._reached
         if self.may_be_done:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from django_keyspace.client.errors import ClusterMet, unknown_outcome
 from django_keyspace.client.errors import connection_broke as connection_broke
 from django_keyspace.client.errors import no_connection as no_connection
+from django_keyspace.client.outages import Outage
 from django_keyspace.exceptions import (
     KeyspaceError,
+    NoConnection,
     ProtocolError,
 )
 from django_keyspace.operations import CHANGES
@@ -25,10 +27,13 @@ from django_keyspace.protocol.link import Meet as Meet
 
 TIMEOUT_MS_DEFAULT: Final = 5_000
 ATTEMPTS_MAX: Final = 4
-"""The most attempts of a call: enough for a dead pooled connection and a node that restarts quickly."""
+"""The most attempts of a call that does not wait for a restart."""
 PAUSE_S_LEAST: Final = 0.01
 """The pause before the first retry when no node is reachable. It doubles with each further retry."""
 PAUSE_S_MOST: Final = 0.2
+_REFUSAL_S_MOST: Final = 0.25
+_LAST_ATTEMPT_S: Final = 0.05
+"""A call stops waiting for a restart this long before its deadline, so that its last attempt can still get a reply."""
 
 
 def require_single(endpoint: Endpoint, node: NodeHello) -> None:
@@ -53,6 +58,32 @@ class Failure:
     reached: bool = False
     is_silent: bool = False
 
+    def is_refusal(self, took_s: float) -> bool:
+        """Return True if connecting failed at once. An unreachable host or name server takes seconds for the same error."""
+        return isinstance(self.error, NoConnection) and not self.reached and took_s < _REFUSAL_S_MOST
+
+
+@dataclass(frozen=True, slots=True)
+class RestartPolicy:
+    """Decides how long the calls of an engine wait for nodes that are down.
+
+    Attributes:
+        outage: that of the engine's location.
+        wait_s: calls wait during this first part of an outage.
+    """
+
+    outage: Outage = field(default_factory=Outage)
+    wait_s: float = 0.0
+
+    def left_s(self, name: str, now_s: float, deadline_at_s: float) -> float:
+        """Return how much longer a call that finds the nodes down may wait; 0 if it may not."""
+        if not self.wait_s or name == "status":  # a health check must report the outage
+            return 0.0
+        return max(min(self.outage.begin(now_s) + self.wait_s, deadline_at_s) - _LAST_ATTEMPT_S - now_s, 0.0)
+
+
+NO_WAITING: Final = RestartPolicy()
+
 
 class RetryLimits:
     """Limits the retries of one call, to a single node or to a cluster.
@@ -73,6 +104,7 @@ class RetryLimits:
     """
 
     may_be_done = False
+    _restart_error: KeyspaceError | None = None  # set while the call waits for a restart
     _failed = 0
 
     def __init__(

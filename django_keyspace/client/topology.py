@@ -159,7 +159,7 @@ class Cluster:
         if breaker is not None and breaker.failures:
             breaker.succeeded()
 
-    def failed(self, endpoint: Endpoint, error: KeyspaceError, now_s: float) -> None:
+    def failed(self, endpoint: Endpoint, error: KeyspaceError, now_s: float, *, is_refused: bool = False) -> None:
         """Record that a node did not reply."""
         self.deposed(endpoint)
         breaker = self._breakers.get(endpoint)
@@ -168,7 +168,7 @@ class Cluster:
                 endpoint,
                 Breaker(self._jitter, failures_max=1, open_s_least=ASIDE_S_LEAST, open_s_most=ASIDE_S_MOST),
             )
-        breaker.failed(error, now_s)
+        breaker.failed(error, now_s, is_refused=is_refused)
 
     # --- choosing a node
 

@@ -14,7 +14,7 @@ from django_keyspace.client import consistency
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.errors import connection_broke, no_connection, time_is_over
 from django_keyspace.client.retries import HINTS_MAX, Ask, Pause, Route
-from django_keyspace.client.retry_limits import Failure
+from django_keyspace.client.retry_limits import Failure, RestartPolicy
 from django_keyspace.client.topology import ASIDE_S_MOST, FORGET_S, LEARN_INTERVAL_S, Cluster
 from django_keyspace.exceptions import (
     AuthenticationFailed,
@@ -92,7 +92,7 @@ class World:
         self.sessions.met(HELLO["b"].log_ms)
         return self
 
-    def run(self, *call: Any, timeout_ms: int = 5000, leader_timeout_ms: int | None = None, **how: bool) -> Any:
+    def run(self, *call: Any, timeout_ms: int = 5000, leader_timeout_ms: int | None = None, **how: Any) -> Any:
         """Do a call; its result, or its error is raised."""
         self.asked, self.asks, self.pauses_s, begin_s = [], [], [], self.now_s
         request = Request(self.sessions, call[0], call[1:])
@@ -282,6 +282,23 @@ def test_all_nodes_unreachable() -> None:
     world.now_s += 2 * ASIDE_S_MOST
     world.script = {"a": ["ok"], "b": ["->a"], "c": ["->a"]}
     assert world.run(*GET) == b"record"
+
+
+def test_calls_wait_for_a_restart_of_all_nodes_but_not_through_an_outage() -> None:
+    world = World()
+    run = partial(world.run, restarts=RestartPolicy(wait_s=5))
+    run(*GET)
+    world.script = {"a": ["dead"] * 12 + ["ok"], "b": ["dead"], "c": ["dead"]}
+    assert run(*GET) == b"record"
+    world.script["a"] = ["dead"]
+    for call, wait_s in [(("status",), 0), (SET, 5), *[(GET, 0)] * 20]:
+        began_s = world.now_s
+        with pytest.raises(NoConnection):
+            run(*call)
+        assert world.now_s - began_s == pytest.approx(wait_s, abs=0.2)
+        world.now_s += 0.5
+    world.script["a"] = ["ok"]
+    assert run(*GET) == b"record"
 
 
 def test_all_nodes_unreachable_with_a_leader_timeout() -> None:

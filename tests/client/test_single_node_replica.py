@@ -12,6 +12,7 @@ import signal
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -343,7 +344,7 @@ def test_idle_alias_does_not_keep_others_from_a_restarted_nodes_store(site: Site
 @pytest.mark.slow
 def test_replica_is_dropped_when_its_node_stops(site: Site) -> None:
     with running_node() as node:
-        cache = site(node)
+        cache = site(node, leader_timeout_ms=1_000)
         cache.set("a", "1")
         copy = await_beside(cache)
         node.stop()
@@ -354,6 +355,17 @@ def test_replica_is_dropped_when_its_node_stops(site: Site) -> None:
         assert replica(cache).copy is None
         node.start()
         await_true(lambda: uses_same_folder(cache) and cache.get("a") == "1", cache)
+
+
+@pytest.mark.slow
+def test_a_process_that_has_only_read_locally_waits_for_a_restart(site: Site) -> None:
+    with running_node() as node, ThreadPoolExecutor() as threads:
+        cache = site(node)
+        replica(cache)._seek()
+        node.stop()
+        counted = threads.submit(cache.incr, "a", default=0)
+        node.start()
+        assert counted.result() == 1
 
 
 @pytest.mark.slow

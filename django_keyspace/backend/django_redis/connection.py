@@ -36,6 +36,7 @@ from django_keyspace.exceptions import (
     AuthenticationFailed,
     KeyspaceError,
     LocalError,
+    NoConnection,
     NoSpace,
     NotSupported,
     TransportError,
@@ -76,8 +77,7 @@ class InProcessConnection(redis.Connection):
         super().__init__(**options)
 
     def connect(self) -> None:
-        """Start a session, if there is none."""
-        self._connected()
+        """No-op: the first command starts the session, since it decides whether to wait for a node that restarts."""
 
     def _connect(self) -> Any:
         raise redis.ConnectionError("This Redis client runs in the process and has no socket.")
@@ -88,9 +88,13 @@ class InProcessConnection(redis.Connection):
             databases = state.config.store.databases
             if state.config.is_remote:
                 try:
-                    databases = len(self._execute(("status",))["records_by_database"])
-                except KeyspaceError as error:
-                    raise as_redis_error(error) from error.__cause__
+                    status = self._execute(("status",))
+                except NoConnection:
+                    self._execute(
+                        ("exists", self._cache._database, UNCOUNTED_KEY)
+                    )  # unlike "status", this waits for a restart
+                    status = self._execute(("status",))
+                databases = len(status["records_by_database"])
             limits = Limits(databases=databases, value_bytes_max=state.codec.limit_bytes)
             context = Context(self._cache._database, limits, _now_ms, flags=state.codec.flags)
             session: Session = Session(_listener, lambda: "in-process", context, lambda: self._session is not session)
@@ -138,8 +142,10 @@ class InProcessConnection(redis.Connection):
 
     def send_packed_command(self, command: list[Request], check_health: bool = True) -> None:
         """Run requests in order, and keep their replies."""
-        session = self._connected()
         try:
+            if any(request[0].lower() == b"ping" for request in command):  # health checks rely on it
+                self._execute(("status",))
+            session = self._connected()
             for group in _groups(session, command):
                 if len(group) > 1:
                     self._replies.extend(self._run_together(session, group))
@@ -180,9 +186,7 @@ class InProcessConnection(redis.Connection):
 
     def _run(self, session: Session, request: Request) -> object:
         name = request[0].decode("latin-1").lower()
-        if name == "ping":  # health checks rely on it
-            self._execute(("exists", session.database, UNCOUNTED_KEY))
-        elif name == "hello" and b"3" in request[1:2]:
+        if name == "hello" and b"3" in request[1:2]:
             return ErrorReply("NOPROTO this client supports only RESP2")
         reply = self._reply(session, session.execute(request))
         while isinstance(reply, Waiter):

@@ -1,0 +1,36 @@
+"""Tracks since when a location has been down, so that calls wait for a restart but not through a long outage. Sans-IO."""
+
+from __future__ import annotations
+
+import math
+
+from django_keyspace.protocol.addresses import Endpoint
+
+
+class Outage:
+    """The current outage of a location, if any. All engines and threads of a process share it, and a fork inherits it.
+
+    A location that has never answered counts as down forever, so no call waits for a wrong address.
+    """
+
+    def __init__(self) -> None:
+        self._began_s: float | None = -math.inf
+
+    def begin(self, now_s: float) -> float:
+        """Note that no node is reachable. Returns when that was first noticed."""
+        began_s = self._began_s
+        if began_s is None:
+            began_s = self._began_s = now_s
+        return began_s
+
+    def end(self) -> None:
+        """Note that a node has answered."""
+        self._began_s = None
+
+
+_outages: dict[tuple[Endpoint, ...], Outage] = {}
+
+
+def outage_of(endpoints: tuple[Endpoint, ...]) -> Outage:
+    """Return this process's record for the addresses of a location."""
+    return _outages.setdefault(endpoints, Outage())
