@@ -26,7 +26,6 @@ NETWORK_FILESYSTEMS: Final = frozenset(
 )
 _MODEL_PROBLEMS: Final = {"unordered": "keyspace.E103", "null-key": "keyspace.E104"}
 """The ids of what is found when a model's class is made."""
-_SESSION_ENGINES: Final = frozenset({"django.contrib.sessions.backends.cache"})
 _POWER_CUT: Final = {
     "interval": "With durability 'interval', a power cut loses about the last second of writes.",
     "none": "With durability 'none', the store refuses to open after a power cut.",
@@ -97,10 +96,12 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
                 id="keyspace.W006",
             )
     if config.on_error == "miss" and alias == getattr(django_settings, "SESSION_CACHE_ALIAS", None):
-        if django_settings.SESSION_ENGINE in _SESSION_ENGINES:
+        from django_keyspace.sessions import is_session_engine
+
+        if django_settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache" or is_session_engine():
             yield Warning(
                 f"CACHES[{alias!r}] holds the sessions and has on_error='miss': an outage silently logs all users out.",
-                hint="Use on_error='raise' for sessions, or the engine django.contrib.sessions.backends.cached_db.",
+                hint="Give sessions an alias with on_error='raise', and set SESSION_ENGINE to 'django_keyspace.sessions'.",
                 id="keyspace.W004",
             )
 

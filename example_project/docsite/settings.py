@@ -76,7 +76,7 @@ CACHES = {
         "OPTIONS": {"evictable": False, "timeout_ms": TIMEOUT_MS} | ({} if NODE_URL else {"durability": "commit"}),
     },
 }
-SESSION_ENGINE = "reader.sessions"
+SESSION_ENGINE = "django_keyspace.sessions"
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
 

@@ -81,8 +81,9 @@ def test_key_function(check: Any) -> None:
     assert default_key_func("k", "", 1) == ":1:k"
 
 
-def test_sessions_with_on_error_miss(check: Any, settings: Any) -> None:
-    settings.SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+@pytest.mark.parametrize("engine", ["django.contrib.sessions.backends.cache", "django_keyspace.sessions"])
+def test_sessions_with_on_error_miss(check: Any, settings: Any, engine: str) -> None:
+    settings.SESSION_ENGINE = engine
     assert check(on_error="miss") == ["keyspace.W004"]
     assert check(on_error="raise") == []
     settings.SESSION_ENGINE = "django.contrib.sessions.backends.cached_db"

@@ -216,7 +216,7 @@ class SessionStore(cache_sessions.SessionStore):
     cache_key_prefix = "visitor:"
 
 
-@pytest.mark.parametrize("engine", [cache_sessions.__name__, __name__])
+@pytest.mark.parametrize("engine", [cache_sessions.__name__, "django_keyspace.sessions", __name__])
 def test_a_parallel_request_does_not_undo_a_logout(address: str, settings: Any, engine: str) -> None:
     alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": address, "OPTIONS": LONG}
     settings.CACHES = {"default": alias | {"KEY_FUNCTION": lambda key, prefix, version: key.encode().hex()}}

@@ -87,6 +87,8 @@ def build(suite: str, engine: Engine) -> list[type[unittest.TestCase]]:
         classes.append(_from_mixin(engine, MIXIN_SUITES[suite]))
     if suite == "cache":
         classes.append(_multiple_caches(engine))
+    if suite == "sessions":
+        classes.append(_own_session_engine(engine))
     for module_name, names in CLASSES.get(suite, {}).items():
         module = importlib.import_module(module_name)
         for name in names:
@@ -135,6 +137,14 @@ def _from_mixin(engine: Engine, variant: str | None) -> type[unittest.TestCase]:
     body = {"__module__": __name__, "incr_decr_type_error": engine.incr_decr_type_error}
     made = type(name, (tests.BaseCacheTests, TestCase), body)
     return override_settings(CACHES=tests.caches_setting_for_tests(**params))(made)
+
+
+def _own_session_engine(engine: Engine) -> type[unittest.TestCase]:
+    """The tests of Django's engine ``cache``, on ``django_keyspace.sessions``."""
+    from django_keyspace.sessions import SessionStore
+
+    tests = _moved(importlib.import_module("sessions_tests.tests").CacheSessionTests, engine)
+    return type("KeyspaceSessionTests", (tests,), {"__module__": __name__, "backend": SessionStore})
 
 
 def _multiple_caches(engine: Engine) -> type[unittest.TestCase]:

@@ -110,7 +110,9 @@ def test_one_run_moves_everything(site: Site, entry: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "sessions"])
-def test_sessions_go_to_their_alias(site: Site, prefix: str) -> None:
+@pytest.mark.parametrize("engine", [SessionStore.__module__, "django_keyspace.sessions"])
+def test_sessions_go_to_their_alias(site: Site, prefix: str, engine: str) -> None:
+    site.settings.SESSION_ENGINE = engine
     site.settings.SESSION_CACHE_ALIAS = "sessions"
     site.start(default={}, sessions={"KEY_PREFIX": prefix})
     site.switch()

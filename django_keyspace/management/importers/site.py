@@ -19,6 +19,7 @@ from django_keyspace.management.importers.base import Page, Row
 from django_keyspace.management.importers.values import SESSION_KEY, is_packed_pickle, lacks_decompressor
 from django_keyspace.management.importers.writer import Importer, ImportOptions, Tally
 from django_keyspace.management.output.tables import counted
+from django_keyspace.sessions import is_session_engine
 
 CELERY: Final = "Celery's queues and results, which cannot be imported"
 _CELERY_KEY: Final = re.compile(
@@ -34,7 +35,7 @@ _SERIALIZERS: Final = {"json": "json", "django-json": "json", "msgpack": "msgpac
 
 def _session_alias() -> str | None:
     """Return the alias that holds the site's sessions, if any does."""
-    return settings.SESSION_CACHE_ALIAS if ".cache" in settings.SESSION_ENGINE else None
+    return settings.SESSION_CACHE_ALIAS if ".cache" in settings.SESSION_ENGINE or is_session_engine() else None
 
 
 def is_read_by_site(alias: str) -> bool:

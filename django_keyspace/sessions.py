@@ -1,0 +1,84 @@
+"""A session engine that keeps visitors logged in through an outage: ``SESSION_ENGINE = "django_keyspace.sessions"``.
+
+Its keys and values are those of Django's engine ``cache``, so a site can switch between the two at any time.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+from django.conf import settings
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends.base import UpdateError
+from django.core.cache import CacheKeyWarning, InvalidCacheKey
+from django.utils.module_loading import import_string
+
+from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.django_redis.cache import DjangoRedisCache
+from django_keyspace.exceptions import InvalidKey
+from django_keyspace.operations import Call
+
+__all__ = ["SessionStore"]
+
+_INVALID_COOKIE: Final = (InvalidKey, InvalidCacheKey, CacheKeyWarning)
+
+
+class SessionStore(cache_sessions.SessionStore):
+    """A session in the alias ``SESSION_CACHE_ALIAS``."""
+
+    _cache: Any
+    _session_key: str | None
+
+    def load(self) -> dict[str, Any]:
+        """Return the session's data. Raises the cache's error in an outage, where Django would end the session."""
+        with suppress(*_INVALID_COOKIE):
+            return self._loaded(self._cache.get(self.cache_key))
+        return self._loaded(None)
+
+    async def aload(self) -> dict[str, Any]:
+        """Async version of :meth:`load`."""
+        with suppress(*_INVALID_COOKIE):
+            return self._loaded(await self._cache.aget(await self.acache_key()))
+        return self._loaded(None)
+
+    def _loaded(self, data: dict[str, Any] | None) -> dict[str, Any]:
+        if data is None:
+            self._session_key = None
+            return {}
+        return data
+
+    def save(self, must_create: bool = False) -> None:
+        """Store the session atomically. Raises ``UpdateError`` if it has ended, as after a logout in another tab."""
+        if must_create or not self._can_update():
+            super().save(must_create)
+        elif not self._cache._send_operation(*self._update(dict(self.items()), self.get_expiry_age())):
+            raise UpdateError
+
+    async def asave(self, must_create: bool = False) -> None:
+        """Async version of :meth:`save`."""
+        if must_create or not self._can_update():
+            await super().asave(must_create)
+        elif not await self._cache._asend_operation(
+            *self._update(dict(await self.aitems()), await self.aget_expiry_age())
+        ):
+            raise UpdateError
+
+    def _can_update(self) -> bool:
+        """Return False for a new session, for another backend, and for a subclass whose own ``set`` must be called."""
+        return self.session_key is not None and type(self._cache).set in (KeyspaceCache.set, DjangoRedisCache.set)
+
+    def _update(self, data: dict[str, Any], age_s: int) -> Call:
+        """Return the conditional write. ``set(xx=True)`` would first check that the record is readable, as loading has."""
+        if self.session_key is None:  # loading has found no session
+            raise UpdateError
+        cache: KeyspaceCache = self._cache
+        key = cache._key(self.cache_key, None)
+        return "set", cache._database, key, cache._encode(data), cache._expire(age_s), "present"
+
+
+def is_session_engine() -> bool:
+    """Return True if ``SESSION_ENGINE`` names this engine, or one that derives from it."""
+    with suppress(ImportError, TypeError):
+        return issubclass(import_string(f"{settings.SESSION_ENGINE}.SessionStore"), SessionStore)
+    return False

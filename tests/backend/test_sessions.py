@@ -1,0 +1,98 @@
+"""The session engine. ``tests/django_suite`` runs Django's own tests on it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.contrib.sessions.backends.base import UpdateError
+from django.core.cache import caches
+
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.exceptions import TransportError
+from django_keyspace.sessions import SessionStore
+from django_keyspace.testing import running_node
+
+BACKEND = "django_keyspace.backend.KeyspaceCache"
+Do = Callable[[Any, str], Any]
+
+
+class WrappingCache(KeyspaceCache):
+    def set(self, key: Any, value: Any, timeout: Any = None, version: Any = None) -> None:
+        super().set(key, value | {"wrapped": True}, timeout, version)
+
+
+@pytest.fixture(params=["sync", "async"])
+def do(request: pytest.FixtureRequest) -> Do:
+    if request.param == "sync":
+        return lambda session, name: getattr(session, name)()
+    return lambda session, name: asyncio.run(getattr(session, f"a{name}")())
+
+
+def log_in(settings: Any, location: object, backend: str = BACKEND) -> SessionStore:
+    """Return a session that Django's engine has created."""
+    settings.CACHES = {"default": {"BACKEND": backend, "LOCATION": str(location)}}
+    session = cache_sessions.SessionStore()
+    session["user"] = "ada"
+    session.create()
+    return SessionStore(session.session_key)
+
+
+@pytest.mark.parametrize("backend", [BACKEND, "django_keyspace.backend.DjangoRedisCache"])
+def test_a_save_is_one_write_that_djangos_engine_reads(settings: Any, location: str, do: Do, backend: str) -> None:
+    session, cache = log_in(settings, location, backend), caches["default"]
+    session.set_expiry(3_000)
+    with (
+        mock.patch.object(cache, "_send_operation", wraps=cache._send_operation) as send,
+        mock.patch.object(cache, "_asend_operation", wraps=cache._asend_operation) as asend,
+    ):
+        do(session, "save")
+    assert [call.args[-1] for call in send.call_args_list + asend.call_args_list] == ["present"]
+    assert cache_sessions.SessionStore(session.session_key).load() == {"user": "ada", "_session_expiry": 3_000}
+    assert 0 < cache.ttl(session.cache_key) <= 3_000
+    session.set_expiry(-1)
+    do(session, "save")
+    assert not session.exists(session.session_key)
+
+
+def test_a_save_does_not_undo_a_logout(settings: Any, location: str, do: Do) -> None:
+    loaded = log_in(settings, location)
+    loaded["cart"] = "tea"
+    SessionStore(loaded.session_key).flush()
+    for session in (loaded, SessionStore(loaded.session_key)):
+        with pytest.raises(UpdateError):
+            do(session, "save")
+    assert caches["default"].keys("*") == []
+
+
+@pytest.mark.node
+def test_an_outage_raises_and_keeps_the_cookie(settings: Any, do: Do) -> None:
+    with running_node() as node:
+        session = log_in(settings, node.location)
+    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"timeout_ms": 100}}}
+    session = SessionStore(session.session_key)
+    for name in ("load", "save", "flush"):
+        with pytest.raises(TransportError):
+            do(session, name)
+        assert not session.is_empty()
+
+
+@pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+@pytest.mark.parametrize("cookie", ["x" * 5_000, "surrogate\udcff"], ids=["long", "surrogate"])
+def test_an_invalid_cookie_is_no_session(settings: Any, store_folder: Path, do: Do, cookie: str) -> None:
+    log_in(settings, store_folder)
+    session = SessionStore(cookie)
+    assert do(session, "load") == {} and session.session_key is None
+
+
+@pytest.mark.parametrize("backend", [f"{__name__}.WrappingCache", "django.core.cache.backends.locmem.LocMemCache"])
+def test_other_backends_save_with_their_own_set(settings: Any, store_folder: Path, do: Do, backend: str) -> None:
+    session = log_in(settings, store_folder, backend)
+    session["cart"] = "tea"
+    do(session, "save")
+    assert session.load()["cart"] == "tea" and ("wrapped" in session.load()) == backend.endswith("WrappingCache")
