@@ -9,7 +9,6 @@ from django_keyspace.dialects.redis.protocol import ErrorReply
 from django_keyspace.exceptions import (
     CommandError,
     KeyspaceError,
-    LeadershipLost,
     NoLeader,
     NoSpace,
     NotANumber,
@@ -41,7 +40,7 @@ def error_reply(error: Exception) -> ErrorReply:
         return ErrorReply(OVERFLOW)
     if isinstance(error, NoSpace):
         return ErrorReply(f"OOM command not allowed when used memory > 'maxmemory'. {sentence}")
-    if isinstance(error, NoLeader | NotLeader | LeadershipLost):
+    if isinstance(error, NoLeader | NotLeader):
         return ErrorReply(f"CLUSTERDOWN The cluster is down. {sentence}")
     if isinstance(error, Overloaded | TooStale):
         return ErrorReply(f"TRYAGAIN {sentence}")

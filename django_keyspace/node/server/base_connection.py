@@ -52,6 +52,7 @@ class BaseConnection(asyncio.Protocol):
         self._is_admitted = False
         self._writing_paused = False
         self._reading_paused = False
+        self._has_eof = False
         self._input_ended = False  # no more requests are parsed
         self._leaving = False  # no more requests are started
         self._output_ended = False  # no more replies are written
@@ -120,7 +121,7 @@ class BaseConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Keep the connection open until all requests that have arrived are answered."""
-        self._input_ended = True
+        self._input_ended = self._has_eof = True
         self.group_done()
         return not self._output_ended
 
@@ -143,6 +144,10 @@ class BaseConnection(asyncio.Protocol):
         """Return the client's address."""
         name = self._transport.get_extra_info("peername") if self._transport is not None else None
         return format_address(name[0], name[1]) if isinstance(name, tuple) else "this host"
+
+    def has_hung_up(self) -> bool:
+        """Return True if the client has closed its side of the connection."""
+        return self._has_eof or self._transport is None
 
     def _admit(self) -> bool:
         """Count the client against the connection limit. If the node is full, disconnect it and return False."""

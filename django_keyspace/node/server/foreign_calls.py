@@ -1,6 +1,9 @@
 """Runs the commands of Redis, Kyoto Tycoon and Tokyo Tyrant clients, which are steps (``operations/steps.py``).
 
 Their operations take the same path as native requests: writes go through the log, and reads see every acknowledged write.
+
+These clients cannot search for a leader. So while leadership changes, their operations are held here, and then submitted again
+in their original order. Only an operation that had no effect is held.
 """
 
 from __future__ import annotations
@@ -11,20 +14,32 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
-from typing import Any
+from typing import Any, Final
 
-from django_keyspace.exceptions import KeyspaceError, NotLeader, NotSupported
+from django_keyspace.exceptions import (
+    KeyspaceError,
+    LeadershipLost,
+    NoConnection,
+    NoLeader,
+    NotLeader,
+    NotSupported,
+    TransportError,
+    UnknownOutcome,
+)
 from django_keyspace.node.commit_log import Reads, View
 from django_keyspace.node.server.interfaces import Client, Service
 from django_keyspace.node.server.long_reads import is_long_combination, unless_stopping
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
-from django_keyspace.operations import RUNS, WRITES, Call, check_call
+from django_keyspace.operations import CHANGES, RUNS, WRITES, Call, check_call
 from django_keyspace.operations.collections import REPLY_BYTES_MAX
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.costs import Estimate
 
 logger = logging.getLogger("django_keyspace.node")
+
+_RETRY_S: Final = 0.02
+_NO_LEADER: Final = (NotLeader, NoLeader, NoConnection)
 
 
 @dataclass(slots=True)
@@ -34,10 +49,12 @@ class _Job:
     steps: Steps[object]
     size_bytes: int
     done: Callable[[object], None]
+    number: int
     call: Call = ()
     began_s: float = 0.0
     is_forwarded: bool = False
     reserved_bytes: int = 0
+    is_partly_applied: bool = False
 
 
 class StepRunner:
@@ -54,15 +71,20 @@ class StepRunner:
         self._loop = loop
         self.note: Callable[[Any], None] | None = None
         self.has_written = False
+        self._last_started = self._last_run = 0  # numbers of jobs
+        self._in_flight = 0
+        self._forwarded_to: str | None = None  # while operations are in flight
+        self._held: list[_Job] = []
 
     def run(self, steps: Steps[object], size_bytes: int, done: Callable[[object], None]) -> None:
-        """Start a command. Its first operation is submitted before this method returns.
+        """Start a command. Its first operation is submitted or held before this method returns.
 
         Arguments:
             size_bytes: the size of the request.
             done: receives the command's result or exception. If that happens later, the client's ``group_done`` follows.
         """
-        job, self.has_written = _Job(steps, size_bytes, done), False
+        self._last_started += 1
+        job, self.has_written = _Job(steps, size_bytes, done, self._last_started), False
         if self._advance(job, None):
             self._submit(job)
 
@@ -85,13 +107,28 @@ class StepRunner:
 
     def _submit(self, job: _Job) -> None:
         service, call, name = self._service, job.call, job.call[0]
-        job.began_s, job.is_forwarded = perf_counter(), False
+        job.began_s = perf_counter()
         try:
             if not passes_fast_check(call, service.limits):
                 check_call(call, service.limits)
             service.metrics.requests[name] += 1
             if self.note is not None:
                 self.note((0, *call))
+        except Exception as error:
+            self._complete(job, error)
+        else:
+            self._send(job)
+
+    def _send(self, job: _Job) -> None:
+        """Run a valid operation, unless it could overtake an earlier one that has to be submitted again."""
+        if self._held or (self._forwarded_to is not None and self._forwarded_to != self._leader_address()):
+            self._reserve(job)
+            self._hold(job)
+            return
+        service, call, name = self._service, job.call, job.call[0]
+        job.is_forwarded = False
+        self._in_flight += 1
+        try:
             if name in WRITES:
                 self._propose(job)
                 return
@@ -158,20 +195,77 @@ class StepRunner:
         self._client.group_done()
 
     def _finish(self, job: _Job, result: object) -> None:
-        """Handle the result of an operation, or forward the operation if another node is the leader."""
+        """Handle the result of an operation, or forward or hold the operation if this node is not the leader."""
+        forwarder = self._service.forwarder
+        if forwarder and isinstance(result, NotLeader) and result.address and not (job.is_forwarded or self._held):
+            job.is_forwarded, self._forwarded_to = True, result.address
+            forwarder.forward(result.address, job.call, partial(self._finish_alone, job))
+            return
+        self._in_flight -= 1
+        if not self._in_flight:
+            self._forwarded_to = None
+        if forwarder is not None:
+            if not isinstance(result, _NO_LEADER):
+                self._last_run = max(self._last_run, job.number)
+            elif forwarder.expects_leader(self._loop.time()):
+                self._hold(job)
+                return
+            if not isinstance(result, Exception):
+                forwarder.found_leader()
+        self._complete(job, result)
+
+    def _leader_address(self) -> str | None:
+        """Return the address of the leader if it is another node."""
+        try:
+            self._service.log.require_leader()
+        except KeyspaceError as error:
+            return error.address if isinstance(error, NotLeader) else None
+        return None
+
+    def _hold(self, job: _Job) -> None:
+        if not self._held:
+            self._loop.call_later(_RETRY_S, self._send_held)
+        self._held.append(job)
+
+    def _send_held(self) -> None:
+        """Submit the held operations again, once the outcome of all others is known."""
+        if self._in_flight:
+            self._loop.call_later(_RETRY_S, self._send_held)
+            return
+        held, self._held = self._held, []
+        for job in sorted(held, key=lambda job: job.number):
+            # A client that has timed out may send its command again on another connection.
+            if job.number < self._last_run or self._client.has_hung_up():
+                self._complete(job, NoLeader("The leader has changed. Nothing was done."))
+            elif self._held:
+                self._hold(job)
+            else:
+                self._release(job)
+                self._send(job)
+        self._client.group_done()
+
+    def _release(self, job: _Job) -> None:
+        self._client.reserve(-job.reserved_bytes)
+        job.reserved_bytes = 0
+
+    def _complete(self, job: _Job, result: object) -> None:
+        """Pass the final result of an operation to its command."""
         service = self._service
         if isinstance(result, Exception):
-            if isinstance(result, NotLeader) and result.address and service.forwarder and not job.is_forwarded:
-                job.is_forwarded = True
-                service.forwarder.forward(result.address, job.call, partial(self._finish_alone, job))
-                return
             if not isinstance(result, KeyspaceError):
                 logger.error("Unexpected error in operation %.40s", job.call[0], exc_info=result)
                 result = KeyspaceError(f"The operation {job.call[0]:.40} failed on the node. See its log.")
             service.metrics.errors[result.code] += 1
+            # Clients repeat a command after a TransportError, and their writes are not deduplicated.
+            if isinstance(result, TransportError if job.is_partly_applied else LeadershipLost):
+                result = UnknownOutcome(
+                    f"The command was interrupted ({result.code}). It may or may not have been applied. Check its effect "
+                    "before you repeat it."
+                )
+        elif job.call[0] in CHANGES:
+            job.is_partly_applied = True
         if job.reserved_bytes:
-            self._client.reserve(-job.reserved_bytes)
-            job.reserved_bytes = 0
+            self._release(job)
         service.metrics.took(job.call, perf_counter() - job.began_s, self._client)
         if self._advance(job, result):
             # Deferred, so that a command with many operations does not block other clients.

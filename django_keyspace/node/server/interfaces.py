@@ -39,6 +39,9 @@ class Client(Protocol):
     def client_hello(self) -> ClientHello:
         """Return the client's description of itself."""
 
+    def has_hung_up(self) -> bool:
+        """Return True if the client has closed its side of the connection."""
+
     def group_done(self) -> None:
         """Send the replies that are ready, and start waiting requests."""
 

@@ -7,6 +7,7 @@ write, the client gets :class:`UnknownOutcome`.
 from __future__ import annotations
 
 import asyncio
+import math
 import ssl
 from collections.abc import Callable
 from typing import Any, Final, cast
@@ -28,6 +29,10 @@ from django_keyspace.protocol.link import Link
 CONNECT_TIMEOUT_S: Final = 5.0
 ANSWER_TIMEOUT_S: Final = 10.0
 """The connection is dropped if the leader is silent for this long while requests are in flight."""
+ELECTION_WAIT_S: Final = 3.0
+"""How long commands wait for a new leader. It is less than the timeouts of common clients, which resend commands."""
+_QUIET_S: Final = 30.0
+"""A refusal that comes this long after the previous one belongs to another election."""
 
 Take = Callable[[list[Any]], None]
 
@@ -46,6 +51,18 @@ class Forwarder:
         self._secret = secret
         self._tls = tls
         self._link: LeaderLink | None = None
+        self._refused_s = self._wait_until_s = -math.inf
+
+    def expects_leader(self, now_s: float) -> bool:
+        """Note that an operation has found no leader. Returns True during the first seconds without one."""
+        if now_s - self._refused_s > _QUIET_S:
+            self._wait_until_s = now_s + ELECTION_WAIT_S
+        self._refused_s = now_s
+        return now_s < self._wait_until_s
+
+    def found_leader(self) -> None:
+        """Note that an operation has succeeded."""
+        self._refused_s = -math.inf
 
     def forward(self, address: str, call: Call, take: Take) -> None:
         """Send an operation to the leader.
@@ -190,11 +207,13 @@ class LeaderLink(asyncio.Protocol):
             self._transport.abort()
             self._transport = None
         sent, unsent, self._in_flight, self._waiting = self._in_flight, self._waiting, {}, []
+        # A goodbye from the leader means that it has not applied the requests that it did not answer.
+        is_goodbye = reason is self._link.ended_by and isinstance(reason, NoConnection)
         for call, take in sent.values():
             take(
                 [
                     UnknownOutcome(f"{reason} The write may or may not have been applied.")
-                    if call[0] in CHANGES
+                    if call[0] in CHANGES and not is_goodbye
                     else reason
                 ]
             )

@@ -238,7 +238,7 @@ class _LogOrderer:
         try:
             return answered.result(COMMIT_TIMEOUT_S)
         except FutureTimeout:
-            raise _stopped() from None
+            raise UnknownOutcome("The script's writes were not confirmed in time. They may yet be applied.") from None
 
 
 def _size_bytes(call: Call) -> int:
