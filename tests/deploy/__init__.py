@@ -1,0 +1,1 @@
+"""Restarts a node under a running site, as a deploy does."""

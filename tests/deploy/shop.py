@@ -1,0 +1,84 @@
+"""A site in one file. Each page checks the login, saves the session, and counts under a lock and in a model."""
+
+from __future__ import annotations
+
+import os
+
+import django
+from django.conf import settings
+from django.core.asgi import get_asgi_application
+from django.core.cache import cache
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpRequest, JsonResponse
+from django.urls import path
+
+from django_keyspace import kv
+
+urlpatterns = []
+
+
+def _alias(database: int, **options: object) -> dict[str, object]:
+    return {
+        "BACKEND": "django_keyspace.backend.KeyspaceCache",
+        "LOCATION": f"keyspace://{os.environ['SHOP_NODE']}/{database}",
+        "TIMEOUT": None,
+        "OPTIONS": {"evictable": False, "timeout_ms": int(os.environ["SHOP_TIMEOUT_MS"]), **options},
+    }
+
+
+def _set_up() -> None:
+    settings.configure(
+        SECRET_KEY="k" * 50,
+        ALLOWED_HOSTS=["*"],
+        ROOT_URLCONF=__name__,
+        MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
+        CACHES={"default": _alias(0, consistency="request"), "sessions": _alias(1)},
+        SESSION_ENGINE="django_keyspace.sessions",
+        SESSION_CACHE_ALIAS="sessions",
+        DEBUG_PROPAGATE_EXCEPTIONS=True,
+    )
+    django.setup()
+    cache.set("menu", "tea")  # a worker waits only for a node that it has reached
+
+    class Visit(kv.Model):
+        class Meta:
+            app_label = "shop"
+
+    def log_in(request: HttpRequest, user: str) -> JsonResponse:
+        request.session["user"] = user
+        return JsonResponse({})
+
+    def page(request: HttpRequest) -> JsonResponse:
+        user = request.session.get("user")
+        request.session["pages"] = pages = request.session.get("pages", 0) + 1
+        menu = cache.get("menu")
+        with cache.lock(str(user), timeout=300):
+            views = cache.incr("views", default=0)
+        Visit.objects.create()
+        return JsonResponse({"user": user, "pages": pages, "menu": menu, "views": views})
+
+    async def async_page(request: HttpRequest) -> JsonResponse:
+        user = await request.session.aget("user")
+        await request.session.aset("pages", pages := await request.session.aget("pages", 0) + 1)
+        menu = await cache.aget("menu")
+        async with cache.lock(str(user), timeout=300):
+            views = await cache.aincr("views", default=0)
+        await Visit.objects.acreate()
+        return JsonResponse({"user": user, "pages": pages, "menu": menu, "views": views})
+
+    def visits(request: HttpRequest) -> JsonResponse:
+        return JsonResponse({"visits": Visit.objects.count()})
+
+    urlpatterns.extend(
+        [path("login/<user>", log_in), path("sync", page), path("async", async_page), path("visits", visits)]
+    )
+
+
+def wsgi() -> object:
+    _set_up()
+    return get_wsgi_application()
+
+
+def asgi() -> object:
+    _set_up()
+    return get_asgi_application()
