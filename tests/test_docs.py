@@ -337,7 +337,7 @@ def test_nodes_take_the_flags_of_the_container_example(tmp_path: Path) -> None:
     assert command
     secret = tmp_path / "secret"
     secret.write_text("only for this test, and long enough")
-    secret.chmod(0o600)
+    secret.chmod(0o444)
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     words = command[1].replace("/run/secrets/keyspace", str(secret)).split()

@@ -54,6 +54,7 @@ def test_a_rotation_loses_nothing(place: Place, settings: Any) -> None:
     assert "records: 3 records would be" in run("keyspace_resign", "--dry-run").out
     assert warned() == ["keyspace.W021"] and not signatures.count_signatures("records", -1).is_complete
     assert run("keyspace_resign").out == "default: 1 record re-signed.\nrecords: 3 records re-signed.\n"
+    assert "SESSION_COOKIE_AGE" in run("keyspace_resign").err
 
     settings.SECRET_KEY_FALLBACKS = []
     assert warned() == [] and run("keyspace_status", "--check").code == 0

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from typing import Final
 
+from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_keyspace.backend.aliases import keyspace_aliases
@@ -14,6 +16,11 @@ from django_keyspace.management.output.tables import counted
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, resign, resign_store
 from django_keyspace.management.targets import target_from
 
+_KEEP_OLD_KEY: Final = (
+    "Keep the old key in SECRET_KEY_FALLBACKS for SESSION_COOKIE_AGE after the change. Django needs it to verify the "
+    "logins of users who have not visited since."
+)
+
 
 class Command(KeyspaceCommand):
     """Re-signs the records of all aliases, or of one."""
@@ -21,7 +28,7 @@ class Command(KeyspaceCommand):
     help = (
         "Re-sign records that depend on SECRET_KEY_FALLBACKS with the current SECRET_KEY. Run it once every process "
         "uses the new key, before you remove the old one. Values and timeouts do not change, and the site can keep "
-        "writing. Values with tags are skipped, and the site computes them again."
+        f"writing. Values with tags are skipped, and the site computes them again. {_KEEP_OLD_KEY}"
     )
     example = "keyspace_resign --dry-run"
 
@@ -65,5 +72,7 @@ class Command(KeyspaceCommand):
                 problems += [f"  {key!r:.200}" for key in counts.unknown_keys]
         if options["json"]:
             self.write_json(results)
+        elif options["verbosity"] and settings.SECRET_KEY_FALLBACKS:
+            self.stderr.write(_KEEP_OLD_KEY, self.style.WARNING)
         if problems:
             raise CommandError("\n".join(problems))
