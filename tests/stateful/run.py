@@ -22,7 +22,9 @@ from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, running_req
 from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
 from django_keyspace.backend.tagging import computations
+from django_keyspace.client.outages import outage_of
 from django_keyspace.exceptions import ConditionFailed, KeyspaceError, LocalError
+from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.tags import depends_on
 from django_keyspace.testing import RunningNode, running_node
@@ -374,6 +376,8 @@ class Run:
         for target in (self.cache, self.model):
             target.set_many(old_values)
         self.node.stop()
+        # Backdate the outage, so that calls do not wait for a restart.
+        outage_of(parse_location(self.node.location).endpoints).begin(float("-inf"))
         named = set()
         for _ in range(4):
             call = self.draw(self.model, in_block=True)
