@@ -34,15 +34,8 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
 from django_keyspace.backend.fallbacks import OUTAGES
-from django_keyspace.exceptions import (
-    ConditionFailed,
-    ConfigurationError,
-    KeyspaceError,
-    LockTimeout,
-    NoSpace,
-    TransportError,
-    UnknownOutcome,
-)
+from django_keyspace.celery_writes import RECOVERABLE, guarded
+from django_keyspace.exceptions import ConditionFailed, ConfigurationError, KeyspaceError, NoSpace, UnknownOutcome
 
 try:
     from kombu.transport import TRANSPORT_ALIASES, virtual
@@ -128,13 +121,19 @@ class _Session:
     def cache(self) -> KeyspaceCache:
         return keyspace_cache(self.alias)
 
+    def delete(self, *keys: str) -> None:
+        guarded(self.alias, lambda: self.cache.delete_many(keys))
+
+    def pop(self, key: str, most: int) -> list[_Message]:
+        return [json.loads(text) for text in guarded(self.alias, lambda: self.cache.lpop(key, most)) or ()]
+
     def with_reserve(self, write: Callable[[], _T]) -> _T:
         """Run a write that workers need. If the store is full, give up the reserve for it."""
         try:
-            return write()
+            return guarded(self.alias, write)
         except NoSpace:
-            self.cache.delete(_RESERVE)
-            return write()
+            self.delete(_RESERVE)
+            return guarded(self.alias, write)
 
     @contextlib.contextmanager
     def surviving(self) -> Iterator[None]:
@@ -163,6 +162,12 @@ class _Session:
                 block.ltrim(inbox, -_INBOX_MAX, -1)
                 block.touch(inbox, self.lease_s)
 
+    def purge(self, keys: list[str]) -> int:
+        with self.cache.atomic() as block:
+            sizes = [block.llen(key) for key in keys]
+            block.delete_many(keys)
+        return sum(size.result for size in sizes)
+
     def take(self, source: str, number: int) -> list[_Message]:
         """Move up to ``number`` messages from a queue's list to this connection, and return them."""
         self.start()
@@ -186,7 +191,7 @@ class _Session:
         """Delete or return the settled messages."""
         settled = self.settled.copy()
         if done := [key for key, is_returned in settled.items() if not is_returned]:
-            self.cache.delete_many(done)
+            self.delete(*done)
             self._forget(done)
         self._give_back([key for key, is_returned in settled.items() if is_returned], self.owner)
 
@@ -228,7 +233,7 @@ class _Session:
 
     def renew(self, key: str, value: str | None) -> None:
         # A full store accepts touch, but not set.
-        if not self.cache.touch(key, self.lease_s) and value is not None:
+        if not guarded(self.alias, lambda: self.cache.touch(key, self.lease_s)) and value is not None:
             self.with_reserve(lambda: self.cache.set(key, value, self.lease_s))
 
     def start(self) -> None:
@@ -260,7 +265,7 @@ class _Session:
             with self.surviving():
                 self.flush()
                 self._give_back(self.cache.list_keys(f"{_HELD}{self.owner}:"), self.owner)
-                self.cache.delete_many(list(self.kept))
+                self.delete(*self.kept)
 
 
 class Channel(virtual.Channel):
@@ -299,7 +304,7 @@ class Channel(virtual.Channel):
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *args: Any, **kwargs: Any) -> None:
         self.state.binding_delete(queue, exchange, routing_key)
-        self.session.cache.delete(_BOUND + _name(exchange, queue, routing_key))
+        self.session.delete(_BOUND + _name(exchange, queue, routing_key))
 
     def get_table(self, exchange: str) -> list[Any]:
         bindings = self.session.cache.list_key_values(_BOUND + _name(exchange, ""))
@@ -309,7 +314,8 @@ class Channel(virtual.Channel):
         if queue.startswith(_INBOX):
             self.session.with_reserve(lambda: self.session.broadcast([queue], json.dumps(message)))
         else:
-            self.session.push(f"{_READY}{self._get_message_priority(message)}w:{_name(queue)}", json.dumps(message))
+            key = f"{_READY}{self._get_message_priority(message)}w:{_name(queue)}"
+            guarded(self.session.alias, lambda: self.session.push(key, json.dumps(message)))
 
     def _put_fanout(self, exchange: str, message: _Message, routing_key: str, **kwargs: Any) -> None:
         table = self.get_table(exchange)
@@ -327,13 +333,10 @@ class Channel(virtual.Channel):
 
     def _purge(self, queue: str) -> int:
         keys = [*self.lists(queue), self.inbox(queue)]
-        with self.session.cache.atomic() as block:
-            sizes = [block.llen(key) for key in keys]
-            block.delete_many(keys)
-        return sum(size.result for size in sizes)
+        return guarded(self.session.alias, lambda: self.session.purge(keys))
 
     def _delete(self, queue: str, exchange: str, routing_key: str, *args: Any, **kwargs: Any) -> None:
-        self.session.cache.delete(_BOUND + _name(exchange, queue, routing_key))
+        self.session.delete(_BOUND + _name(exchange, queue, routing_key))
         self._purge(queue)
 
     def _restore(self, message: Any) -> None:
@@ -372,7 +375,7 @@ class Channel(virtual.Channel):
             self.session.kept.pop(key, None)
         if self.session.pid == os.getpid():
             with self.session.surviving():
-                self.session.cache.delete_many(list(subscriptions))
+                self.session.delete(*subscriptions)
 
     def fetch(self, ready: list[str], most: int) -> tuple[str, list[_Message]]:
         """Take messages of the most urgent queue, and return them with its name. Queues of one priority take turns."""
@@ -382,7 +385,7 @@ class Channel(virtual.Channel):
         key, queue = min(sources, key=lambda source: source[0].split(":")[2])
         self._active_queues.append(self._active_queues.pop(self._active_queues.index(queue)))
         if queue in self.no_ack_queues:
-            return queue, [json.loads(text) for text in self.session.cache.lpop(key, 1) or ()]
+            return queue, self.session.pop(key, 1)
         # worker_disable_prefetch replaces can_consume, which then has to be asked for each message.
         number = 1 if "can_consume" in vars(self.qos) else min(most, self.qos.can_consume_max_estimate() or most)
         return queue, self.session.with_reserve(lambda: self.session.take(key, number))
@@ -402,8 +405,7 @@ class Transport(virtual.Transport):
     driver_type = "redis"  # Celery enables mingle and gossip by this name
     driver_name = "django-keyspace"
     connection_errors = (*virtual.Transport.connection_errors, *OUTAGES)
-    # Celery retries some messages without a limit or a pause, so a full store must not be among these.
-    recoverable_connection_errors = (TransportError, UnknownOutcome, LockTimeout)
+    recoverable_connection_errors = RECOVERABLE
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
@@ -438,7 +440,7 @@ class Transport(virtual.Transport):
         ready = self.session.cache.list_keys(_READY)
         for queue in self._callbacks:
             if (inbox := _INBOX + _name(self.session.owner, queue)) in ready:
-                self._arrived.extend((queue, json.loads(text)) for text in self.session.cache.lpop(inbox, 100) or ())
+                self._arrived.extend((queue, message) for message in self.session.pop(inbox, 100))
         for channel in () if self._arrived else self.channels:
             queue, messages = channel.fetch(ready, most)
             self._arrived.extend((queue, message) for message in messages)
