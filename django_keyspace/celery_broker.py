@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from itertools import count
 from queue import Empty
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -50,6 +50,8 @@ TRANSPORT_ALIASES.setdefault("cache", f"{__name__}:Transport")
 
 _T = TypeVar("_T")
 _Message = dict[str, Any]
+_Outcome = Literal["delete", "front", "back"]
+"""What becomes of a held message: it is deleted, or returns to one end of its queue."""
 
 _READY: Final = "celery:ready:"
 _INBOX: Final = "celery:ready:inbox:"
@@ -103,7 +105,7 @@ class _Session:
 
     Attributes:
         kept: the keys that the thread renews, with their values. None marks an inbox, which may be absent.
-        settled: the held messages that are yet to be deleted (False) or returned (True).
+        settled: the held messages that are yet to be deleted or returned.
         failed_s: when a call last failed.
         step: how many messages one call moves. It restarts at 1 after a failure, in case they were too large.
     """
@@ -111,7 +113,7 @@ class _Session:
     def __init__(self, alias: str, lease_s: float) -> None:
         self.alias, self.lease_s, self.owner, self.pid = alias, lease_s, uuid4().hex, os.getpid()
         self.kept: dict[str, str | None] = {}
-        self.settled: dict[str, bool] = {}
+        self.settled: dict[str, _Outcome] = {}
         self.step, self.failed_s = 1, float("-inf")
         self._numbers = count()
         self._closing = threading.Event()
@@ -178,22 +180,34 @@ class _Session:
                 block.set(_LEASE + self.owner, "", self.lease_s)
                 replies = {key: block.lmove(source, key) for key in keys}
         except UnknownOutcome:
-            self.settled.update(dict.fromkeys(keys, True))
+            self.settled.update(dict.fromkeys(keys, "front"))
             raise
         self.step = min(2 * self.step, _STEP_MAX)
         messages = {key: json.loads(reply.result) for key, reply in replies.items() if reply.result is not None}
         for key, message in messages.items():
             message["properties"]["delivery_tag"] = key
-            message["properties"]["delivery_info"]["redelivered"] = lane[1] == "r"
+            message["properties"]["delivery_info"]["redelivered"] = message.pop("redelivered", lane[1] == "r")
         return list(messages.values())
 
     def flush(self) -> None:
         """Delete or return the settled messages."""
         settled = self.settled.copy()
-        if done := [key for key, is_returned in settled.items() if not is_returned]:
+        if done := [key for key, outcome in settled.items() if outcome == "delete"]:
             self.delete(*done)
             self._forget(done)
-        self._give_back([key for key, is_returned in settled.items() if is_returned], self.owner)
+        self._give_back([key for key, outcome in settled.items() if outcome == "front"], self.owner)
+        for key in [key for key, outcome in settled.items() if outcome == "back"]:
+            self.with_reserve(functools.partial(self._requeue, key))
+            self._forget([key])
+
+    def _requeue(self, key: str) -> None:
+        """Move a rejected message to the back of its queue, where it cannot hold up the others."""
+        priority, queue = key.split(":")[-2:]
+        if text := self.cache.lindex(key, 0):
+            with contextlib.suppress(ConditionFailed), self.cache.atomic() as block:
+                block.require_present(key)
+                block.delete(key)
+                block.rpush(f"{_READY}{priority}w:{queue}", json.dumps(json.loads(text) | {"redelivered": True}))
 
     def _forget(self, keys: list[str]) -> None:
         for key in keys:
@@ -340,12 +354,12 @@ class Channel(virtual.Channel):
         self._purge(queue)
 
     def _restore(self, message: Any) -> None:
-        self.connection.settle(message.delivery_tag, is_returned=True)
+        self.connection.settle(message.delivery_tag, "front")
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         message = super().basic_get(queue, no_ack, **kwargs)
         if message is not None and no_ack:
-            self.connection.settle(message.delivery_tag, is_returned=False)
+            self.connection.settle(message.delivery_tag, "delete")
         return message
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -354,7 +368,7 @@ class Channel(virtual.Channel):
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         super().basic_ack(delivery_tag)
         if not self.closed:
-            self.connection.settle(delivery_tag, is_returned=requeue)
+            self.connection.settle(delivery_tag, "back" if requeue else "delete")
 
     def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **kwargs: Any) -> None:
         subscriptions = self._subscriptions(queue)
@@ -382,7 +396,7 @@ class Channel(virtual.Channel):
         sources = [(key, queue) for queue in self._active_queues for key in self.lists(queue, ready)]
         if not sources or not self.qos.can_consume():
             return "", []
-        key, queue = min(sources, key=lambda source: source[0].split(":")[2])
+        key, queue = min(sources, key=lambda source: source[0].removeprefix(_READY)[0])
         self._active_queues.append(self._active_queues.pop(self._active_queues.index(queue)))
         if queue in self.no_ack_queues:
             return queue, self.session.pop(key, 1)
@@ -426,10 +440,10 @@ class Transport(virtual.Transport):
         super().close_connection(connection)
         self.session.close()
 
-    def settle(self, key: str, *, is_returned: bool) -> None:
+    def settle(self, key: str, outcome: _Outcome) -> None:
         """Delete or return a held message. In Celery's event loop, that happens at the end of the iteration."""
         if key.startswith(_HELD) and self.session.pid == os.getpid():
-            self.session.settled[key] = is_returned
+            self.session.settled[key] = outcome
             if self._loop is None:
                 with self.session.surviving():
                     self.session.flush()
@@ -450,7 +464,7 @@ class Transport(virtual.Transport):
         if queue in self._callbacks:
             self._callbacks[queue](message)
         else:
-            self.settle(message["properties"]["delivery_tag"], is_returned=True)
+            self.settle(message["properties"]["delivery_tag"], "front")
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Deliver one message, for callers without an event loop. Raises TimeoutError if none arrives in time."""

@@ -77,13 +77,13 @@ def test_prefetch_acknowledgements_and_rejections(connect: Connect) -> None:
     two.reject()
     three.requeue()
     assert [(each.payload, each.delivery_info["redelivered"]) for each in receive()] == [
-        (3, True),
         (4, False),
         (5, False),
+        (3, True),
     ]
     send(connection, 6)
     connection.close()
-    assert bodies(listen(connect(), no_ack=True)()) == [3, 4, 5, 6]
+    assert bodies(listen(connect(), no_ack=True)()) == [4, 5, 3, 6]
     assert caches["Jobs"].list_keys() == ["celery:reserve"]
 
 
@@ -179,7 +179,7 @@ def test_messages_that_are_too_large_to_move_together_return_one_by_one(
     receive = listen(connection)
     monkeypatch.setattr(Atomic, "lmove", lmove, raising=False)
     for message in receive():
-        connection.transport.session.settled[message.delivery_tag] = True  # as the event loop collects them
+        connection.transport.session.settled[message.delivery_tag] = "front"  # as the event loop collects them
     await_condition(lambda: not caches["Jobs"].list_keys("celery:held:"))
     assert bodies(receive()) == [1, 2, 3, 4]
 
