@@ -63,6 +63,7 @@ _RESERVE_BYTES: Final = 128 * 1024
 _INBOX_MAX: Final = 10_000
 _STEP_MAX: Final = 16
 _REPLIES_S: Final = 3600
+_PRESENCE_EVENTS: Final = ("worker.online", "worker.heartbeat", "worker.offline")
 _RECONNECT_S: Final = 15
 """How long another process may need to notice that a node is back: the pause of its circuit breaker, and a call."""
 
@@ -309,9 +310,12 @@ class Channel(virtual.Channel):
                 keys |= {key: json.dumps([routing_key, None, self.inbox(queue)]), self.inbox(queue): None}
         return keys
 
+    def _is_for_replies(self, exchange: str) -> bool:
+        return exchange.endswith(".pidbox") and self.typeof(exchange).type != "fanout"
+
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
         if self.typeof(exchange).type != "fanout":
-            is_reply = exchange.endswith(".pidbox")
+            is_reply = self._is_for_replies(exchange)
             key = _BOUND + _name(exchange, queue, routing_key)
             binding = json.dumps([routing_key, pattern, self.inbox(queue) if is_reply else queue])
             self.session.with_reserve(lambda: self.session.cache.set(key, binding, _REPLIES_S if is_reply else None))
@@ -355,6 +359,13 @@ class Channel(virtual.Channel):
 
     def _restore(self, message: Any) -> None:
         self.connection.settle(message.delivery_tag, "front")
+
+    def basic_publish(self, message: _Message, exchange: str, routing_key: str, **kwargs: Any) -> None:
+        """Send a message. An outage drops heartbeats and replies: a worker would retry them forever, and ignore SIGTERM."""
+        is_presence = routing_key in _PRESENCE_EVENTS and self.typeof(exchange).type == "fanout"
+        is_expendable = is_presence or self._is_for_replies(exchange or "")
+        with self.session.surviving() if is_expendable else contextlib.nullcontext():
+            super().basic_publish(message, exchange, routing_key, **kwargs)
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         message = super().basic_get(queue, no_ack, **kwargs)
