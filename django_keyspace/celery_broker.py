@@ -62,6 +62,8 @@ _RESERVE: Final = "celery:reserve"
 _RESERVE_BYTES: Final = 128 * 1024
 _INBOX_MAX: Final = 10_000
 _STEP_MAX: Final = 16
+_BATCH_S: Final = 0.01
+"""How long a worker lets jobs and acknowledgements accumulate, to move them in fewer calls."""
 _REPLIES_S: Final = 3600
 _PRESENCE_EVENTS: Final = ("worker.online", "worker.heartbeat", "worker.offline")
 _RECONNECT_S: Final = 15
@@ -278,8 +280,9 @@ class _Session:
             self._closing.set()
             self._thread.join()
             with self.surviving():
+                for key in self.cache.list_keys(f"{_HELD}{self.owner}:"):
+                    self.settled.setdefault(key, "front")
                 self.flush()
-                self._give_back(self.cache.list_keys(f"{_HELD}{self.owner}:"), self.owner)
                 self.delete(*self.kept)
 
 
@@ -292,6 +295,7 @@ class Channel(virtual.Channel):
         super().__init__(connection, **kwargs)
         self.session = connection.session
         self.no_ack_queues: set[str] = set()
+        self.has_backlog = False
 
     def inbox(self, queue: str) -> str:
         return _INBOX + _name(self.session.owner, queue)
@@ -405,6 +409,7 @@ class Channel(virtual.Channel):
     def fetch(self, ready: list[str], most: int) -> tuple[str, list[_Message]]:
         """Take messages of the most urgent queue, and return them with its name. Queues of one priority take turns."""
         sources = [(key, queue) for queue in self._active_queues for key in self.lists(queue, ready)]
+        self.has_backlog = bool(sources)
         if not sources or not self.qos.can_consume():
             return "", []
         key, queue = min(sources, key=lambda source: source[0].removeprefix(_READY)[0])
@@ -413,7 +418,9 @@ class Channel(virtual.Channel):
             return queue, self.session.pop(key, 1)
         # worker_disable_prefetch replaces can_consume, which then has to be asked for each message.
         number = 1 if "can_consume" in vars(self.qos) else min(most, self.qos.can_consume_max_estimate() or most)
-        return queue, self.session.with_reserve(lambda: self.session.take(key, number))
+        messages = self.session.with_reserve(lambda: self.session.take(key, number))
+        self.has_backlog = len(messages) == number or len(sources) > 1
+        return queue, messages
 
 
 class Transport(virtual.Transport):
@@ -452,7 +459,7 @@ class Transport(virtual.Transport):
         self.session.close()
 
     def settle(self, key: str, outcome: _Outcome) -> None:
-        """Delete or return a held message. In Celery's event loop, that happens at the end of the iteration."""
+        """Delete or return a held message. In Celery's event loop, that happens before the next poll."""
         if key.startswith(_HELD) and self.session.pid == os.getpid():
             self.session.settled[key] = outcome
             if self._loop is None:
@@ -463,9 +470,9 @@ class Transport(virtual.Transport):
         """Fetch broadcasts and replies, or else jobs: a ``revoke`` must not arrive after its job has started."""
         self._polled_s = steady_s()
         ready = self.session.cache.list_keys(_READY)
-        for queue in self._callbacks:
+        for queue in list(self._callbacks):  # a signal handler may cancel a consumer
             if (inbox := _INBOX + _name(self.session.owner, queue)) in ready:
-                self._arrived.extend((queue, message) for message in self.session.pop(inbox, 100))
+                self._arrived.extendleft((queue, message) for message in reversed(self.session.pop(inbox, 100)))
         for channel in () if self._arrived else self.channels:
             queue, messages = channel.fetch(ready, most)
             self._arrived.extend((queue, message) for message in messages)
@@ -489,23 +496,44 @@ class Transport(virtual.Transport):
                 time.sleep(max(0, min(self.polling_interval, ends_s - steady_s())))
         self._deliver_next()
 
+    def _pause_s(self, worker: Any) -> float:
+        """Return how long the next poll can wait. It cannot if the pool has run out of jobs, and the store may have more."""
+        if (left_s := self.session.failed_s + 0.5 - steady_s()) > 0:
+            return left_s  # a call to a hung node blocks the loop, which serves the pool
+        needs_jobs = len(worker.reserved_requests) <= len(worker.active_requests)
+        if needs_jobs and any(channel.has_backlog and channel.qos.can_consume() for channel in self.channels):
+            return 0
+        return self._polled_s + min(_BATCH_S, self.polling_interval / 2) - steady_s()
+
+    def _deliver_arrived(self, worker: Any) -> None:
+        """Pass messages to the pool. The solo pool runs a job at once, and acknowledges it in the loop's next iteration."""
+        started = worker.all_total_count[0]
+        while self._arrived:
+            worker.maybe_shutdown()
+            self._deliver_next()
+            if worker.all_total_count[0] != started and not worker.reserved_requests:
+                self.session.step = 1  # leaves the waiting jobs to other workers
+                return
+
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        """Poll after each iteration of a worker's loop. A timer wakes the loop while nothing else does."""
+        """Acknowledge and poll when a worker's loop wakes. A timer wakes the loop while nothing else does."""
+        from celery.worker import state  # only workers should pay for this import
+
         self._loop = stack = contextlib.ExitStack()
         reader, writer = map(stack.enter_context, socket.socketpair())
+        alarms: list[Any] = []
 
         def on_tick() -> None:
-            if steady_s() < self.session.failed_s + 0.5:  # a call to a hung node blocks the loop, which serves the pool
-                return
-            with self.session.surviving():
-                self.session.flush()
-                is_due = steady_s() - self._polled_s >= self.polling_interval / 2
-                if is_due or all(channel.qos.can_consume() for channel in self.channels):
+            if (pause_s := self._pause_s(state)) <= 0:
+                with self.session.surviving():
+                    self.session.flush()
                     self._poll(self.session.step)
-            if self._arrived:
-                writer.send(b".")  # there may be more, so the loop must not sleep
-            while self._arrived:
-                self._deliver_next()
+                if self._arrived:
+                    writer.send(b".")  # there may be more, so the loop must not sleep
+                    self._deliver_arrived(state)
+            elif not alarms:
+                alarms.append(loop.call_later(pause_s, alarms.clear))
+                writer.send(b".")  # the loop has already chosen how long to sleep
 
         loop.add_reader(reader, reader.recv, 4096)
         loop.on_tick.add(on_tick)
