@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -33,7 +35,7 @@ def make_app(folder: Path) -> Any:
         broker_url="cache://jobs",
         broker_transport="django_keyspace.celery_broker:Transport",
         broker_transport_options={"lease": LEASE_S},
-        result_backend="django-cache",
+        result_backend="django_keyspace.celery_results:Backend",
         cache_backend="jobs",
         task_acks_late=True,
     )
@@ -55,13 +57,29 @@ def make_app(folder: Path) -> Any:
             raise self.retry(countdown=0.01)
         return self.request.retries + 1
 
+    @app.task(name="stop_in_a_write", shared=False, ignore_result=True)
+    def stop_in_a_write() -> None:
+        """Signal the worker when it next holds the writer lock. Its handler then sleeps, as in a soft shutdown."""
+        from celery.signals import worker_shutting_down
+
+        from django_keyspace.store.concurrency import locking
+
+        def flock(*args: Any) -> None:
+            real(*args)
+            if threading.current_thread().name not in ("keyspace-maintenance", "keyspace-celery-lease"):
+                locking.flock = real
+                os.kill(os.getpid(), signal.SIGTERM)
+                await_condition(lambda: "handler" in (folder / "starts").read_text())
+
+        worker_shutting_down.connect(lambda **kwargs: note("handler", "go"), weak=False)
+        real, locking.flock = locking.flock, flock
+
     return app
 
 
 if __name__ == "__main__":
     settings.configure(
         SECRET_KEY="only for the tests of django-keyspace",
-        INSTALLED_APPS=["django_celery_results"],
         CACHES={"default": (alias := jobs_alias(os.environ["JOBS_LOCATION"])), "jobs": alias},
     )
 

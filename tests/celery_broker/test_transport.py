@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.cache import caches
@@ -85,6 +86,83 @@ def test_prefetch_acknowledgements_and_rejections(connect: Connect) -> None:
     connection.close()
     assert bodies(listen(connect(), no_ack=True)()) == [4, 5, 3, 6]
     assert caches["Jobs"].list_keys() == ["celery:reserve"]
+
+
+def test_a_rejected_message_keeps_its_priority_and_lets_others_pass(connect: Connect) -> None:
+    send(connection := connect(), "bad", "behind", priority=3)
+    send(connection, "mail", queue="mail", priority=3)
+    send(connection, "late", priority=4)
+    receive, seen = listen(connection, "q", "mail", prefetch_count=1), []
+    for _ in range(5):
+        (message,) = receive()
+        seen.append(message.payload)
+        message.reject(requeue=message.payload == "bad" and not message.delivery_info["redelivered"])
+    assert seen == ["bad", "mail", "behind", "bad", "late"]
+
+
+def test_a_dead_workers_messages_keep_their_order_and_take_turns_with_other_queues(connect: Connect) -> None:
+    send(dead := connect(lease=3600), *range(9))
+    send(dead, "mail", queue="mail")
+    listen(dead, prefetch_count=8)()
+    caches["Jobs"].delete(f"celery:lease:{dead.transport.session.owner}")
+    receive = listen(survivor := connect(), "q", "mail")
+    survivor.transport.session._reclaim()
+    assert bodies(receive()) == [0, "mail", *range(1, 9)]
+
+
+def test_a_lease_that_is_renewed_at_the_last_moment_keeps_its_messages(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send(holder := connect(), 1)
+    listen(holder)()
+    receive = listen(other := connect())
+    monkeypatch.setattr(caches["Jobs"], "get_many", lambda keys: {})  # the lease was absent a moment ago
+    other.transport.session._reclaim()
+    assert receive() == []
+
+
+def test_the_message_that_restores_the_reserve_waits_its_turn(connect: Connect) -> None:
+    send(connection := connect(), 1)
+    caches["Jobs"].delete("celery:reserve")
+    send(connection, 2)
+    assert caches["Jobs"].has_key("celery:reserve")
+    assert bodies(listen(connection)()) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("exchange", "kind", "key", "is_dropped"),
+    [
+        ("celeryev", "fanout", "worker.heartbeat", True),
+        ("reply.celery.pidbox", "direct", "caller", True),
+        ("celery.pidbox", "fanout", "", False),
+        ("jobs", "direct", "worker.heartbeat", False),
+    ],
+)
+def test_an_outage_drops_heartbeats_and_replies_but_no_commands_or_jobs(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, exchange: str, kind: str, key: str, is_dropped: bool
+) -> None:
+    monkeypatch.setattr(caches["Jobs"], "list_key_values", Mock(side_effect=NoConnection("The node is gone.")))
+    with contextlib.nullcontext() if is_dropped else pytest.raises(kombu.exceptions.OperationalError):
+        send(connect(), 1, queue=key, exchange=exchange, declare=[kombu.Exchange(exchange, kind)])
+
+
+def test_an_event_loop_polls_at_once_only_for_a_backlog(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    def tick() -> list[Any]:
+        for _ in range(5):
+            next(iter(loop.on_tick))()
+        return bodies(arrived)
+
+    monkeypatch.setattr("django_keyspace.celery_broker.steady_s", clock := Mock(return_value=100))
+    send(connection := connect(), 1, 2, 3, 4)
+    arrived: list[Any] = []
+    connection.Consumer([kombu.Queue("q")], on_message=arrived.append).consume()
+    connection.register_with_event_loop(loop := Mock(on_tick=set()))
+    assert tick() == [1, 2, 3, 4]
+    send(connection, 5)
+    assert tick() == [1, 2, 3, 4]
+    loop.call_later.assert_called_once()
+    clock.return_value += loop.call_later.call_args.args[0]
+    assert tick() == [1, 2, 3, 4, 5]
 
 
 def test_size_get_and_purge(connect: Connect) -> None:

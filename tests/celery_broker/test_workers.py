@@ -21,7 +21,6 @@ from tests.celery_broker.project import LEASE_S, jobs_alias, make_app
 from tests.waiting import WAIT_S, await_condition
 
 celery = pytest.importorskip("celery")
-pytest.importorskip("django_celery_results")
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
@@ -65,7 +64,6 @@ class Site:
 
 @pytest.fixture
 def make_site(settings: Any, store_folder: Path, tmp_path: Path) -> Iterator[Callable[..., Site]]:
-    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django_celery_results"]
     with contextlib.ExitStack() as stack:
 
         def make_site(location: str = str(store_folder)) -> Site:
@@ -136,6 +134,32 @@ def test_jobs_return_only_when_their_worker_is_dead(make_site: Callable[..., Sit
     inspect = site.app.control.inspect(["w2@test"], timeout=WAIT_S)
     await_condition(lambda: [job["request"]["args"] for job in inspect.scheduled()["w2@test"]] == [["tomorrow"]])
     assert Counter(site.starts()) == {"killed": 2, "countdown": 1, "two-leases-later": 1}
+
+
+def test_a_sleeping_signal_handler_does_not_lock_the_folder(make_site: Callable[..., Site]) -> None:
+    site = make_site()
+    site.app.tasks["stop_in_a_write"].delay()
+    site.start_worker("--pool=threads", "--without-mingle")
+    site.await_start("handler")
+    site.note.delay("sent meanwhile")
+
+
+def test_the_solo_pool_acknowledges_each_job_and_starts_none_after_sigterm(make_site: Callable[..., Site]) -> None:
+    site = make_site()
+    for _ in range(7):  # after these, the worker takes several jobs at once
+        site.note.apply_async(["tomorrow"], countdown=86_400)
+    for word, until in [("done", ""), ("running", "go"), ("next", ""), ("last", "")]:
+        site.note.delay(word, until)
+    worker = site.start_worker("--pool=solo", "--without-mingle")
+    site.await_start("running")
+    assert len(caches["jobs"].list_keys("celery:held:")) == 7 + 3
+    worker.terminate()
+    (site.folder / "go").touch()
+    assert worker.wait(WAIT_S) == 0
+    assert site.starts() == ["done", "running"]
+    with site.app.connection() as connection:
+        left = iter(lambda: connection.default_channel.basic_get("celery"), None)
+        assert [message.payload[0][0] for message in left] == ["tomorrow"] * 7 + ["next", "last"]
 
 
 @pytest.mark.node
