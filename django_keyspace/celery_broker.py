@@ -62,7 +62,7 @@ _RESERVE: Final = "celery:reserve"
 _RESERVE_BYTES: Final = 128 * 1024
 _INBOX_MAX: Final = 10_000
 _STEP_MAX: Final = 16
-_BATCH_S: Final = 0.01
+_BATCH_S: Final = 0.025
 """How long a worker lets jobs and acknowledgements accumulate, to move them in fewer calls."""
 _REPLIES_S: Final = 3600
 _PRESENCE_EVENTS: Final = ("worker.online", "worker.heartbeat", "worker.offline")
@@ -449,7 +449,7 @@ class Transport(virtual.Transport):
         self.session.cache.list_keys(_READY, count=1)  # Celery waits for a store that is down
         self._arrived: deque[tuple[str, _Message]] = deque()
         self._loop: contextlib.ExitStack | None = None
-        self._polled_s = 0.0
+        self._polled_s, self._fetched = 0.0, 0
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -468,13 +468,14 @@ class Transport(virtual.Transport):
 
     def _poll(self, most: int) -> None:
         """Fetch broadcasts and replies, or else jobs: a ``revoke`` must not arrive after its job has started."""
-        self._polled_s = steady_s()
+        self._polled_s, self._fetched = steady_s(), 0
         ready = self.session.cache.list_keys(_READY)
         for queue in list(self._callbacks):  # a signal handler may cancel a consumer
             if (inbox := _INBOX + _name(self.session.owner, queue)) in ready:
                 self._arrived.extendleft((queue, message) for message in reversed(self.session.pop(inbox, 100)))
         for channel in () if self._arrived else self.channels:
             queue, messages = channel.fetch(ready, most)
+            self._fetched += len(messages)
             self._arrived.extend((queue, message) for message in messages)
 
     def _deliver_next(self) -> None:
@@ -500,6 +501,8 @@ class Transport(virtual.Transport):
         """Return how long the next poll can wait. It cannot if the pool has run out of jobs, and the store may have more."""
         if (left_s := self.session.failed_s + 0.5 - steady_s()) > 0:
             return left_s  # a call to a hung node blocks the loop, which serves the pool
+        if self._fetched == 1 and not worker.reserved_requests:
+            return 0  # a single job has finished, and may have sent the next one of a chain
         needs_jobs = len(worker.reserved_requests) <= len(worker.active_requests)
         if needs_jobs and any(channel.has_backlog and channel.qos.can_consume() for channel in self.channels):
             return 0

@@ -64,12 +64,17 @@ def make_app(folder: Path) -> Any:
 
         from django_keyspace.store.concurrency import locking
 
+        def is_handled() -> bool:
+            if "handler" in (folder / "starts").read_text():
+                return True
+            os.kill(os.getpid(), signal.SIGTERM)  # repeated, since a thread that is about to wait does not notice it
+            return False
+
         def flock(*args: Any) -> None:
             real(*args)
             if threading.current_thread().name not in ("keyspace-maintenance", "keyspace-celery-lease"):
                 locking.flock = real
-                os.kill(os.getpid(), signal.SIGTERM)
-                await_condition(lambda: "handler" in (folder / "starts").read_text())
+                await_condition(is_handled)
 
         worker_shutting_down.connect(lambda **kwargs: note("handler", "go"), weak=False)
         real, locking.flock = locking.flock, flock

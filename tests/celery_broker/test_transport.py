@@ -146,7 +146,9 @@ def test_an_outage_drops_heartbeats_and_replies_but_no_commands_or_jobs(
         send(connect(), 1, queue=key, exchange=exchange, declare=[kombu.Exchange(exchange, kind)])
 
 
-def test_an_event_loop_polls_at_once_only_for_a_backlog(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_event_loop_batches_its_polls_and_delivers_nothing_after_sigterm(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def tick() -> list[Any]:
         for _ in range(5):
             next(iter(loop.on_tick))()
@@ -163,6 +165,13 @@ def test_an_event_loop_polls_at_once_only_for_a_backlog(connect: Connect, monkey
     loop.call_later.assert_called_once()
     clock.return_value += loop.call_later.call_args.args[0]
     assert tick() == [1, 2, 3, 4, 5]
+
+    send(connection, 6)
+    clock.return_value += 1
+    monkeypatch.setattr("celery.worker.state.should_stop", 0)  # what SIGTERM does
+    with pytest.raises(SystemExit):
+        tick()
+    assert 6 not in bodies(arrived)
 
 
 def test_size_get_and_purge(connect: Connect) -> None:
