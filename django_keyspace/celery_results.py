@@ -46,6 +46,11 @@ class Backend(KeyValueStoreBackend):
     def _store(self) -> KeyspaceCache:
         return keyspace_cache(self._alias)
 
+    @property
+    def client(self) -> Backend:
+        """Celery 5.3 ends a chord with ``client.delete``."""
+        return self
+
     def as_uri(self, include_password: bool = False) -> str:
         return f"cache://{self._alias}"
 
@@ -68,6 +73,13 @@ class Backend(KeyValueStoreBackend):
     def delete(self, key: str) -> None:
         guarded(self._alias, lambda: self._store.delete(key))
 
+    def wait_for(self, *args: Any, **kwargs: Any) -> Any:
+        """Wait for a result. As with Redis, a chord raises the exception of its failed task, however soon that fails."""
+        meta = super().wait_for(*args, **kwargs)
+        if meta["status"] == "FAILURE" and (check_parents := kwargs.get("on_interval")):
+            check_parents()
+        return meta
+
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record how many tasks a chord waits for. Celery calls this before it sends the last one."""
         guarded(self._alias, lambda: self._record(group_id, _SIZE, chord_size))
@@ -84,13 +96,14 @@ class Backend(KeyValueStoreBackend):
         return 1
 
     def _record(self, group_id: str, field: str, value: int) -> bool:
-        """Set a field of a chord's hash, and return whether all its tasks have finished."""
-        key = self.get_key_for_chord(group_id)
+        """Set a field of a chord's hash, and return whether its callback is due."""
+        key, group = self.get_key_for_chord(group_id), self.get_key_for_group(group_id)
         results = [] if field == _SIZE else [self.get_key_for_task(field)]
         expires = getattr(self, "_chord_result_expires", self.expires)  # older releases lack result_chord_expires
         with self._store.atomic() as block:
             block.hset(key, field, value)
-            for needed in (key, self.get_key_for_group(group_id), *results):
+            for needed in (key, group, *results):
                 block.touch(needed, expires or None)
             size, fields = block.hget(key, _SIZE), block.hlen(key)
-        return bool(size.result == fields.result - 1)
+            is_open = block.has_key(group)  # Celery deletes the group once it has sent the callback
+        return bool(is_open.result and size.result == fields.result - 1)

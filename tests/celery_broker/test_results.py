@@ -69,7 +69,10 @@ def test_an_unfinished_chord_can_outlive_other_results(app: Any) -> None:
 def test_a_failed_task_fails_its_chord(app: Any) -> None:
     result = start_chord(app, 1)
     (job,) = take_jobs(app)
-    app.backend.mark_as_failure(job.id, KeyError("missing"), request=job)
+    with pytest.raises(KeyError, match="missing"):
+        result.get(
+            interval=0, on_interval=lambda *_: app.backend.mark_as_failure(job.id, KeyError("missing"), request=job)
+        )
     assert (result.state, take_jobs(app)) == ("FAILURE", [])
     assert caches["jobs"].list_keys("chord-unlock-") == []
 
