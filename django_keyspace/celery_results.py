@@ -1,7 +1,7 @@
 """Celery's results in a folder, on a node or on a cluster. See docs/howto/celery.md.
 
-Results and groups have Celery's usual keys and encoding. ``chord-unlock-GROUP`` is a hash with the chord's size and a field for
-each finished task. A plain counter would count a redelivered task twice, and end the chord too early.
+Results and groups have Celery's usual keys and encoding. In format 1 of chords, ``chord-unlock-GROUP`` is a hash with the chord's
+size and a field for each finished task. A plain counter would count a redelivered task twice, and end the chord too early.
 """
 
 from __future__ import annotations
