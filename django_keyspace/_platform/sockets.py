@@ -16,6 +16,15 @@ _KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 1
 """TCP keepalive settings (seconds and attempts) for idle connections. The probes keep firewall entries alive."""
 
 
+def has_peer_closed(descriptor: int) -> bool:
+    """Return whether the peer has closed its side of a socket, without reading from it. Only Linux tells."""
+    if sys.platform == "linux" and descriptor >= 0:
+        poller = select.poll()
+        poller.register(descriptor, select.POLLRDHUP)
+        return bool(poller.poll(0))
+    return False
+
+
 def enable_keepalive(connected: socket.socket) -> None:
     """Let the system probe an idle TCP connection, with the options that it has."""
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

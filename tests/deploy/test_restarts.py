@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from typing import Any
+from urllib.parse import urlparse
 
 import pytest
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import NoConnection, NoLeader
-from django_keyspace.testing import running_node
+from django_keyspace.testing import running_cluster, running_node
 from tests.deploy.run import restart_under_traffic
 
 pytestmark = [pytest.mark.slow, pytest.mark.node]
@@ -35,7 +37,7 @@ def test_which_calls_wait() -> None:
         client = cache.client.get_client()
         waiting = [threads.submit(cache.get, "k"), threads.submit(client.exists, ":1:k")]
         try:
-            for health_check in (cache.status, client.ping):
+            for health_check in (cache.status, client.ping, client.info, client.info):
                 with pytest.raises(NoConnection):
                     health_check()
             assert KeyspaceCache(node.location, {"OPTIONS": PATIENT | {"on_error": "miss"}}).get("k") is None
@@ -44,6 +46,19 @@ def test_which_calls_wait() -> None:
         finally:
             node.start()
         assert [future.result() for future in waiting] == [1, 1]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a hang-up behind unread input")
+def test_a_pipeline_whose_client_has_given_up_is_not_applied() -> None:
+    with running_cluster(3, redis="127.0.0.1:0") as cluster:
+        leader, (ours, other) = cluster.leader(), cluster.followers()
+        other.kill()
+        leader.kill()
+        with socket.create_connection(("127.0.0.1", urlparse(ours.facts["redis"]).port), timeout=60) as client:
+            client.sendall(b"GET k\r\nINCR k\r\nEXPIRE k 60\r\n")
+            client.shutdown(socket.SHUT_WR)
+            with client.makefile("rb") as replies:
+                assert [reply.split()[0] for reply in replies] == [b"-CLUSTERDOWN"], "the writes were never started"
 
 
 def test_calls_wait_for_a_name_that_does_not_resolve(monkeypatch: pytest.MonkeyPatch) -> None:

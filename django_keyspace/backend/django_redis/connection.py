@@ -90,9 +90,8 @@ class InProcessConnection(redis.Connection):
                 try:
                     status = self._execute(("status",))
                 except NoConnection:
-                    self._execute(
-                        ("exists", self._cache._database, UNCOUNTED_KEY)
-                    )  # unlike "status", this waits for a restart
+                    # Unlike "status", this waits for a restart.
+                    self._execute(("exists", self._cache._database, UNCOUNTED_KEY))
                     status = self._execute(("status",))
                 databases = len(status["records_by_database"])
             limits = Limits(databases=databases, value_bytes_max=state.codec.limit_bytes)
@@ -143,7 +142,7 @@ class InProcessConnection(redis.Connection):
     def send_packed_command(self, command: list[Request], check_health: bool = True) -> None:
         """Run requests in order, and keep their replies."""
         try:
-            if any(request[0].lower() == b"ping" for request in command):  # health checks rely on it
+            if any(request[0].lower() in (b"ping", b"info") for request in command):  # health checks rely on these
                 self._execute(("status",))
             session = self._connected()
             for group in _groups(session, command):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Any, Final, cast
 
+from django_keyspace._platform.sockets import has_peer_closed
 from django_keyspace.exceptions import KeyspaceError, NoConnection
 from django_keyspace.node.config import format_address
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS, Service, is_full, too_many_connections
@@ -147,7 +148,11 @@ class BaseConnection(asyncio.Protocol):
 
     def has_hung_up(self) -> bool:
         """Return True if the client has closed its side of the connection."""
-        return self._has_eof or self._transport is None
+        if self._has_eof or self._transport is None:
+            return True
+        # While requests wait in the backlog, reading is paused, and the event loop does not notice.
+        connected = self._transport.get_extra_info("socket")
+        return connected is None or has_peer_closed(connected.fileno())
 
     def _admit(self) -> bool:
         """Count the client against the connection limit. If the node is full, disconnect it and return False."""

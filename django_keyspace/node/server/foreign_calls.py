@@ -233,10 +233,13 @@ class StepRunner:
             self._loop.call_later(_RETRY_S, self._send_held)
             return
         held, self._held = self._held, []
+        refusal = NoLeader("The leader has changed. Nothing was done.")
+        # A client that has timed out may send its commands again on another connection.
+        if has_hung_up := self._client.has_hung_up():
+            self._client.leave(refusal)
         for job in sorted(held, key=lambda job: job.number):
-            # A client that has timed out may send its command again on another connection.
-            if job.number < self._last_run or self._client.has_hung_up():
-                self._complete(job, NoLeader("The leader has changed. Nothing was done."))
+            if job.number < self._last_run or has_hung_up:
+                self._complete(job, refusal)
             elif self._held:
                 self._hold(job)
             else:
