@@ -6,6 +6,7 @@ Its keys and values are those of Django's engine ``cache``, so a site can switch
 from __future__ import annotations
 
 from contextlib import suppress
+from inspect import unwrap
 from typing import Any, Final
 
 from django.conf import settings
@@ -22,6 +23,7 @@ from django_keyspace.operations import Call
 __all__ = ["SessionStore"]
 
 _INVALID_COOKIE: Final = (InvalidKey, InvalidCacheKey, CacheKeyWarning)
+_OWN_SETS: Final = (KeyspaceCache.set, DjangoRedisCache.set)
 
 
 class SessionStore(cache_sessions.SessionStore):
@@ -32,12 +34,16 @@ class SessionStore(cache_sessions.SessionStore):
 
     def load(self) -> dict[str, Any]:
         """Return the session's data. Raises the cache's error in an outage, where Django would end the session."""
+        if not isinstance(self._cache, KeyspaceCache):  # its errors may also mean a session that cannot be unpickled
+            return super().load()
         with suppress(*_INVALID_COOKIE):
             return self._loaded(self._cache.get(self.cache_key))
         return self._loaded(None)
 
     async def aload(self) -> dict[str, Any]:
         """Async version of :meth:`load`."""
+        if not isinstance(self._cache, KeyspaceCache):
+            return await super().aload()
         with suppress(*_INVALID_COOKIE):
             return self._loaded(await self._cache.aget(await self.acache_key()))
         return self._loaded(None)
@@ -51,27 +57,37 @@ class SessionStore(cache_sessions.SessionStore):
     def save(self, must_create: bool = False) -> None:
         """Store the session atomically. Raises ``UpdateError`` if it has ended, as after a logout in another tab."""
         if must_create or not self._can_update():
-            super().save(must_create)
-        elif not self._cache._send_operation(*self._update(dict(self.items()), self.get_expiry_age())):
+            return super().save(must_create)
+        data, age_s = dict(self.items()), self.get_expiry_age()
+        if self.session_key is None:  # loading has found no session
+            raise UpdateError
+        if type(self._cache).set in _OWN_SETS:
+            is_stored = self._cache._send_operation(*self._update(data, age_s))
+        else:
+            is_stored = self._cache.set(self.cache_key, data, age_s, xx=True)
+        if is_stored is False:
             raise UpdateError
 
     async def asave(self, must_create: bool = False) -> None:
         """Async version of :meth:`save`."""
         if must_create or not self._can_update():
-            await super().asave(must_create)
-        elif not await self._cache._asend_operation(
-            *self._update(dict(await self.aitems()), await self.aget_expiry_age())
-        ):
+            return await super().asave(must_create)
+        data, age_s = dict(await self.aitems()), await self.aget_expiry_age()
+        if self.session_key is None:
+            raise UpdateError
+        if type(self._cache).set in _OWN_SETS:
+            is_stored = await self._cache._asend_operation(*self._update(data, age_s))
+        else:
+            is_stored = await self._cache.aset(self.cache_key, data, age_s, xx=True)
+        if is_stored is False:
             raise UpdateError
 
     def _can_update(self) -> bool:
-        """Return False for a new session, for another backend, and for a subclass whose own ``set`` must be called."""
-        return self.session_key is not None and type(self._cache).set in (KeyspaceCache.set, DjangoRedisCache.set)
+        """Return False for a new session, and if ``set`` may not know ``xx``. A decorator, as for tracing, passes that on."""
+        return self.session_key is not None and unwrap(type(self._cache).set, stop=_OWN_SETS.__contains__) in _OWN_SETS
 
     def _update(self, data: dict[str, Any], age_s: int) -> Call:
         """Return the conditional write. ``set(xx=True)`` would first check that the record is readable, as loading has."""
-        if self.session_key is None:  # loading has found no session
-            raise UpdateError
         cache: KeyspaceCache = self._cache
         key = cache._key(self.cache_key, None)
         return "set", cache._database, key, cache._encode(data), cache._expire(age_s), "present"

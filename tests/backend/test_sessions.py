@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,15 @@ Do = Callable[[Any, str], Any]
 class WrappingCache(KeyspaceCache):
     def set(self, key: Any, value: Any, timeout: Any = None, version: Any = None) -> None:
         super().set(key, value | {"wrapped": True}, timeout, version)
+
+
+class TracedCache(KeyspaceCache):
+    before_set = mock.Mock()
+
+    @functools.wraps(KeyspaceCache.set)
+    def set(self, *arguments: Any, **options: Any) -> bool:
+        self.before_set()
+        return super().set(*arguments, **options)
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -68,6 +78,22 @@ def test_a_save_does_not_undo_a_logout(settings: Any, location: str, do: Do) -> 
         with pytest.raises(UpdateError):
             do(session, "save")
     assert caches["default"].keys("*") == []
+
+
+def test_a_save_through_a_decorated_set_does_not_undo_a_logout(settings: Any, store_folder: Path, do: Do) -> None:
+    session = log_in(settings, store_folder, f"{__name__}.TracedCache")
+    session["cart"] = "tea"
+    do(session, "save")
+    assert session.load()["cart"] == "tea"
+    with mock.patch.object(TracedCache, "before_set", session.delete), pytest.raises(UpdateError):
+        do(session, "save")
+    assert caches["default"].keys("*") == []
+
+
+def test_an_unreadable_session_in_another_backend_is_no_session(settings: Any, do: Do) -> None:
+    session = log_in(settings, "sessions", "django.core.cache.backends.locmem.LocMemCache")
+    with mock.patch.object(caches["default"], "get", side_effect=ImportError):
+        assert do(session, "load") == {}
 
 
 @pytest.mark.node
