@@ -200,7 +200,10 @@ class _Session:
             self._forget(done)
         self._give_back([key for key, outcome in settled.items() if outcome == "front"], self.owner)
         for key in [key for key, outcome in settled.items() if outcome == "back"]:
-            self.with_reserve(functools.partial(self._requeue, key))
+            try:
+                self.with_reserve(functools.partial(self._requeue, key))
+            except NoSpace:  # a move needs less room than a rewrite
+                self._give_back([key], self.owner)
             self._forget([key])
 
     def _requeue(self, key: str) -> None:

@@ -7,6 +7,7 @@ size and a field for each finished task. A plain counter would count a redeliver
 from __future__ import annotations
 
 import copy
+from contextvars import ContextVar
 from typing import Any, Final
 
 from django_keyspace.backend import KeyspaceCache
@@ -23,6 +24,7 @@ __all__ = ["Backend"]
 
 _SIZE: Final = ""
 """The field with a chord's size. No task has an empty id."""
+_ending_group: Final[ContextVar[str | None]] = ContextVar("django_keyspace_ending_group", default=None)
 
 
 class Backend(KeyValueStoreBackend):
@@ -89,7 +91,16 @@ class Backend(KeyValueStoreBackend):
         if request.group and request.id and guarded(self._alias, lambda: self._record(request.group, request.id, 1)):
             last = copy.copy(request)
             last.chord = {**request.chord, "chord_size": 1}
-            super().on_chord_part_return(last, state, result, **kwargs)
+            token = _ending_group.set(request.group)
+            try:
+                super().on_chord_part_return(last, state, result, **kwargs)
+            finally:
+                _ending_group.reset(token)
+
+    def delete_group(self, group_id: str) -> None:
+        """Delete a saved group. As with Redis, the end of a chord does not, since a progress bar may still read it."""
+        if group_id != _ending_group.get():
+            super().delete_group(group_id)
 
     def incr(self, key: str) -> int:
         """Return the count for the base class, which sees only the last task of a chord."""
@@ -105,5 +116,4 @@ class Backend(KeyValueStoreBackend):
             for needed in (key, group, *results):
                 block.touch(needed, expires or None)
             size, fields = block.hget(key, _SIZE), block.hlen(key)
-            is_open = block.has_key(group)  # Celery deletes the group once it has sent the callback
-        return bool(is_open.result and size.result == fields.result - 1)
+        return bool(size.result == fields.result - 1)  # Celery deletes the hash once it has sent the callback

@@ -55,6 +55,15 @@ def test_a_chord_counts_a_redelivered_task_once(app: Any) -> None:
         assert result.state == "PENDING"
 
 
+def test_a_saved_group_outlasts_its_chord(app: Any) -> None:
+    group = start_chord(app, 2).parent.save()
+    for job in take_jobs(app):
+        app.backend.mark_as_done(job.id, 1, job)
+    assert len(take_jobs(app)) == 1 and app.GroupResult.restore(group.id).completed_count() == 2
+    group.delete()
+    assert app.GroupResult.restore(group.id) is None
+
+
 def test_an_unfinished_chord_can_outlive_other_results(app: Any) -> None:
     app.conf.update(result_expires=600, result_chord_expires=86_400)
     if not hasattr(app.backend, "chord_expires"):

@@ -229,6 +229,18 @@ def test_a_full_store_refuses_jobs_and_can_be_drained(connect: Connect) -> None:
     send(sender, "room again")
 
 
+def test_a_large_job_can_be_rejected_in_a_full_store(connect: Connect) -> None:
+    sender = connect()
+    send(sender, "x" * 150_000)
+    with pytest.raises(NoSpace):
+        while True:
+            send(sender, "x" * 3000)
+    receive = listen(connect(), prefetch_count=1)
+    (large,) = receive()
+    large.requeue()
+    assert [message.payload for message in receive()] == [large.payload]
+
+
 @pytest.mark.parametrize(("step", "error"), [("take", UnknownOutcome), ("acknowledge", NoConnection)])
 def test_a_failed_call_loses_and_repeats_nothing(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, step: str, error: type[Exception]
