@@ -128,8 +128,8 @@ def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_
 class LostPages:
     """Finds orphaned pages, checking a batch of the store's collections at a time."""
 
-    _OWNERS_PER_SCAN: Final = 250
-    _FOUND_MAX: Final = 50
+    _OWNERS_PER_SCAN: Final = 16
+    """Few, since every process scans each second, and no page is reused meanwhile."""
 
     def __init__(self) -> None:
         self._start = OWNERS
@@ -142,7 +142,7 @@ class LostPages:
         for seen, (row, key) in enumerate(rows):
             if not row.startswith(OWNERS):
                 break
-            if seen == self._OWNERS_PER_SCAN or len(lost) == self._FOUND_MAX:
+            if seen == self._OWNERS_PER_SCAN:
                 self._start = row
                 break
             (database,), collection_id = _DATABASE.unpack_from(row, len(OWNERS)), row[-ID_BYTES:]
