@@ -24,6 +24,16 @@ SLICE_KEYS: Final = 1000
 """Deleting this many keys takes a few milliseconds, during which other writers wait."""
 
 
+def shorter_slice(keys: int, error: NoSpace) -> int:
+    """Return how many keys to delete at a time after a full disk has refused this many. Raises the error after one key.
+
+    Each key may change several pages, and a full disk has only its reserve for those.
+    """
+    if keys == 1:
+        raise error
+    return max(keys // 40, 1)
+
+
 class RangeScan:
     """The pages of an ordered listing.
 
@@ -137,10 +147,15 @@ def delete_range(
         except NoSpace:  # on a full disk, each slice can use the pages that the previous ones freed
             if atomic:
                 raise
-    scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
+    scan, most = RangeScan(database, prefix, page_rows=SLICE_KEYS), SLICE_KEYS
     with PartialWrite("Keys deleted") as progress:
         for call in scan:
             page = (yield safe_read(call))[0]  # a stale listing would spare the newest keys
-            if keys := list(filter(matches, scan.take(page))):
-                progress.done += yield from ops.delete_many(database, keys)
+            keys = list(filter(matches, scan.take(page)))
+            while part := keys[:most]:
+                try:
+                    progress.done += yield from ops.delete_many(database, part)
+                    del keys[:most]
+                except NoSpace as error:
+                    most = shorter_slice(most, error)
     return progress.done

@@ -135,17 +135,11 @@ def test_large_values_leave_room_for_others_and_for_a_clear(make: Any) -> None:
     cache = make()
     for number in range(25_000):
         cache.set(f"small{number}", os.urandom(1_000))
-    refused = 0
     for number in range(12):
-        try:
-            cache.set(f"large{number}", os.urandom(2_000_000))
-        except NoSpace as error:
-            refused += 1
-            assert "store less" in str(error)
-    assert refused > 6, "they need pages that lie side by side"
+        assert cache.set(f"large{number}", os.urandom(2_000_000))
     for number in range(20):
         assert cache.set(f"page{number}", os.urandom(20_000))
-    assert cache.clear() > 1_000
+    assert cache.clear() > 20
     assert cache.set("large", os.urandom(2_000_000))
 
 
@@ -165,3 +159,17 @@ def test_eviction_shrinks_its_commits_to_fit_the_disk(store_folder: Path, monkey
         patched.setattr(Store, "_commit", commit_small)
         assert all(cache.set(f"n{number}", os.urandom(300)) for number in range(1_000))
     assert refused and cache.get("n999") is not None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call", [("delete_pattern", "*page*"), ("prune", "page"), ("clear",)], ids=lambda call: call[0]
+)
+def test_values_in_pieces_are_deleted_on_a_full_disk(make: Any, disk: Path, call: tuple[str, ...]) -> None:
+    cache = make(durability="none")
+    make(durability="none", evictable=False).set("order", 1)
+    for _ in range(1_600):  # deleting 1,000 of them changes more pages than the reserve has
+        cache.set(f"page{random.random()}", os.urandom(9_900))
+    fill(disk)
+    getattr(cache, call[0])(*call[1:])
+    assert cache.keys("*") == ["order"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace
+from django_keyspace.operations.range_scans import shorter_slice
 from django_keyspace.store.record import Flag, flags_and_bucket
 from django_keyspace.store.retention import expiry_by_name
 
@@ -74,11 +75,15 @@ def delete_evictable(
     ):
         return None
     store.read_ahead(database)
-    deleted, key = 0, b""
+    deleted, key, most = 0, b"", SLICE_RECORDS
     while True:
         found, next_key = _evictable_from(store, database, key, 1, _SCAN_RECORDS)
         if found:
-            number, next_key = _delete_slice(store, orderer, database, found[0], wait_s)
+            try:
+                number, next_key = _delete_slice(store, orderer, database, found[0], wait_s, most)
+            except NoSpace as error:
+                most = shorter_slice(most, error)
+                continue
             deleted += number
         if next_key is None:
             return deleted
@@ -112,13 +117,15 @@ def _needs_slices(txn: Any, environment: Environment, database: int) -> bool:
     return records > SLICE_RECORDS and environment.kept_records(txn, database) > 0
 
 
-def _delete_slice(store: Store, orderer: Orderer, database: int, key: bytes, wait_s: float) -> tuple[int, bytes | None]:
+def _delete_slice(
+    store: Store, orderer: Orderer, database: int, key: bytes, wait_s: float, most: int
+) -> tuple[int, bytes | None]:
     """Delete the evictable records of the next slice.
 
     Return their number, and the key to continue at or None at the end.
     """
     with orderer.exclusive(wait_s) as write_many:
-        found, next_key = _evictable_from(store, database, key, SLICE_RECORDS, SLICE_RECORDS)
+        found, next_key = _evictable_from(store, database, key, most, SLICE_RECORDS)
         if orderer is store and ((lock := store.handle.lock) is None or lock.overtaken):
             return 0, key  # a signal handler has written, so read the slice again
         if found:
