@@ -1015,10 +1015,13 @@ class Store:
         with self._inside("sync") as environment:
             if environment is None:
                 return
-            if self.folder.refresh().clean is None:
+            state = self.folder.refresh()
+            if state.clean is None:
                 environment.checkpoints.take()
-            else:
-                environment.sync()
+                return
+            environment.sync()
+            if state.keeps_records and not state.clean:  # or a power cut could revive the withdrawn checkpoint
+                self.folder.sync_state()
 
     def _sync_ahead(self) -> None:
         """Sync a cache's backlog of writes without the writer lock, so that little is left for a sync under the lock."""

@@ -453,14 +453,18 @@ class Folder:
         """Record durably that the store's revisions must continue from at least this one."""
         self._change(revision_floor=max(revision, self.refresh().revision_floor))
 
+    def sync_state(self) -> None:
+        """Make the state file durable, since its writer may have been killed or frozen before that. Needs no lock."""
+        try:
+            sync_folder(self.path)
+        except OSError as error:
+            reraise_interrupt(error)
+            raise StorageError(f"{self.path} cannot be synced: {error.strerror}. {advice(error.errno)}") from error
+
     def _change(self, **fields: int | str | None) -> None:
         state = self.refresh()
         if all(getattr(state, name) == value for name, value in fields.items()):
-            try:
-                return sync_folder(self.path)  # the process that wrote this may have been killed before its sync
-            except OSError as error:
-                reraise_interrupt(error)
-                raise StorageError(f"{self.path} cannot be synced: {error.strerror}. {advice(error.errno)}") from error
+            return self.sync_state()
         state = copy.copy(state)
         for name, value in fields.items():
             setattr(state, name, value)

@@ -311,3 +311,13 @@ def test_the_first_kept_record_waits_for_a_sync_that_an_interrupt_has_cut_short(
     cut_power(store)
     assert got(store, b"kept") is None
     store.shutdown()
+
+
+def test_a_sync_makes_the_withdrawal_of_the_checkpoint_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, synced = make(tmp_path), []
+    put(store, b"k", kept=True)
+    store.folder.mark_dirty()  # as by a process that is frozen before it syncs the folder
+    monkeypatch.setattr("django_keyspace.store.files.folder.sync_folder", synced.append)
+    store.sync()
+    assert synced == [str(tmp_path)]
+    store.shutdown()
