@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace
 from django_keyspace.operations.range_scans import shorter_slice
+from django_keyspace.store.pieces import size_of
 from django_keyspace.store.record import Flag, flags_and_bucket
 from django_keyspace.store.retention import expiry_by_name
 
@@ -98,7 +99,8 @@ def remove_expiries(store: Store, orderer: Orderer, database: int) -> int:
         keys, size_bytes = [], 0
         for key, _, _ in expiry_by_name.entries(txn, environment, database, start):
             keys.append(key)
-            size_bytes += len(txn.get(key, b"", environment.databases[database]))
+            if record := txn.get(key, None, environment.databases[database]):
+                size_bytes += size_of(record)
             if len(keys) == SLICE_RECORDS or size_bytes >= _SLICE_BYTES:
                 break
         return keys
