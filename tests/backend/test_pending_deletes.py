@@ -83,6 +83,7 @@ def test_pending_deletes_run_before_the_next_read(node: RunningNode, consistency
     node.start()
     while cache.get("other") is None:
         assert cache.get_many(DELETES) == {}
+    assert cache.get_many(DELETES) == {}  # a session read of another key need not have sent them
     assert reader.get_many([*DELETES, "other"]) == {"other": "old"}
     node.stop()
     cache.clear()
