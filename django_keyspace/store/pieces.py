@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.write_transaction import WriteContext
 
-# All members of a cluster must cut alike, so changing either size needs a new entry version. They are not Final, which the
-# compiler would inline: tests lower them.
+# Both sizes are part of the format, and of the entry version. They are not Final, which the compiler would inline: tests
+# lower them.
 WHOLE_BYTES_MAX = 2 * 4096 - 24 - HEADER_BYTES
 """The largest payload that stays whole. It takes two pages, and an aged file has enough such pairs."""
 PIECE_BYTES = 4096 - 24
@@ -96,22 +96,17 @@ def size_of(record: bytes) -> int:
 def fingerprint_of(stub: bytes) -> bytes:
     """Return the first ``FINGERPRINT_BYTES`` of the record that a stub stands for."""
     own_flags, revision, deadline_ms, bucket, _, _, value_type, flags, checksum, start = _STUB.unpack(stub)
-    return pack_header(value_type, flags | own_flags & _OVERLAID, checksum, revision, deadline_ms, bucket) + bytes(
-        start
-    )
+    header = pack_header(value_type, flags | own_flags & _OVERLAID, checksum, revision, deadline_ms, bucket)
+    return header + bytes(start)
 
 
 def whole(txn: Any, store: Environment, database: int, record: bytes) -> bytes:
     """Return the record that a stub stands for. Any other record is returned as it is, and so is a stub that lacks pieces."""
     if not is_stub(record):
         return record
-    own_flags, revision, deadline_ms, bucket, pieces_id, size_bytes, value_type, flags, checksum, _ = _STUB.unpack(
-        record
-    )
-    header = pack_header(value_type, flags | own_flags & _OVERLAID, checksum, revision, deadline_ms, bucket)
-    return (
-        read_rows(txn, store.pages, pages.PAGES + pages.address_of(database, pieces_id), size_bytes, header) or record
-    )
+    prefix = pages.PAGES + pages.address_of(database, pages.id_of(record))
+    header = fingerprint_of(record)[:HEADER_BYTES]
+    return read_rows(txn, store.pages, prefix, _SIZE.unpack_from(record)[0], header) or record
 
 
 def cached_whole(txn: Any, store: Environment, database: int, key: bytes, stub: bytes) -> bytes:
@@ -163,14 +158,13 @@ def write_rows(cursor: Any, prefix: bytes, data: bytes) -> None:
 
 def read_rows(txn: Any, table: Any, prefix: bytes, size_bytes: int, header: bytes = b"") -> bytes | None:
     """Return a header followed by the data of :func:`write_rows`, or None if the rows do not add up to its size."""
-    cursor = txn.cursor(table)
-    if not (
-        cursor.set_range(prefix + _pack_number(0)) and cursor.key().startswith(prefix) and (first := cursor.value())
-    ):
+    cursor, rows = txn.cursor(table), max(-(-size_bytes // PIECE_BYTES), 1)
+    last = prefix + _pack_number(rows - 1)
+    if not (cursor.set_range(last) and cursor.key() == last):  # a wrong size must not make this read the whole table
         return None
-    rows = -(-size_bytes // len(first))
+    cursor.set_range(prefix + _pack_number(0))
     data = b"".join([header, *islice(cursor.iternext(False, True), rows)])
-    return data if len(data) == len(header) + size_bytes and cursor.key() == prefix + _pack_number(rows - 1) else None
+    return data if len(data) == len(header) + size_bytes and cursor.key() == last else None
 
 
 def delete_rows(txn: Any, table: Any, prefix: bytes) -> None:

@@ -83,6 +83,15 @@ def test_a_damaged_piece_makes_a_miss(store_folder: Path, row: int, is_lost: boo
     assert cache.add("k", 1) and cache.delete("other") and not page_rows(store)
 
 
+@pytest.mark.parametrize("size_bytes", [0, len(PAGE) - 1, 2**64 - 1])
+def test_a_stub_with_a_wrong_size_is_not_resolved(store: Store, size_bytes: int) -> None:
+    put(store, b"k", PAGE)
+    stub = store.read("get", 0, b"k", b"", False)
+    payload = stub[HEADER_BYTES:].replace(len(PAGE).to_bytes(8, "little"), size_bytes.to_bytes(8, "little"))
+    store.write("set", 0, b"forged", (stub[0], stub[1], payload), None, "always")
+    assert store.write("remove", 0, b"forged")[HEADER_BYTES:] == payload and got(store, b"k") == PAGE
+
+
 def test_a_large_result_is_kept_in_pieces_until_it_is_acknowledged(make: Make) -> None:
     store = make()
 
