@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -104,6 +105,7 @@ def test_a_timeout_error_from_a_handler_is_no_socket_timeout(on_error: str) -> N
         cache = KeyspaceCache(node.location, {"OPTIONS": {"on_error": on_error, "replica": False}})
         cache.set("k", 1)
         before = signal.signal(signal.SIGVTALRM, handler)
+        gc.disable()  # a collection runs the callbacks of weak references, in which Python ignores exceptions
         try:
             for _ in range(20):
                 with pytest.raises(TimeoutError, match="own"):
@@ -113,4 +115,5 @@ def test_a_timeout_error_from_a_handler_is_no_socket_timeout(on_error: str) -> N
         finally:
             signal.setitimer(signal.ITIMER_VIRTUAL, 0)
             signal.signal(signal.SIGVTALRM, before)
+            gc.enable()
             cache.shutdown()
