@@ -118,7 +118,7 @@ def test_flags() -> None:
     text = "".join(
         read(f"docs/{page}.md") for page in ("cluster", "failures", "operating", "node", "migrate", "models")
     )
-    text = re.sub(r"(?:scripts/\w+|useradd|systemctl) [^`\n]*", "", text)  # those have flags of their own
+    text = re.sub(r"(?:scripts/\w+|useradd|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))
     assert len(named) > 12 and named - known == set()
 
