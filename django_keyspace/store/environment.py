@@ -23,10 +23,8 @@ import lmdb
 from django_keyspace._platform import (
     FILE_SPANS_MAP,
     LMDB_ENGINE,
-    allocated_bytes,
     free_disk_bytes,
     has_holes,
-    preallocate,
     read_ahead,
 )
 from django_keyspace.exceptions import ForeignStore, NoSpace
@@ -598,19 +596,6 @@ class Environment:
         }
 
     # ------------------------------------------------------------------------------------- outside of transactions
-
-    def reclaim_failed_commit(self) -> None:
-        """Make the blocks that a failed commit has taken usable. It leaves holes between them, which the next one would hit.
-
-        The caller holds the writer lock.
-        """
-        path = self.folder.file(DATA_FILE)
-        with ignore_os_errors(), open(path, "r+b", buffering=0) as file:
-            found, size_bytes = os.fstat(file.fileno()), (self.lmdb.info()["last_pgno"] + 1) * self.page_bytes
-            if not FILE_SPANS_MAP and (found.st_dev, found.st_ino) == self.identity and found.st_size > size_bytes:
-                taken_bytes = allocated_bytes(path)
-                file.truncate(size_bytes)
-                preallocate(file.fileno(), taken_bytes)
 
     def grown_map_bytes(self) -> int:
         """The size that a full map should grow to.

@@ -301,7 +301,6 @@ class Store:
         environment = self._environment
         if environment is None or self.options.replicated:
             return False
-        environment.reclaim_failed_commit()
         if environment.checkpoints.catch_up():
             return True
         limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes(), self.counters.writes)

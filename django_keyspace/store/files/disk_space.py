@@ -113,12 +113,16 @@ class DiskLimit:
         is_in_a_row = now_s - self._last_refusal_s < _IN_A_ROW_S and writes == self._writes
         self._refusals = self._refusals + 1 if is_in_a_row else 1
         self._last_refusal_s, self._writes = now_s, writes
+        path = os.path.join(self._folder, DATA_FILE)
         with ignore_os_errors():
             os.remove(self._reserve)
+            # A large commit that fails leaves holes between the blocks that it took, which a smaller one could not fill.
+            with open(path, "r+b", buffering=0) as file:
+                preallocate(file.fileno(), allocated_bytes(path) + _RESERVE_BYTES // 2)
         if self._refusals > _REFUSALS_MAX:
             return None
         # A mostly free file has enough pages for the retries, so eviction would not help.
-        taken = allocated_bytes(os.path.join(self._folder, DATA_FILE))
+        taken = allocated_bytes(path)
         self._limit_bytes = max(data_bytes - self._refusals * _step_bytes(data_bytes) // _REFUSALS_MAX, taken // 2)
         return self._limit_bytes
 
