@@ -25,6 +25,7 @@ from django_keyspace.store.files.damaged_file import (
 from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, META_KEY, Flag, content_of
 
 _DAMAGED = "Pages of the store are missing or overwritten."
+_PAGED, _EVICTABLE = int(Flag.PAGED), int(Flag.EVICTABLE)  # arithmetic on an IntFlag takes longer than a checksum
 
 
 def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
@@ -44,7 +45,7 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
                 if not record or len(record) < HEADER_BYTES or content_of(record)[2] != crc32(record[HEADER_BYTES:]):
                     damaged.append((database, key))
                     continue
-                if record[FLAGS_AT] & Flag.PAGED:
+                if record[FLAGS_AT] & _PAGED:
                     address = pages.address_of(database, pages.id_of(record))
                     if pieces.is_stub(record):
                         is_intact = checksums[address] == content_of(pieces.fingerprint_of(record))[2]
@@ -53,7 +54,7 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
                     if owners.get(address) == key and not is_intact:
                         damaged.append((database, key))
                         continue
-                kept += not record[FLAGS_AT] & Flag.EVICTABLE
+                kept += not record[FLAGS_AT] & _EVICTABLE
     except (lmdb.CorruptedError, struct.error) as error:
         raise DamagedStore(_DAMAGED) from error
     return damaged, kept == kept_counts(catalogue).total()  # a damaged record's own flags prove nothing
@@ -73,10 +74,12 @@ def _pages_and_pieces(rows: Iterator[Row]) -> tuple[dict[bytes, bytes | None], C
     """Return the key that owns each address, the size of the intact pages there, and the checksum of all its rows."""
     owners, sizes, checksums = {}, Counter[bytes](), Counter[bytes]()
     for row, data in rows:
+        if not row.startswith((pages.OWNERS, pages.PAGES)):  # the same table holds a row for each deadline
+            continue
         address = row[len(pages.PAGES) :][: pages.ADDRESS_BYTES]
         if row.startswith(pages.OWNERS):
             owners[address] = data
-        elif row.startswith(pages.PAGES):
+        else:
             sizes[address] += len(checked_page(data) or b"")
             checksums[address] = crc32(data or b"", checksums[address])
     return owners, sizes, checksums

@@ -11,6 +11,7 @@ import re
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import lmdb
@@ -28,6 +29,7 @@ from django_keyspace.store.files.page_check import (
     _METAS,
     _NO_PAGE,
     LmdbFile,
+    Node,
 )
 from django_keyspace.store.record import META_KEY
 
@@ -81,10 +83,10 @@ class DamagedFile(LmdbFile):
         """Yield each version of the unnamed database that is still in the file."""
         for page in self._all_leaves(set()):
             with contextlib.suppress(lmdb.CorruptedError):
-                if META_KEY in page and META_KEY in (keys := self._keys(page)):
-                    yield {
-                        key: page[at : at + size] for key, (_, at, size) in zip(keys, self._values(page), strict=True)
-                    }
+                if META_KEY in page:
+                    records = {key: page[at : at + size] for key, _, at, size in self._nodes(page)}
+                    if META_KEY in records:
+                        yield records
 
     def rows(self, database: bytes, gaps: list[KeyRange]) -> Iterator[Row]:
         """Yield the rows of a database that are still reachable from its root.
@@ -95,12 +97,18 @@ class DamagedFile(LmdbFile):
         """
         _, _, depth, root = _DATABASE.unpack(database)
         if root != _NO_PAGE:
-            yield from self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, set())
+            yield from chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, set()))
 
-    def _walk(self, number: int, depth: int, keys: KeyRange, gaps: list[KeyRange], seen: set[int]) -> Iterator[Row]:
+    def _walk(
+        self, number: int, depth: int, keys: KeyRange, gaps: list[KeyRange], seen: set[int]
+    ) -> Iterator[list[Row]]:
+        """Yield the rows of each intact leaf at or below a page."""
         try:
             kind, page = self._page(number)
-            found = self._keys(page) if kind == _LEAF else [keys[0], *self._keys(page)[1:]]
+            nodes = self._nodes(page)
+            found = [node[0] for node in nodes]
+            if kind != _LEAF:
+                found[:1] = keys[:1]  # a branch page does not store its first key
             bounds = [keys[0], *found, keys[1]]
             is_ours = (kind == _LEAF) == (depth == 1) and depth > 0 and bounds == sorted(bounds)
         except lmdb.CorruptedError:
@@ -111,7 +119,7 @@ class DamagedFile(LmdbFile):
         seen.add(number)
         self._linked.add(number)
         if kind == _LEAF:
-            yield from self._rows(page)
+            yield self._rows(page, nodes)
         else:
             for child, low, high in zip(self._children(page), found, bounds[2:], strict=False):
                 yield from self._walk(child, depth - 1, (low, high), gaps, seen)
@@ -130,7 +138,7 @@ class DamagedFile(LmdbFile):
         self._ignore_meta_page()
         for page in self._all_leaves(skipped):
             with contextlib.suppress(lmdb.CorruptedError):
-                yield list(self._rows(page))
+                yield self._rows(page, self._nodes(page))
 
     def _ignore_meta_page(self) -> None:
         self.last_page, self.transaction = self._pages_there, _NO_PAGE  # it may be older than other pages
@@ -144,17 +152,23 @@ class DamagedFile(LmdbFile):
                     if stored == number and flags & _KINDS == _LEAF:
                         yield page
 
-    def _rows(self, page: bytes) -> Iterator[Row]:
-        keys = [ALL_KEYS[0], *self._keys(page), ALL_KEYS[1]]
-        for before, key, after, place in zip(keys, keys[1:], keys[2:], self._values(page), strict=False):
+    def _rows(self, page: bytes, nodes: list[Node]) -> list[Row]:
+        keys = [ALL_KEYS[0], *[node[0] for node in nodes], ALL_KEYS[1]]
+        rows: list[Row] = []
+        trusted_bytes = 0 if self.may_be_torn else len(page)
+        for before, (key, flags, at, size), after in zip(keys, nodes, keys[2:], strict=False):
+            if not flags and at + size <= trusted_bytes and before < key < after:
+                rows.append((key, page[at : at + size]))  # Fast path: saves a backup three calls for each small value.
+                continue
             try:
-                value: bytes | None = self._value(page, *place)
-                if not (before < key < after and self._belongs_to_key(page, key, *place[:2])):
+                value: bytes | None = self._value(page, flags, at, size)
+                if not (before < key < after and self._belongs_to_key(page, key, flags, at)):
                     self.unattributed.add(key)
                     value = None
             except lmdb.CorruptedError:
                 value = None
-            yield key, value
+            rows.append((key, value))
+        return rows
 
     def _belongs_to_key(self, page: bytes, key: bytes, flags: int, position: int) -> bool:
         # A sector must hold both the key and what identifies the value: its checksum, or its link.
@@ -191,7 +205,7 @@ class DamagedFile(LmdbFile):
         for database in databases:
             *_, depth, root = _DATABASE.unpack(database)
             pages: set[int] = set()
-            rows = self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, pages)
+            rows = chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, pages))
             if sum(value is not None for _, value in rows) != entries_of(database) or not used.isdisjoint(pages):
                 return False
             used |= pages
@@ -205,11 +219,10 @@ class DamagedFile(LmdbFile):
         """Return whether a leaf has keys out of order, or both intact and damaged records within the page."""
         for page in self._all_leaves(set()):
             with contextlib.suppress(lmdb.CorruptedError):
-                keys = self._keys(page)
+                nodes = self._nodes(page)
+                keys = [node[0] for node in nodes]
                 states = {
-                    is_intact(key, page[at : at + size])
-                    for key, (flags, at, size) in zip(keys, self._values(page), strict=True)
-                    if not flags & _IN_OVERFLOW
+                    is_intact(key, page[at : at + size]) for key, flags, at, size in nodes if not flags & _IN_OVERFLOW
                 }
                 if True in states and (False in states or keys != sorted(set(keys))):
                     return True

@@ -30,7 +30,9 @@ _META = struct.Struct("=II8x8x48s48sQQ")
 ROOTS_BYTES: Final = _META.size
 _DATABASE = struct.Struct("=IHH8x8x8x8xQ")
 """Page size (in the free list's record only), flags, depth, root."""
-_NODE = struct.Struct("=HHHH")
+_NODE = struct.Struct("=IHH")
+Node = tuple[bytes, int, int, int]
+"""A key, and the flags, position and size of its value. In a branch page, size and flags hold the number of a child."""
 _NUMBER = struct.Struct("=Q")
 _NO_PAGE: Final = 2**64 - 1
 _METAS: Final = 2
@@ -219,8 +221,8 @@ class LmdbFile:
             lmdb.CorruptedError: a page is missing or damaged.
         """
         for page in self._leaves(self._main_root):
-            values = [page[at : at + size] for _, at, size in self._values(page)]
-            yield from zip(self._keys(page), values, strict=True)
+            for key, _, at, size in self._nodes(page):
+                yield key, page[at : at + size]
 
     # ------------------------------------------------------------------------------------------------ pages
 
@@ -261,10 +263,7 @@ class LmdbFile:
                 waiting += reversed(self._children(page))
 
     def _children(self, page: bytes) -> list[int]:
-        return [low | high << 16 | flags << 32 for _, low, high, flags, _ in self._nodes(page)]
-
-    def _keys(self, page: bytes) -> list[bytes]:
-        return [page[at + _NODE.size : at + _NODE.size + key_bytes] for at, _, _, _, key_bytes in self._nodes(page)]
+        return [low | high << 32 for _, high, _, low in self._nodes(page)]
 
     def _value(self, page: bytes, flags: int, position: int, size: int) -> bytes:
         if flags & _IN_OVERFLOW:
@@ -283,22 +282,20 @@ class LmdbFile:
             raise lmdb.CorruptedError("a page's index is damaged")
         return positions
 
-    def _nodes(self, page: bytes) -> Iterator[tuple[int, int, int, int, int]]:
-        """Position and header of each node of a branch or leaf page."""
-        offset = self._layout.offset
+    def _nodes(self, page: bytes) -> list[Node]:
+        """Return the nodes of a branch or leaf page."""
+        offset, pads_keys = self._layout.offset, self._layout.has_transactions
+        unpack, header_bytes, nodes = _NODE.unpack_from, _NODE.size, []
         for position in self._index(page):
-            low, high, flags, key_bytes = _NODE.unpack_from(page, position + offset)
-            yield position + offset, low, high, flags, key_bytes
-
-    def _values(self, page: bytes) -> Iterator[tuple[int, int, int]]:
-        """Flags, position and size of each value of a leaf page."""
-        for position, low, high, flags, key_bytes in self._nodes(page):
-            padding = key_bytes & 1 if self._layout.has_transactions else 0
-            yield flags, position + _NODE.size + key_bytes + padding, low | high << 16
+            size, flags, key_bytes = unpack(page, position + offset)
+            start = position + offset + header_bytes
+            end = start + key_bytes
+            nodes.append((page[start:end], flags, end + (key_bytes & pads_keys), size))
+        return nodes
 
     def _databases(self, page: bytes) -> Iterator[tuple[int, bool]]:
         """Return the root of each database whose record is in a leaf page, and whether it has overflow pages."""
-        for flags, position, _ in self._values(page):
+        for _, flags, position, _ in self._nodes(page):
             if flags & _IS_DATABASE:
                 overflow_pages, root = _OVERFLOW_PAGES_AND_ROOT.unpack(self._part(page, position, _DATABASE.size))
                 if root != _NO_PAGE:
@@ -306,7 +303,7 @@ class LmdbFile:
 
     def _check_overflow(self, page: bytes) -> None:
         """Check the pages of the values that do not fit into a leaf page."""
-        for flags, position, size in self._values(page):
+        for _, flags, position, size in self._nodes(page):
             if flags & _IN_OVERFLOW:
                 self._overflow(page, position, size)
 
@@ -328,6 +325,6 @@ class LmdbFile:
     def _free_pages(self) -> Iterator[int]:
         """Return the page numbers in the free list. Each of its values is a count followed by that many numbers."""
         for page in self._leaves(self._free_root):
-            for flags, position, size in self._values(page):
+            for _, flags, position, size in self._nodes(page):
                 value = self._value(page, flags, position, size)
                 yield from struct.unpack(f"={size // _NUMBER.size}Q", value)[1:]
