@@ -1,7 +1,6 @@
 """Converts an entry of ``settings.CACHES`` to a frozen :class:`Config`. Every option is checked, and none is ignored.
 
-An unknown option is an error that names the nearest known one. :data:`OPTIONS` is the table that the code, the error and
-docs/settings.md share.
+An unknown option is an error that names the nearest known one. docs/settings.md describes the options.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import logging
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
 
@@ -39,41 +38,11 @@ ON_ERROR: Final = ("raise", "miss")
 
 REQUEST: Final = "request"
 """The consistency level that clients provide themselves: see ``backend/request_reads.py``."""
-OPTIONS: Final[dict[str, str]] = {
-    "durability": "'interval' (default), 'commit' or 'none': when writes reach the disk. A node uses its flag instead.",
-    "max_bytes": "soft limit of the store in bytes, default 1 GiB; a cache evicts beyond it. A node uses its flag instead.",
-    "map_bytes": "address space to reserve in bytes, default 64 GiB; grows if need be. A node uses its flag instead.",
-    "databases": "how many numbered databases the store has, default 16. A node uses its flag instead.",
-    "database": "number of the database that this alias uses, default 0 or the number at the end of the URL.",
-    "value_bytes_max": "largest encoded value in bytes, default 64 MiB.",
-    "timeout_ms": "how long a call may take, in milliseconds, default 5,000: also the wait for the writer lock.",
-    "serializer": "'pickle' (default), 'json', 'django-json', 'msgpack' or 'raw': for values other than text and numbers.",
-    "signed": "whether pickled values are signed with SECRET_KEY, default True. Unsigned pickles are read only if False.",
-    "compressor": "'auto' (default), 'zlib' or None.",
-    "compress_min_bytes": "payloads from this size on are compressed, default 1,024.",
-    "compress_level": "zlib's level, 1 to 9, default 1.",
-    "read_cache_bytes": "memory of a process for verified and decompressed records, default 16,000,000; 0 turns it off.",
-    "evictable": "whether records may be evicted and cleared as a cache's, default True.",
-    "on_error": "'raise' (default), or 'miss': an unreachable store reads as empty.",
-    "consistency": "'safe' (default), 'request', 'lease', 'session' or 'dirty': what reads from nodes promise.",
-    "request_check": "'safe' (default) or 'lease': the level at which 'request' asks a cluster what has changed.",
-    "max_staleness_ms": "maximum age of a request, session or dirty read, in milliseconds; default: 50 for 'request', else none.",
-    "leader_timeout_ms": "how long a call may search for a leader, in milliseconds; default: timeout_ms.",
-    "replica": "data folder of a node on this host, or 'auto': reads come from its store. Default: 'auto' with a Unix socket.",
-    "secret": "the nodes' shared secret; default: KEYSPACE_SECRET or KEYSPACE_SECRET_FILE of the environment. Nodes only.",
-    "tls": "a mapping with ca, cert, key (files, PEM) and verify_hostname, for keyspaces:// locations.",
-    "model_prefix": "separates this alias's key-value objects from other sites' in the database; models ignore KEY_PREFIX.",
-    "scan_warning_keys": "a models' query that scans more objects than this warns, default 10,000; 0 never warns.",
-    "reverse_key_function": "callable or dotted path: the user's key from a full key; for listings with a KEY_FUNCTION.",
-    "MAX_ENTRIES": "number of records at which old ones are culled; without it only max_bytes counts.",
-    "CULL_FREQUENCY": "1/CULL_FREQUENCY of the records are culled, default 3; 0 culls all.",
-}
-"""Every key of ``OPTIONS``, with its help text."""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The configuration of an alias. See :data:`OPTIONS` for the fields that are options.
+    """The configuration of an alias. Most fields are the options of the same name.
 
     Attributes:
         location: the folder's path, or the node's URL.
@@ -130,7 +99,7 @@ class Config:
         return "safe" if self.consistency == REQUEST else self.consistency
 
 
-_STORE_OPTIONS: Final = frozenset(field.name for field in fields(StoreOptions)) - {"lock_wait_ms"}
+_STORE_OPTIONS: Final = ("durability", "max_bytes", "map_bytes", "databases", "value_bytes_max")
 _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
     "serializer": SERIALIZERS,
     "compressor": (None, *COMPRESSORS),
@@ -152,7 +121,11 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "MAX_ENTRIES": (1, 2**62),
     "CULL_FREQUENCY": (0, 2**62),
 }
-
+_PLAIN_OPTIONS: Final = frozenset({*_CHOICES, *_RANGES}) - {"database", "MAX_ENTRIES", "CULL_FREQUENCY"}
+"""The options that become the field of the same name, unchanged."""
+_OTHER_OPTIONS: Final = ("replica", "secret", "tls", "model_prefix", "reverse_key_function")
+OPTIONS: Final = tuple(sorted({*_STORE_OPTIONS, *_CHOICES, *_RANGES, *_OTHER_OPTIONS}, key=str.lower))
+"""The names of all options."""
 
 TIMEOUT_S_DEFAULT: Final = 300
 _WHOLE: Final = re.compile(r"\s*[+-]?\d+\s*")
@@ -202,7 +175,8 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
     options = restore_case(options, OPTIONS)
     _refuse_unknown(options, is_remote)
     for name, choices in _CHOICES.items():
-        if name in options and (options[name] not in choices or isinstance(options[name], int) is not (name in _FLAGS)):
+        is_flag = True in choices
+        if name in options and (options[name] not in choices or isinstance(options[name], int) is not is_flag):
             raise ConfigurationError(f"Option {name} must be one of {choices}, not {shown(options[name], 80)}.")
     for name in _SIZES:
         if isinstance(options.get(name), str):
@@ -258,25 +232,6 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
         model_prefix=_model_prefix(options.get("model_prefix")),
         **plain,
     )
-
-
-_FLAGS: Final = ("signed", "evictable")
-_PLAIN_OPTIONS: Final = (
-    "timeout_ms",
-    "serializer",
-    "signed",
-    "compressor",
-    "compress_min_bytes",
-    "compress_level",
-    "read_cache_bytes",
-    "evictable",
-    "on_error",
-    "scan_warning_keys",
-    "consistency",
-    "request_check",
-    "max_staleness_ms",
-    "leader_timeout_ms",
-)
 
 
 def _meant(name: str, value: object) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from django.utils import timezone
 
+from django_keyspace.backend import conf
 from django_keyspace.backend.conf import OPTIONS, make_config
 from django_keyspace.backend.timeouts import make_deadline, make_expire
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
@@ -107,9 +108,25 @@ def test_options_out_of_range(name: str, value: Any) -> None:
         make_config("/x", {name: value})
 
 
-def test_every_option_is_tried_and_has_a_help_text() -> None:
+def test_every_option_is_tried() -> None:
     assert {name for name, _ in BAD} == set(OPTIONS)
-    assert all(len(text) > 20 and text.endswith(".") for text in OPTIONS.values())
+
+
+NOT_DEFAULT = {
+    "durability": "commit", "max_bytes": 2**22, "map_bytes": 2**33, "databases": 3, "database": 2, "value_bytes_max": 5000,
+    "timeout_ms": 7, "serializer": "json", "signed": False, "compressor": "zlib", "compress_min_bytes": 7, "compress_level": 7,
+    "read_cache_bytes": 7, "evictable": False, "on_error": "miss", "consistency": "dirty", "request_check": "lease",
+    "max_staleness_ms": 7, "leader_timeout_ms": 7, "replica": "auto", "secret": "long enough for a secret",
+    "tls": {"verify_hostname": False}, "model_prefix": "shop", "scan_warning_keys": 7, "reverse_key_function": str,
+    "MAX_ENTRIES": 7, "CULL_FREQUENCY": 7,
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+def test_no_option_is_ignored(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conf, "require_local_reads", lambda: None)  # Windows has none
+    location = "keyspaces://h:1" if name in ("replica", "secret", "tls") else "/x"
+    assert conf.read_config(location, {name: NOT_DEFAULT[name]}) != conf.read_config(location, {})
 
 
 def test_a_reverse_key_function_that_cannot_be_imported() -> None:
