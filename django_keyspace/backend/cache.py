@@ -45,6 +45,7 @@ from django_keyspace.backend.tagging.computations import FRAGMENT_PREFIX, Comput
 from django_keyspace.backend.tagging.computations import current as current_computation
 from django_keyspace.backend.tagging.tagger import Tagger, with_dependencies
 from django_keyspace.backend.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
+from django_keyspace.backend.twin_signatures import TwinSignatures
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seconds
@@ -74,7 +75,7 @@ _PLANNED: Final = PLANNED | {"remove"}
 
 
 @show_async_calls
-class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
+class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignatures):
     """A Django cache backend.
 
     Arguments:
@@ -519,24 +520,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         default: int | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Steps[int]:
-        """Add to a 64-bit integer atomically. An existing key keeps its timeout.
-
-        Arguments:
-            default: the starting value of a missing key.
-            timeout: for a key that this call creates.
-        Returns:
-            The new number.
-        Raises:
-            MissingKey: the key is missing, and there is no default.
-            NotANumber: the value is not an integer.
-            NumberOverflow: the result does not fit in 64 bits.
-
-        All three errors are ``ValueError`` subclasses, and leave the value as it is.
-
-        Example:
-            cache.incr("visits", default=0, timeout=60)  # -> 1
-            cache.incr("visits", 10)  # -> 11
-        """
+        """Add to an integer atomically. See :meth:`incr`."""
         delta, default = checked_int64("delta", delta), None if default is None else checked_int64("default", default)
         full, flags = self._key(key, version), self._alias_state.codec.flags
         try:
@@ -555,7 +539,24 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         default: int | None = None,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> int:
-        """Add to an integer atomically and return the result. See :meth:`aincr` for the arguments."""
+        """Add to a 64-bit integer atomically. An existing key keeps its timeout.
+
+        Arguments:
+            default: the starting value of a missing key.
+            timeout: for a key that this call creates.
+        Returns:
+            The new number.
+        Raises:
+            MissingKey: the key is missing, and there is no default.
+            NotANumber: the value is not an integer.
+            NumberOverflow: the result does not fit in 64 bits.
+
+        All three errors are ``ValueError`` subclasses, and leave the value as it is.
+
+        Example:
+            cache.incr("visits", default=0, timeout=60)  # -> 1
+            cache.incr("visits", 10)  # -> 11
+        """
         if self._sets_slowly:
             return self._incr_slowly(key, delta, version, default=default, timeout=timeout)
         if type(delta) is not int or not INT64_MIN <= delta <= INT64_MAX:
@@ -614,7 +615,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames):
         """
         return (yield from ops.clear(self._database, everything))
 
-    clear, aclear = twins(_clear)  # type: ignore[assignment]  # BaseCache returns None
+    clear, aclear = twins(_clear)
 
     def _incr_version(self, key: Any, delta: int = 1, version: Any = None) -> Steps[int]:
         """Move a key to another version, atomically, with its timeout. Returns the new version.
