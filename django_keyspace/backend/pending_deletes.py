@@ -14,7 +14,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
@@ -36,7 +36,7 @@ from django_keyspace.exceptions import (
     UnknownOperation,
     UnknownOutcome,
 )
-from django_keyspace.operations import BY_KEY, DATA_READS, OPERATIONS, Call, named_keys, ops, safe_read
+from django_keyspace.operations import BY_KEY, DATA_READS, OPERATIONS, WRITES, Call, named_keys, ops, safe_read
 from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
@@ -63,6 +63,8 @@ _IN_TRANSIT_MS: Final = 50
 """A write with an unknown outcome counts as done this long after its start, although its caller waits longer."""
 _STATUS_AGE_MS_MAX: Final = 100
 _READS: Final = DATA_READS & BY_KEY
+_OVERWRITES: Final = (WRITES & BY_KEY) - {"touch", "set_expiry", "remove_expiry", "incr", "incr_float", "set_tagged"}
+"""The writes whose failure outdates their keys. A ``set_tagged`` fails as the ``set`` that it was planned for."""
 _WITHOUT_RECORDS: Final = frozenset(
     name for name, row in OPERATIONS.items() if row.kind == "read" and not row.parameters
 )
@@ -177,6 +179,8 @@ class InvalidatingEngine(EffectRunner):
         self._tags: dict[bytes, _Failure] = {}
         self._keys: dict[bytes, _Failure] = {}
         self._ranges: dict[Call, _Failure] = {}
+        # The ranges by the length of their prefix, and then by the prefix. Those that were sent stay until all are.
+        self._range_index: dict[int, dict[bytes, set[Call]]] = {}
         self._releases: dict[Call, int] = {}
         self._repeats: dict[tuple[_Invalidate, str], None] = {}
         self._clear: Call = ("clear", config.database, False)
@@ -229,6 +233,9 @@ class InvalidatingEngine(EffectRunner):
                 self._overflow(failure)
                 break
             pending[target] = failure
+            match target:
+                case "delete_range", _, prefix, _, _:
+                    self._range_index.setdefault(len(prefix), {}).setdefault(prefix, set()).add(target)
         self._start_thread()
 
     def release_later(self, release: Call) -> None:
@@ -284,6 +291,9 @@ class InvalidatingEngine(EffectRunner):
         if call[0] == "at":
             _, level, _, _, call = call
         is_read = call[0] in _READS
+        # Some reads work while writes fail. During an outage, all other calls end here, before any key is looked up.
+        if not self._is_backlog_long and (not is_read or (self._config.is_remote and level == "safe")):
+            yield from self._flush(0, is_limited=True)
         if self._affects(call):
             if not (is_read and self._is_backlog_long):
                 yield from self._flush(_PATIENCE_S, is_limited=is_read)
@@ -291,9 +301,6 @@ class InvalidatingEngine(EffectRunner):
                 raise NoConnection(
                     "The keys of failed writes are still being invalidated. Nothing was read or changed."
                 )
-        # Some reads work while writes fail.
-        elif not self._is_backlog_long and (not is_read or (self._config.is_remote and level == "safe")):
-            yield from self._flush(0, is_limited=True)
 
     def _affects(self, call: Call) -> bool:
         """Return whether a pending delete may affect a record that a call uses."""
@@ -302,11 +309,18 @@ class InvalidatingEngine(EffectRunner):
         keys = named_keys(call)
         if keys is None or self._tags or self._clear in self._ranges:
             return bool(self._keys or self._ranges or self._tags)
-        return not self._keys.keys().isdisjoint(keys) or any(
-            key.startswith(prefix) and (matches is None or matches(key))
-            for _, _, prefix, matches, _ in [row for row in list(self._ranges) if row[0] == "delete_range"]
-            for key in keys
-        )
+        return not self._keys.keys().isdisjoint(keys) or self._has_range_with(keys)
+
+    def _has_range_with(self, keys: list[bytes]) -> bool:
+        """Return whether one of the keys is in a range that is still to be deleted."""
+        longest = max(map(len, keys), default=0)
+        for length, by_prefix in self._range_index.copy().items():
+            for key in keys if length <= longest else ():
+                for call in tuple(by_prefix.get(key[:length], ())):
+                    matches = call[3]
+                    if (matches is None or matches(key)) and call in self._ranges:
+                        return True
+        return False
 
     def _flush(self, patience_s: float, *, is_limited: bool = False) -> Steps[None]:
         """Send the deletes, or wait for the thread or task that is sending them."""
@@ -342,7 +356,6 @@ class InvalidatingEngine(EffectRunner):
     def _send_deletes(self) -> Steps[None]:
         deletes = _Attempt(self._config)
         size = 8  # small at first, since every call tries this during an outage
-        ranges: list[Call] = []
         while self._tags or self._keys or self._ranges:
             done: dict[Any, _Failure]
             pending: dict[Any, _Failure]
@@ -359,9 +372,7 @@ class InvalidatingEngine(EffectRunner):
                     for key in (yield from deletes.delete_keys(done)):
                         del done[key]
                 else:
-                    ranges = ranges or list(self._ranges)
-                    pending, done = self._ranges, _entries(self._ranges, ranges[-1:])
-                    del ranges[-1:]
+                    pending, done = self._ranges, _first(self._ranges, 1)
                     for call, failure in done.items():
                         if call != self._clear:
                             yield from deletes.delete_range(call, failure)
@@ -369,6 +380,7 @@ class InvalidatingEngine(EffectRunner):
                 if pending.get(target) is failure:
                     pending.pop(target, None)
             size = SLICE_KEYS
+        self._range_index = self._range_index if self._ranges else {}  # another thread may just have added one
         self._is_backlog_long = False
 
     def _release_leases(self) -> Steps[None]:
@@ -409,8 +421,9 @@ def _retry(reference: ref[InvalidatingEngine]) -> None:
         del engine
 
 
-def _first(pending: dict[bytes, _Failure], count: int) -> dict[bytes, _Failure]:
-    return _entries(pending, list(islice(pending, count)))
+def _first(pending: dict[Any, _Failure], count: int) -> dict[Any, _Failure]:
+    # With chain(), the iteration both begins and ends inside list(), where no other thread can change the dict.
+    return _entries(pending, list(islice(chain(pending), count)))
 
 
 def _entries(pending: dict[Any, _Failure], targets: list[Any]) -> dict[Any, _Failure]:
@@ -437,8 +450,10 @@ def _outdated_by(call: Call, evictable: bool) -> Iterator[bytes | Call]:
             yield from named_keys(call) or ()
         case _ if not evictable or _renews(call):
             pass
-        case (("set" | "set_many" | "append" | "cas" | "rename"), *_) | ("set_expiry", _, _, 0):
+        case name, *_ if name in _OVERWRITES:
             yield from named_keys(call) or ()
+        case "set_expiry", _, key, 0:
+            yield key
         case "prune", database, prefix:
             yield "delete_range", database, prefix, None, None
         case "delete_range", database, prefix, matches, atomic:

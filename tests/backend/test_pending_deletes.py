@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import random
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -71,8 +74,7 @@ def ask_until_answered(cache: KeyspaceCache) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("consistency", ["safe", "session"])
-@pytest.mark.exhaustive
+@pytest.mark.parametrize("consistency", ["safe", pytest.param("session", marks=pytest.mark.exhaustive)])
 def test_pending_deletes_run_before_the_next_read(node: RunningNode, consistency: str) -> None:
     cache = cache_of(node, consistency=consistency)
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
@@ -306,3 +308,57 @@ def test_backlog_is_deduplicated_and_does_not_block_other_keys(store_folder: Pat
     assert len(engine._ranges) > 50, "the rest is left to the thread"
     assert [cache.get(f"p{number}:k") for number in range(100)] == [None] * 100
     assert cache.keys() == ["other"]
+
+
+def lines_run(function: Callable[[], object]) -> int:
+    events = []
+
+    def trace(frame: Any, event: str, argument: Any) -> Any:
+        events.append(event)
+        return trace if frame.f_code.co_filename == pending_deletes.__file__ else None
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        function()
+    finally:
+        sys.settrace(before)
+    return events.count("line")
+
+
+@pytest.mark.usefixtures("_no_retries")
+@pytest.mark.parametrize("way", ["memoize", "prune", "pattern", "suffix"])
+def test_a_call_does_not_scan_the_pending_ranges(node: RunningNode, way: str) -> None:
+    # A dirty read is tried despite the outage, so its keys must be looked up.
+    cache = cache_of(node, consistency="safe" if way == "suffix" else "dirty")
+    invalidate = {
+        "memoize": cache.memoize(prefix="price")(lambda number: number).invalidate,
+        "prune": lambda number: cache.prune(f"product:{number}:"),
+        "pattern": lambda number: cache.delete_pattern(f"product:{number}:*:de"),
+        "suffix": lambda number: cache.delete_pattern(f"*:{number}"),
+    }[way]
+    node.stop()
+    costs = []
+    for numbers in (range(1000, 1020), range(1020, 2000)):
+        for number in numbers:
+            invalidate(number)
+        costs.append(lines_run(lambda: cache.get_many([f"product:{n}:page:in:english" for n in range(50)])))
+    assert len(cache._alias_state.pending._ranges) == 1000
+    assert costs[0] == costs[1] > 0
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_overlapping_ranges_hide_exactly_their_keys(store_folder: Path) -> None:
+    cache, choices = folder_cache(store_folder), random.Random(1)
+    keys = [f"{number:b}" for number in range(64)]
+    for _ in range(20):
+        cache.set_many(dict.fromkeys(keys, "old"))
+        assert not cache._alias_state.pending._range_index
+        patterns = [key + choices.choice(["*", "*0", "?"]) for key in choices.sample(keys, 8)]
+        left = [key for key in keys if not any(fnmatchcase(key, pattern) for pattern in patterns)]
+        with failing_writes(cache):
+            cache.delete("first")  # while this is pending, no range is sent
+            for pattern in patterns:
+                cache.delete_pattern(pattern)
+            assert [key for key in keys if cache.get(key)] == left
+        assert cache.keys() == sorted(left)

@@ -159,6 +159,15 @@ def test_rename_pop_and_remove(face: Face) -> None:
     assert face.remove("k", "default") == [1]
 
 
+@covers("rename")
+def test_rename_stays_within_its_version(face: Face) -> None:
+    face.set_many({"k": "first", "to": "kept"})
+    face.set("k", "second", version=2)
+    assert face.rename("k", "to", version=2) is True
+    assert face.get_many(["k", "to"], version=2) == {"to": "second"}
+    assert face.get_many(["k", "to"]) == {"k": "first", "to": "kept"}
+
+
 @covers("prune", "list_keys", "list_key_values", "count")
 def test_listings(face: Face) -> None:
     data = {f"a{number}": number for number in range(5)} | {"b": "x", "ü": [1]}

@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace import operations
 from django_keyspace._utils.build_form import IS_COMPILED
-from django_keyspace.backend import fallbacks, planner
+from django_keyspace.backend import fallbacks, pending_deletes, planner
 from django_keyspace.backend.tagging import checking
 from django_keyspace.client import retries, retry_limits
 from django_keyspace.keyspace import batches
@@ -42,6 +42,30 @@ def test_a_new_operation_is_placed_in_or_out_of_each_list() -> None:
     assert set(OPERATIONS) == REVIEWED, "Answer these, then add it to REVIEWED:\n" + "\n".join(LISTS)
     for question, names in LISTS.items():
         assert set(names) <= REVIEWED, question
+
+
+OUTDATE_NOTHING = {
+    *("touch", "set_expiry", "remove_expiry", "clear_expiries"),  # the value is still right
+    *("incr", "incr_float", "collection_write"),  # a delete would reset a rate limit, or empty a queue
+    "script",  # it always raises, and its keys are unknown
+    *("set_tagged", "cull", "once", "expire_sessions", "sweep", "evict"),  # no cache method fails as one of these
+}
+
+
+@pytest.mark.parametrize("name", sorted(operations.CHANGES))
+def test_a_failed_write_outdates_its_keys_or_is_exempt(name: str) -> None:
+    value = (2, 0, b"new")
+    samples = {
+        "key": b"k",
+        "keys": [b"k"],
+        "pairs": [(b"k", value)],
+        "value": value,
+        "condition": ("revision", b"k", 1),
+    }
+    samples |= {"calls": [("delete", 0, b"k")]}
+    call = (name, *(samples.get(parameter, 1) for parameter, _ in OPERATIONS[name].parameters))
+    outdated = list(pending_deletes._outdated_by(call, evictable=True))
+    assert bool(outdated) is (name not in OUTDATE_NOTHING), "See _outdated_by in backend/pending_deletes.py."
 
 
 @pytest.mark.parametrize("row", OPERATIONS.values(), ids=list(OPERATIONS))
