@@ -215,7 +215,6 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
         require_unix_sockets()
     if replica is not None:
         require_local_reads()
-    plain = {name: options[name] for name in _PLAIN_OPTIONS if name in options}
     return Config(
         location=address,
         is_remote=is_remote,
@@ -230,7 +229,7 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
         max_entries=options.get("MAX_ENTRIES"),
         cull_frequency=options.get("CULL_FREQUENCY", 3),
         model_prefix=_model_prefix(options.get("model_prefix")),
-        **plain,
+        **{name: options[name] for name in _PLAIN_OPTIONS if name in options},
     )
 
 
