@@ -41,6 +41,11 @@ def test_async_calls(tmp_path: Path) -> None:
     assert found["aincr"]["folder"] > 0
 
 
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
+def test_backup(tmp_path: Path) -> None:
+    assert set(run("backup.py", tmp_path, "--keys=100")) == {"keyspace_backup", "Redis' SAVE"}
+
+
 def test_checkpoints(tmp_path: Path) -> None:
     found = run("checkpoints.py", tmp_path, "--writes=20")
     assert all(us > 0 for row in found.values() for us, _ in row.values())
