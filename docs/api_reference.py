@@ -153,7 +153,10 @@ def cache_page() -> Iterator[Part]:
     yield "## Subclasses"
     yield Entry(CACHE, KeyspaceCache)
     yield "## Names from other libraries"
-    yield "These methods exist so that ported code keeps working. Each entry names the method to prefer in new code."
+    yield (
+        "These methods keep the names that they have in other libraries. Each entry names the nearest method above.\n"
+        "[Keyspace and Kyoto operations on the cache](../keyspace-and-kyoto.md) shows when to use them."
+    )
     for library, names in BORROWED.items():
         yield f"### From {library}"
         for method in members_of(CACHE, KeyspaceCache, names.split()):

@@ -139,7 +139,7 @@ def test_twins_take_the_same_arguments() -> None:
     for method in filter(lambda method: method.twin, methods):
         assert inspect.signature(method.twin).parameters == inspect.signature(method.value).parameters, method.path
     without_twin = {name for name in RECOMMENDED + BORROWED if not hasattr(KeyspaceCache, f"a{name}")}
-    (paragraph,) = [each for each in read("docs/cache.md").split("\n\n") if "have no async version" in each]
+    (paragraph,) = [each for each in read("docs/cache.md").split("\n\n") if "keep their names in async code" in each]
     assert without_twin == set(codes(paragraph)) - {"async with"}
 
 

@@ -29,8 +29,9 @@ from django.conf import global_settings
 from django.core.cache import cache as default_cache
 from django.test import modify_settings, override_settings
 
-from django_keyspace import exceptions, operations
+from django_keyspace import exceptions, keyspace, kyoto, operations
 from django_keyspace._platform import IS_WINDOWS
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.conf import OPTIONS, Config, make_config
 from django_keyspace.backend.fallbacks import MISS_ANSWERS
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
@@ -47,6 +48,7 @@ from tests.doc_pages import (
     run_block,
     table_rows,
 )
+from tests.kyoto.signatures import KYOTO, TOKYO
 
 PAGES = [
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),
@@ -126,7 +128,7 @@ def test_blocks_run(name: str, store_folder: Path, loop: asyncio.AbstractEventLo
             if "OPTIONS" in namespace:
                 make_config(str(store_folder), namespace.pop("OPTIONS"))
     assert ran or "<!-- not run: " in read(name)
-    if name in ("README.md", "docs/cache.md", "docs/models-tutorial.md"):
+    if name in ("README.md", "docs/cache.md", "docs/keyspace-and-kyoto.md", "docs/models-tutorial.md"):
         assert compared >= 5
 
 
@@ -143,6 +145,41 @@ def test_blocks_are_skipped_only_by_a_marker_with_a_reason() -> None:
     found = list(blocks(text))
     assert [block.text for block in found] == ["a", "b", "c"]
     assert [bool(block.left_out) for block in found] == [True, False, False]
+
+
+def test_the_view_of_the_readme(store_folder: Path, rf: Any) -> None:
+    (view,) = (block.text for block in blocks(read("README.md")) if "def seats" in block.text)
+    namespace: dict[str, Any] = {}
+    exec(view, namespace)
+    with configured(our_cache(store_folder)):
+        default_cache.set("seat:a1", "free")
+        pages = [json.loads(namespace["seats"](rf.get("/")).content) for _ in range(2)]
+    assert pages == [{"visits": 1, "seat:a1": "free"}, {"visits": 2, "seat:a1": "free"}]
+
+
+# --- docs/keyspace-and-kyoto.md ---------------------------------------------------------------------------------------
+
+KEYSPACE_OPERATIONS = """
+    set_global_timeout set_master_timeout set test_and_set rename add delete remove prune set_expiry remove_expiry clear_expiries
+    get dirty_get list_keys dirty_list_keys list_keyvalues list_key_values dirty_list_keyvalues count dirty_count begin submit
+    result.key_values result.transport_status result.connectivity_status result.timeout_status result.command_status
+"""
+
+
+def test_the_table_leads_from_every_original_operation_to_existing_methods() -> None:
+    clients = {
+        "Keyspace": (keyspace.Client, KEYSPACE_OPERATIONS.split()),
+        "Kyoto|Tycoon": (kyoto.KyotoTycoon, KYOTO),
+        "Kyoto|Tyrant$": (kyoto.TokyoTyrant, TOKYO),
+        "Embedded": (kyoto.EmbeddedServer, ["run", "stop", "client"]),
+    }
+    rows = table_rows(read("docs/keyspace-and-kyoto.md"), "Client method")
+    for label, (client, documented) in clients.items():
+        listed = [name for cells in rows if re.search(label, cells[1]) for name in codes(cells[0])]
+        assert sorted(listed) == sorted(documented), label
+        for name in listed:
+            assert hasattr(keyspace.Result if "." in name else client, name.removeprefix("result.")), name
+    assert [name for cells in rows for name in codes(cells[2]) if not hasattr(KeyspaceCache, name)] == []
 
 
 # --- docs/limits.md ---------------------------------------------------------------------------------------------------

@@ -104,7 +104,9 @@ class BorrowedNames(KeyMethods, Steppable):
     test_and_set, atest_and_set = twins(_test_and_set)
 
     def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Set an expiry on the key itself, not on its current value. Returns True. Prefer :meth:`touch`.
+        """Set an expiry on the key itself, not on its current value. Returns True.
+
+        Prefer :meth:`touch`, if only the current value should expire.
 
         The expiry also applies to any value that is stored under the key later. It stays when the value is overwritten, deleted,
         evicted or renamed. If the value has a timeout too, the earlier of the two counts.
@@ -161,7 +163,9 @@ class BorrowedNames(KeyMethods, Steppable):
     def _dirty_get(
         self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None
     ) -> Steps[Any]:
-        """Like ``get``, but any node may answer, so the value may be stale. Prefer :meth:`get`.
+        """Like ``get``, but any node may answer, so the value may be stale.
+
+        Prefer :meth:`get`, if you need the latest value.
 
         Arguments:
             max_staleness_ms: the maximum age of the answer; None for no limit.
