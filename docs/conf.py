@@ -59,7 +59,16 @@ def mark_warnings(app: Any, tree: nodes.document) -> None:
             quote.replace_self(nodes.warning("", *quote.children))
 
 
+def write_start_page(app: Any, error: Exception | None) -> None:
+    """Lead from the root of the site to its contents."""
+    if error is None:
+        target = f"{root_doc}.html"
+        page = f'<meta http-equiv="refresh" content="0; url={target}"><a href="{target}">Documentation</a>'
+        (app.outdir / "index.html").write_text(f"<!doctype html><title>{project}</title>{page}\n", encoding="utf-8")
+
+
 def setup(app: Any) -> None:
     """Called by Sphinx."""
     app.connect("source-read", add_contents)
     app.connect("doctree-read", mark_warnings)
+    app.connect("build-finished", write_start_page)
