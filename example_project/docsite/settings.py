@@ -31,7 +31,7 @@ SECRET_KEY = os.environ.get("DEMO_SECRET_KEY") or secret_key(VAR_DIR / "secret_k
 DEBUG = os.environ.get("DEMO_DEBUG") == "1"
 ALLOWED_HOSTS = ["127.0.0.1", "localhost", "[::1]"]
 
-INSTALLED_APPS = ["django.contrib.humanize", "django_keyspace", "reader"]
+INSTALLED_APPS = ["django.contrib.humanize", "django_keyspace", "reader", "demo"]
 MIDDLEWARE = [
     "django_keyspace.tags.TagMiddleware",
     "django.middleware.security.SecurityMiddleware",

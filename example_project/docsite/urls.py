@@ -1,4 +1,4 @@
-"""Addresses of the example site: the reader app, and the admin if it is installed."""
+"""Addresses of the example site: its two apps, and the admin if it is installed."""
 
 from __future__ import annotations
 
@@ -17,5 +17,12 @@ if apps.is_installed("django.contrib.admin"):
     for label in ("admin", "django_keyspace"):
         folder = Path(apps.get_app_config(label).path, "static", label)
         urlpatterns.append(path(f"static/{label}/<path:path>", serve, {"document_root": folder}))
-urlpatterns.append(path("", include("reader.urls")))
+PROJECT = Path(__file__).resolve().parent.parent
+urlpatterns += [
+    path("", include("reader.urls")),
+    path("", include("demo.urls")),
+    # In production, leave static files to the web server.
+    path("static/status.js", serve, {"path": "status.js", "document_root": PROJECT / "demo" / "static"}),
+    path("static/<path:path>", serve, {"document_root": PROJECT / "reader" / "static"}),
+]
 handler404 = "reader.views.not_found"

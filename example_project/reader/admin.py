@@ -11,7 +11,7 @@ from reader.models import Bookmark
 
 @admin.register(Bookmark)
 class BookmarkAdmin(kv.ModelAdmin):
-    """Written as for a model with a table."""
+    """Uses the same options as Django's ModelAdmin."""
 
     list_display = ["module", "shelf", "stars", "saved_at"]
     list_editable = ["stars"]

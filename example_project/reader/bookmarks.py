@@ -1,4 +1,4 @@
-"""The pages about bookmarks: a list with filters, a form, and what happens when two tabs change the same one."""
+"""Views that list, edit and delete bookmarks, and resolve conflicting edits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django.shortcuts import redirect, render
 from django.views.decorators.http import require_http_methods, require_POST, require_safe
 
 from django_keyspace import kv
-from reader import readers
+from reader import visitors
 from reader.catalogue import NAME_LENGTH_MAX
 from reader.forms import BookmarkForm, FilterForm
 from reader.models import Bookmark
@@ -29,14 +29,14 @@ class Difference:
 
     @property
     def differs(self) -> bool:
-        """Whether the versions have other values there."""
+        """Whether the two values differ."""
         return self.mine != self.stored
 
 
 @require_safe
 def bookmarks(request: HttpRequest) -> HttpResponse:
     """A visitor's bookmarks, filtered and sorted through an index, a page at a time."""
-    visitor = readers.visitor_of(request)
+    visitor = visitors.get_token(request)
     form = FilterForm(request.GET or None)
     found = form.query(visitor) if visitor else Bookmark.objects.none()
     page = Paginator(found, PAGE_SIZE).get_page(request.GET.get("page"))
@@ -53,77 +53,83 @@ def bookmarks(request: HttpRequest) -> HttpResponse:
 
 @require_http_methods(["GET", "HEAD", "POST"])
 def new_bookmark(request: HttpRequest) -> HttpResponse:
-    """The form for a bookmark that is not there yet."""
+    """Create a bookmark."""
     if request.method != "POST":
         form = BookmarkForm(initial={"module": request.GET.get("module", "")[:NAME_LENGTH_MAX]})
         return render(request, "reader/bookmark_form.html", {"form": form})
-    form = BookmarkForm(request.POST, instance=Bookmark(visitor=readers.visit(request).token))
-    return _done("saved") if _store(form) else render(request, "reader/bookmark_form.html", {"form": form}, status=422)
+    form = BookmarkForm(request.POST, instance=Bookmark(visitor=visitors.record_visit(request).token))
+    return (
+        _redirect_to_list("saved")
+        if _save(form)
+        else render(request, "reader/bookmark_form.html", {"form": form}, status=422)
+    )
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
 def bookmark(request: HttpRequest, pk: int) -> HttpResponse:
-    """The form for a bookmark that is there, or was when the form was made."""
-    found = _own(request, pk)
+    """Edit a bookmark."""
+    found = _get_bookmark(request, pk)
     if request.method != "POST":
         if found is None:
             raise Http404
         return render(request, "reader/bookmark_form.html", {"form": BookmarkForm(instance=found)})
     if found is None:
-        return _gone(request)
+        return _render_deleted(request)
     form = BookmarkForm(request.POST, instance=found)
-    if _store(form):
-        return _done("changed")
+    if _save(form):
+        return _redirect_to_list("changed")
     if form.conflict is not None:
-        return _conflict(request, form)
+        return _render_conflict(request, form)
     return render(request, "reader/bookmark_form.html", {"form": form}, status=422)
 
 
 @require_POST
 def delete_bookmark(request: HttpRequest, pk: int) -> HttpResponse:
     """Delete a bookmark, whatever version of it the visitor saw."""
-    found = _own(request, pk)
+    found = _get_bookmark(request, pk)
     if found is not None:
         found.delete()
-    return _done("deleted")
+    return _redirect_to_list("deleted")
 
 
-def _own(request: HttpRequest, pk: int) -> Bookmark | None:
-    visitor = readers.visitor_of(request)
+def _get_bookmark(request: HttpRequest, pk: int) -> Bookmark | None:
+    visitor = visitors.get_token(request)
     return Bookmark.objects.filter(pk=pk, visitor=visitor).first() if visitor else None
 
 
-def _done(what: str) -> HttpResponse:
+def _redirect_to_list(what: str) -> HttpResponse:
     response = redirect("bookmarks")
     response["Location"] += f"?done={what}"
     return response
 
 
-def _store(form: BookmarkForm) -> bool:
-    """Store what the form holds. False where something is off: the form says what, and its ``conflict`` has both versions."""
+def _save(form: BookmarkForm) -> bool:
+    """Save the form. Return False if it is invalid or conflicts with another write."""
     if not form.is_valid():
         return False
     try:
         form.save()
     except (kv.Conflict, kv.DuplicateValue):
-        return False  # somebody came between our check and our write
+        return False  # Another request wrote after the form was validated.
     return True
 
 
-def _gone(request: HttpRequest) -> HttpResponse:
-    """Somebody deleted what is to be saved. What was typed is not lost: it can become a new bookmark."""
-    form = BookmarkForm(request.POST, instance=Bookmark(visitor=readers.visitor_of(request) or ""))
+def _render_deleted(request: HttpRequest) -> HttpResponse:
+    """Offer to save the input as a new bookmark, because the original was deleted."""
+    form = BookmarkForm(request.POST, instance=Bookmark(visitor=visitors.get_token(request) or ""))
     return render(request, "reader/bookmark_form.html", {"form": form, "was_deleted": True}, status=409)
 
 
-def _conflict(request: HttpRequest, form: BookmarkForm) -> HttpResponse:
-    """Both versions side by side, and a form that stores the visitor's over the other one, or a mixture."""
+def _render_conflict(request: HttpRequest, form: BookmarkForm) -> HttpResponse:
+    """Show both versions and a form to resolve the conflict."""
     mine, stored = form.conflict.mine, form.conflict.stored
     if stored is None:
-        return _gone(request)
+        return _render_deleted(request)
     differences = [
         Difference(
-            str(Bookmark._meta.get_field(name).verbose_name).capitalize(), _shown(mine, name), _shown(stored, name)
+            str(Bookmark._meta.get_field(name).verbose_name).capitalize(),
+            _display_value(mine, name),
+            _display_value(stored, name),
         )
         for name in BookmarkForm.Meta.fields
     ]
@@ -131,6 +137,6 @@ def _conflict(request: HttpRequest, form: BookmarkForm) -> HttpResponse:
     return render(request, "reader/bookmark_conflict.html", context, status=409)
 
 
-def _shown(version: Bookmark, name: str) -> str:
+def _display_value(version: Bookmark, name: str) -> str:
     display: Any = getattr(version, f"get_{name}_display", None)
     return str(display() if display else getattr(version, name))

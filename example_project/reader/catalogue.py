@@ -1,8 +1,8 @@
 """Which modules the site may show, found without importing any of them.
 
 Rules: a module is shown only if Python's own finders find it in the standard library or in a folder of installed
-packages, its name is an ordinary public one, and it is not known to act when it is imported. A name from an address
-is never handed to ``import`` before ``find_module`` has said yes.
+packages, its name is an ordinary public one, and it is not known to act when it is imported. A name from a URL
+is imported only after ``find_module`` has accepted it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from reader.topics import OTHER_TOPIC, TOPIC_OF, TOPICS
 CATALOGUE_KEY = "catalogue"
 CATALOGUE_TIMEOUT_S = 600
 MODULES_TAG = "modules"
-"""Of all that depends on the installed modules. Fragments and pages that use the catalogue inherit it."""
+"""The tag for values that depend on the installed modules. Fragments and pages that use the catalogue inherit it."""
 NAME_LENGTH_MAX = 150
 # No leading underscore in any part: this also keeps out __main__ modules, which run programs.
 NAME_PATTERN = re.compile(r"[A-Za-z][A-Za-z0-9_]*(?:\.[A-Za-z][A-Za-z0-9_]*){0,7}\Z")
@@ -106,7 +106,7 @@ def grouped(modules: list[Module]) -> list[tuple[str, list[Module]]]:
 
 
 def _scan() -> list[Module]:
-    """Look through the standard library and the installed packages; a fraction of a second, hence cached."""
+    """Scan the standard library and the installed packages."""
     owners = importlib.metadata.packages_distributions()
     names = {info.name for info in pkgutil.iter_modules(_package_folders())} | {THIS_PROJECT}
     modules = []
@@ -158,7 +158,7 @@ def _synopsis(spec: ModuleSpec) -> str:
 
 
 def _release(owners: Mapping[str, list[str]], name: str) -> str:
-    """Return "distribution version" of a top-level module, or an empty text if no distribution owns up to it."""
+    """Return "distribution version" of a top-level module, or an empty string if no distribution provides it."""
     distributions = sorted(set(owners.get(name, [])))
     try:
         return ", ".join(f"{dist} {importlib.metadata.version(dist)}" for dist in distributions)

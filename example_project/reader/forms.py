@@ -1,4 +1,4 @@
-"""The forms about bookmarks."""
+"""Forms for bookmarks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from reader.models import Bookmark
 
 
 class BookmarkForm(kv.ModelForm):
-    """A bookmark. The form carries the revision that the visitor saw, so that it notices what another tab stored since."""
+    """Edits a bookmark. A hidden revision field detects changes made in another tab."""
 
     class Meta:
         model = Bookmark
@@ -23,7 +23,7 @@ class BookmarkForm(kv.ModelForm):
 
 
 class FilterForm(forms.Form):
-    """What the list shows, in which order. All of it is optional."""
+    """Optional filters and ordering for the bookmark list."""
 
     ORDERS = {
         "newest": ("Newest first", "-saved_at"),
@@ -42,7 +42,7 @@ class FilterForm(forms.Form):
     order = forms.ChoiceField(required=False, choices=[(name, label) for name, (label, _) in ORDERS.items()])
 
     def query(self, visitor: str) -> Any:
-        """The query set of a visitor's bookmarks. A field with a wrong value filters nothing."""
+        """Return a visitor's bookmarks. If the form is invalid, the filters are ignored."""
         wanted = {name: value for name, value in self.cleaned_data.items() if value} if self.is_valid() else {}
         found = Bookmark.objects.filter(visitor=visitor)
         if "shelf" in wanted:

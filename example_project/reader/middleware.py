@@ -1,4 +1,4 @@
-"""A content security policy for every page: our one style sheet, our own forms, nothing else; and one for a live page."""
+"""The site's content security policy."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ View = Callable[[HttpRequest], HttpResponse]
 POLICY = (
     "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
 )
-LIVE_POLICY = f"{POLICY}; script-src 'self'; connect-src 'self'"
-"""For a page that keeps itself up to date, and shows no texts that others wrote."""
 
 
 def content_security_policy(get_response: View) -> View:

@@ -1,4 +1,4 @@
-"""What the site keeps as objects: visitors, what they read, and their bookmarks. Key-value models: no table, no migration.
+"""Key-value models for visitors, reads and bookmarks. They need no tables or migrations.
 
 They live on the alias ``records``, whose writes are on the disk when they return, and which nothing evicts.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from django.core.exceptions import ValidationError
-from django.db import models as f
+from django.db import models
 from django.urls import reverse
 
 from django_keyspace import kv
@@ -25,12 +25,12 @@ def validate_shown(name: str) -> None:
 
 
 class Visitor(kv.Model):
-    """Somebody with a session. The token stands in the session; whoever stays away for a month is forgotten."""
+    """A visitor, identified by a token in the session. Expires after 30 days without a visit."""
 
-    token = f.CharField(max_length=TOKEN_LENGTH)
-    reads = f.PositiveIntegerField(default=0)
-    first_seen = f.DateTimeField(auto_now_add=True)
-    last_seen = f.DateTimeField()
+    token = models.CharField(max_length=TOKEN_LENGTH)
+    reads = models.PositiveIntegerField(default=0)
+    first_seen = models.DateTimeField(auto_now_add=True)
+    last_seen = models.DateTimeField()
 
     class Meta:
         using = "records"
@@ -40,11 +40,11 @@ class Visitor(kv.Model):
 
 
 class Read(kv.Model):
-    """That a visitor read a module, and when last: "recently read"."""
+    """The last time that a visitor read a module."""
 
-    visitor = f.CharField(max_length=TOKEN_LENGTH)
-    module = f.CharField(max_length=NAME_LENGTH_MAX)
-    read_at = f.DateTimeField()
+    visitor = models.CharField(max_length=TOKEN_LENGTH)
+    module = models.CharField(max_length=NAME_LENGTH_MAX)
+    read_at = models.DateTimeField()
 
     class Meta:
         using = "records"
@@ -56,22 +56,22 @@ class Read(kv.Model):
 class Bookmark(kv.Model):
     """A module that a visitor wants to find again. Each index serves one way of filtering and sorting the list."""
 
-    class Shelf(f.TextChoices):
-        """Where it stands."""
+    class Shelf(models.TextChoices):
+        """The reading status."""
 
         LATER = "later", "To read"
         NOW = "now", "Reading"
         DONE = "done", "Read"
 
-    visitor = f.CharField(max_length=TOKEN_LENGTH, editable=False)
-    module = f.CharField(
+    visitor = models.CharField(max_length=TOKEN_LENGTH, editable=False)
+    module = models.CharField(
         max_length=NAME_LENGTH_MAX, validators=[validate_shown], help_text="Such as json or unittest.mock."
     )
-    shelf = f.CharField(max_length=5, choices=Shelf.choices, default=Shelf.LATER)
-    stars = f.PositiveSmallIntegerField(choices=[(number, "★" * number) for number in range(1, 6)], default=3)
-    note = f.TextField(blank=True, max_length=500)
-    saved_at = f.DateTimeField(auto_now_add=True)
-    changed_at = f.DateTimeField(auto_now=True)
+    shelf = models.CharField(max_length=5, choices=Shelf.choices, default=Shelf.LATER)
+    stars = models.PositiveSmallIntegerField(choices=[(number, "★" * number) for number in range(1, 6)], default=3)
+    note = models.TextField(blank=True, max_length=500)
+    saved_at = models.DateTimeField(auto_now_add=True)
+    changed_at = models.DateTimeField(auto_now=True)
 
     class Meta:
         using = "records"
@@ -83,5 +83,5 @@ class Bookmark(kv.Model):
         return self.module
 
     def get_absolute_url(self) -> str:
-        """The page on which it is changed."""
+        """Return the URL of the edit page."""
         return reverse("bookmark", args=[self.pk])

@@ -26,9 +26,9 @@ TEXT_LENGTH_MAX = 30_000
 def main() -> None:
     """Write what pydoc says about the module named on the command line."""
     name = sys.argv[1]
-    answer = os.fdopen(os.dup(1), "w", encoding="utf-8")
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, 1)
+    output = os.fdopen(os.dup(1), "w", encoding="utf-8")
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 1)
     warnings.simplefilter("ignore")
     started = time.perf_counter()
     try:
@@ -39,8 +39,8 @@ def main() -> None:
         result["pydoc_ms"] = (time.perf_counter() - started) * 1000 - import_ms
     except BaseException as error:  # A module may raise anything at all, SystemExit included; the page then says what.
         result = {"error": f"{type(error).__name__}: {error}"[:1000]}
-    json.dump(result, answer)
-    answer.flush()
+    json.dump(result, output)
+    output.flush()
     # Threads or exit handlers that the module left behind must not keep the parent waiting.
     os._exit(0)
 

@@ -1,7 +1,6 @@
-"""A module's page: taken from the cache, or rendered through pydoc in a process of its own and then kept.
+"""Render a module's page with pydoc in a subprocess, and cache it.
 
-Keys: ``page:NAME`` is the rendered HTML, ``cold:NAME`` what it cost to make (ms), ``warm:NAME`` what it cost to take
-from the cache the last time (ms), ``failed:NAME`` why it could not be made (kept for a minute only).
+``page:NAME`` holds the HTML, ``cold:NAME`` the render time in milliseconds, and ``failed:NAME`` a recent error.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from reader.catalogue import MODULES_TAG, find_module, submodules
 
 WORKER = Path(__file__).with_name("pydoc_worker.py")
 FAILURE_TIMEOUT_S = 60
-# Renders are whole processes: a crowd of cold pages waits its turn here instead of starting hundreds of them.
+# Each render starts a process, so limit how many run at once.
 _render_slots = threading.BoundedSemaphore(settings.READER["renders_at_once"])
 
 
@@ -39,7 +38,7 @@ class RenderFailed(Exception):
 
 
 class RenderBusy(Exception):
-    """Too many cold pages are being rendered; trying again shortly will do."""
+    """Too many pages are being rendered. Try again shortly."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,8 +56,7 @@ def get_page(name: str) -> Page:
 
     Raises ModuleNotFound, RenderFailed or RenderBusy.
     """
-    started = time.perf_counter()
-    page = _cached_page(name, started)
+    page = get_cached_page(name)
     if page is not None:
         return page
     spec = find_module(name)
@@ -71,18 +69,19 @@ def get_page(name: str) -> Page:
         raise RenderBusy(name)
     try:
         # While this request waited for its turn, another one may have made the same page.
-        return _cached_page(name, started) or _render(name, spec)
+        return get_cached_page(name) or _render(name, spec)
     finally:
         _render_slots.release()
 
 
-def _cached_page(name: str, started: float) -> Page | None:
+def get_cached_page(name: str) -> Page | None:
+    """Return the cached page of a module, or None."""
+    started = time.perf_counter()
     found = cache.get_many([f"page:{name}", f"cold:{name}"])
     html = found.get(f"page:{name}")
     if html is None:
         return None
     cost_ms = (time.perf_counter() - started) * 1000
-    cache.set(f"warm:{name}", cost_ms, settings.READER["page_timeout_s"])
     return Page(html=html, is_hit=True, cost_ms=cost_ms, cold_ms=found.get(f"cold:{name}"))
 
 
@@ -94,7 +93,7 @@ def _render(name: str, spec: ModuleSpec) -> Page:
         cache.set(f"failed:{name}", str(error), FAILURE_TIMEOUT_S)
         raise
     parts["submodules"] = submodules(name, spec)
-    # Adding a plain text makes a plain str of the template's SafeString: the store keeps that as it is, unpickled.
+    # Adding "" turns the SafeString into a str, which is stored without pickling.
     html = render_to_string("reader/_module_body.html", {"doc": parts}) + ""
     cost_ms = (time.perf_counter() - started) * 1000
     timeout_s = settings.READER["page_timeout_s"]
@@ -129,7 +128,7 @@ def _run_pydoc(name: str) -> dict[str, Any]:
 
 
 def _worker_environment(home: str) -> dict[str, str]:
-    """Return an environment with the same import path and nothing of ours that a page could show."""
+    """Return a minimal environment, so that no secret can appear on a page."""
     own_folder = str(settings.BASE_DIR)
     import_path = [entry for entry in sys.path if entry and entry != own_folder]
     kept = {key: os.environ[key] for key in ("PATH", "SYSTEMROOT", "LANG", "LC_ALL") if key in os.environ}

@@ -1,50 +1,72 @@
-"""The pages of the site. What is slow is cached here or in the modules that the views call."""
+"""A view counter, a most-read list and a rate limit, followed by the views that use them."""
 
 from __future__ import annotations
 
+import math
 import platform
 import sys
-import time
+from collections import Counter
 
+from django.conf import settings
 from django.core.cache import cache
 from django.http import HttpRequest, HttpResponse
-from django.shortcuts import redirect, render
+from django.shortcuts import render
 from django.utils import timezone
 from django.views.decorators.cache import cache_page
-from django.views.decorators.http import require_POST, require_safe
+from django.views.decorators.http import require_safe
 
-from reader import catalogue, insight, readers, rendering
+from reader import catalogue, rendering, visitors
 
 SEARCH_LENGTH_MAX = 60
 PYTHON_FACTS_TIMEOUT_S = 60
 
 
+def count_view(name: str) -> int:
+    """Add one view and return the total. The increment is atomic across processes."""
+    return cache.incr(f"views:{name}", default=0, timeout=None)
+
+
+def get_most_read(limit: int = 8) -> list[tuple[str, int]]:
+    """Return (name, views) pairs, highest first. This reads every counter, so cache it on busy pages."""
+    counts = cache.get_many(cache.iter_keys("views:*"))
+    ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
+    return [(key.removeprefix("views:"), views) for key, views in ranked[:limit]]
+
+
+def check_rate_limit(request: HttpRequest, per_minute: int) -> int:
+    """Count a search. Return 0 if it is allowed, or else the seconds to wait."""
+    # Behind a proxy, use the client address that the proxy reports.
+    key = f"limit:search:{request.META['REMOTE_ADDR']}"
+    # The timeout applies only to a new key, so later searches don't extend it.
+    if cache.incr(key, default=0, timeout=60) <= per_minute:
+        return 0
+    return math.ceil(cache.ttl(key) or 1)
+
+
 @require_safe
 def index(request: HttpRequest) -> HttpResponse:
-    """The module list, or what a search finds in it."""
-    started = time.perf_counter()
+    """Show the module list or the search results."""
     text = request.GET.get("q", "").strip()[:SEARCH_LENGTH_MAX]
     context = {
         "q": text,
-        "recent": readers.recently_read(request),
-        # Templates call functions: this one runs only when the cached fragment around it has to be made again.
-        "most_read": readers.most_read,
+        "recent": visitors.recently_read(request),
+        # The template calls this function only if its fragment isn't cached.
+        "most_read": get_most_read,
     }
     if text:
-        wait_s = readers.seconds_to_wait(request)
+        wait_s = check_rate_limit(request, settings.READER["searches_per_minute"])
         if wait_s:
             return _too_many_searches(request, wait_s)
         context["found"] = catalogue.search(catalogue.all_modules(), text)
     else:
-        # Also a function, for the same reason: a visit with warm fragments does not even load the catalogue.
+        # Also a function, so a cached fragment saves loading the catalogue.
         context["groups"] = lambda: catalogue.grouped(catalogue.all_modules())
-    response = render(request, "reader/index.html", context)
-    return _timed(response, "list", (time.perf_counter() - started) * 1000)
+    return render(request, "reader/index.html", context)
 
 
 @require_safe
 def module(request: HttpRequest, name: str) -> HttpResponse:
-    """The documentation of one module."""
+    """Show a module's documentation and count the view."""
     try:
         page = rendering.get_page(name)
     except rendering.ModuleNotFound:
@@ -55,27 +77,29 @@ def module(request: HttpRequest, name: str) -> HttpResponse:
         response = render(request, "reader/busy.html", {"name": name}, status=503)
         response["Retry-After"] = "5"
         return response
-    # HEAD asks what a page is like; it does not read it.
-    views = readers.count_view(name) if request.method == "GET" else cache.get(f"{readers.VIEWS_PREFIX}{name}", 0)
     if request.method == "GET":
-        readers.remember(request, name)
+        views = count_view(name)
+        visitors.record_read(request, name)
+    else:  # A HEAD request doesn't count as a view.
+        views = cache.get(f"views:{name}", 0)
     context = {
         "name": name,
         "page": page,
         "views": views,
-        "recent": [other for other in readers.recently_read(request) if other != name],
-        "crumbs": _crumbs(name),
+        "recent": [other for other in visitors.recently_read(request) if other != name],
+        "crumbs": _breadcrumbs(name),
     }
     response = render(request, "reader/module.html", context)
     response["X-Page-Cache"] = "hit" if page.is_hit else "miss"
-    return _timed(response, "page", page.cost_ms)
+    response["Server-Timing"] = f"page;dur={page.cost_ms:.3f}"
+    return response
 
 
 @require_safe
 def most_read(request: HttpRequest) -> HttpResponse:
-    """The modules with the most views, counted this moment."""
-    reads = readers.most_read(count=50)
-    context = {"reads": reads, "views_max": reads[0].views if reads else 1}
+    """Show the most-read modules."""
+    reads = get_most_read(limit=50)
+    context = {"reads": reads, "views_max": reads[0][1] if reads else 1}
     return render(request, "reader/most_read.html", context)
 
 
@@ -89,33 +113,17 @@ def python_facts(request: HttpRequest) -> HttpResponse:
         "version": sys.version,
         "implementation": platform.python_implementation(),
         "system": f"{platform.system()} {platform.machine()}",
-        "origins": insight.count_by_origin(catalogue.all_modules()),
+        "origins": Counter(sorted(entry.origin or "unknown" for entry in catalogue.all_modules())).most_common(),
     }
     return render(request, "reader/python_facts.html", context)
 
 
-@require_safe
-def cache_report(request: HttpRequest) -> HttpResponse:
-    """What the cache holds and how it fares."""
-    report = insight.report(request.GET.get("keys", ""))
-    return render(request, "reader/cache_report.html", {"report": report, "forgot": request.GET.get("forgot")})
-
-
-@require_POST
-def forget_pages(request: HttpRequest) -> HttpResponse:
-    """Drop all rendered pages, so that the next visit of each is a cold one again. Counters and sessions stay."""
-    insight.forget_rendered_pages()
-    response = redirect("cache")
-    response["Location"] += "?forgot=1"
-    return response
-
-
 def not_found(request: HttpRequest, exception: Exception | None) -> HttpResponse:
-    """The page for addresses that lead nowhere, and for modules that the site does not show."""
+    """Show the 404 page."""
     return render(request, "reader/not_found.html", status=404)
 
 
-def _crumbs(name: str) -> list[dict[str, str]]:
+def _breadcrumbs(name: str) -> list[dict[str, str]]:
     """Return the packages around a module and the module itself, outermost first."""
     parts = name.split(".")
     return [{"label": part, "name": ".".join(parts[: place + 1])} for place, part in enumerate(parts)]
@@ -124,10 +132,4 @@ def _crumbs(name: str) -> list[dict[str, str]]:
 def _too_many_searches(request: HttpRequest, wait_s: int) -> HttpResponse:
     response = render(request, "reader/too_many.html", {"wait_s": wait_s}, status=429)
     response["Retry-After"] = str(wait_s)
-    return response
-
-
-def _timed(response: HttpResponse, what: str, cost_ms: float) -> HttpResponse:
-    """Tell browsers' developer tools (and ``demo --check``) what the interesting part cost."""
-    response["Server-Timing"] = f"{what};dur={cost_ms:.3f}"
     return response

@@ -90,7 +90,7 @@ def test_filters_and_orders_come_from_indexes(browser):
     assert listed(browser, "?stars=4&order=stars") == ["bisect", "ast"]
     assert listed(browser, "?shelf=later&stars=2") == ["bisect", "abc"]
     assert listed(browser, "?shelf=nonsense&stars=x&page=-7") == ["bisect", "ast", "abc", "stat", "json"]
-    assert "No bookmark is like that." in text_of(browser.get("/bookmarks/?shelf=done"))
+    assert "No bookmarks match." in text_of(browser.get("/bookmarks/?shelf=done"))
     assert "index visitor, saved_at, backwards" in shown_plan(browser)
     assert "index visitor, shelf, saved_at" in shown_plan(browser, "?shelf=now")
     assert "index visitor, stars, saved_at" in shown_plan(browser, "?stars=4&order=stars")

@@ -162,7 +162,7 @@ class Visitor:
     def __init__(self, address: str, logs: Path) -> None:
         self.logs = logs
         sys.path.count(str(MANAGE.parent)) or sys.path.insert(0, str(MANAGE.parent))
-        from reader.browser import Browser
+        from demo.browser import Browser
 
         self.browser = Browser(address)
 

@@ -24,7 +24,7 @@ def test_a_page_is_rendered_once_and_its_views_count(browser):
     assert '<dd id="views">2</dd>' in text_of(warm)
     assert cache.get("views:colorsys") == 2
     assert cache.ttl("views:colorsys") is None
-    assert cache.get("warm:colorsys") < cache.get("cold:colorsys")
+    assert cache.keys("*:colorsys") == ["cold:colorsys", "page:colorsys", "views:colorsys"]
 
 
 def test_head_counts_no_view(browser):
@@ -184,12 +184,12 @@ def test_every_page_is_well_formed_and_self_contained(browser, path):
 
 
 def test_a_cache_that_fails_is_a_clean_page_and_not_a_traceback(site, monkeypatch):
-    from reader import readers
+    from reader import views
 
     def fail(*arguments, **options):
         raise ConnectionError("no node here")
 
-    monkeypatch.setattr(readers, "most_read", fail)
+    monkeypatch.setattr(views, "get_most_read", fail)
     response = Client(raise_request_exception=False).get("/most-read/")
     assert response.status_code == 500
     assert "Something went wrong" in text_of(response)

@@ -15,7 +15,7 @@ from tests.example.conftest import PROJECT
 from tests.example.markup import Balance
 from tests.management.fakes import LOCATION, FakeCluster, alone, answers_of, status
 
-SCRIPT = PROJECT / "reader" / "static" / "status.js"
+SCRIPT = PROJECT / "demo" / "static" / "status.js"
 
 
 class FakeNode:
@@ -52,7 +52,7 @@ def nodes(site, monkeypatch):
 @pytest.fixture
 def switched(nodes, site):
     """The same, with processes that may be killed and started; gives them by name."""
-    from reader import cluster
+    from demo import cluster
 
     processes = FakeNodes()
     with cluster.switch(processes) as offered:
@@ -132,7 +132,7 @@ def test_page_is_well_formed_and_has_the_elements_its_script_needs(switched):
     ],
 )
 def test_cluster_shows_its_state(site, found, state, words):
-    from reader.standing import of_cluster
+    from demo.standing import of_cluster
 
     standing = of_cluster(answers_of(*found))
     assert standing.state == state
@@ -245,7 +245,7 @@ def test_lost_session_starts_afresh(browser):
     ],
 )
 def test_the_location_is_shown_as_one_line(site, location, nodes):
-    from reader.place import node_count, shown_location
+    from demo.place import node_count, shown_location
 
     site.CACHES = {"default": {**site.CACHES["default"], "LOCATION": location}}
     assert node_count() == nodes

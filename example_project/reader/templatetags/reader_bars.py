@@ -11,7 +11,7 @@ register = template.Library()
 
 @register.simple_tag
 def bar(value: float, value_max: float) -> SafeString:
-    """Return a bar as long as ``value`` is of ``value_max``. For the eye only: the number stands beside it."""
+    """Return a decorative bar that shows ``value`` as a share of ``value_max``."""
     percent = min(100.0, max(0.5, 100 * value / value_max)) if value_max > 0 else 0.0
     return format_html(
         '<svg class="bar" viewBox="0 0 100 8" preserveAspectRatio="none" aria-hidden="true" focusable="false">'

@@ -11,10 +11,10 @@ from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_POST, require_safe
+from reader.middleware import POLICY
 
-from reader import cluster
-from reader.middleware import LIVE_POLICY
-from reader.standing import COLUMNS, TEXT_COLUMNS, standing
+from demo import cluster
+from demo.standing import COLUMNS, TEXT_COLUMNS, standing
 
 
 @require_safe
@@ -53,8 +53,8 @@ def _page(request: HttpRequest, failure: str = "", status: int = 200) -> HttpRes
         "can_switch": cluster.remote() is not None and _is_local(request),
         "failure": failure,
     }
-    response = render(request, "reader/status.html", context, status=status)
-    response["Content-Security-Policy"] = LIVE_POLICY
+    response = render(request, "demo/status.html", context, status=status)
+    response["Content-Security-Policy"] = f"{POLICY}; script-src 'self'; connect-src 'self'"
     return response
 
 

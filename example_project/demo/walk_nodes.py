@@ -10,8 +10,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from reader.browser import Browser
-from reader.expectations import expect
+from demo.browser import Browser
+from demo.expectations import expect
 
 PAGE = "/status/"
 DATA = "/status/data/"

@@ -11,9 +11,9 @@ from pathlib import Path
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from demo.children import Child, ChildFailed, Echo, child
+from demo.serving import HOST, free_port
 from django_keyspace.exceptions import KeyspaceError
-from reader.children import Child, ChildFailed, Echo, child
-from reader.serving import HOST, free_port
 
 ANSWER_TIMEOUT_S = 20.0
 ASK_AGAIN_S = 0.05

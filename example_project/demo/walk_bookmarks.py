@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from reader.browser import Answer, Browser
-from reader.expectations import expect
+from demo.browser import Answer, Browser
+from demo.expectations import expect
 
 LIST = "/bookmarks/"
 NEW = "/bookmarks/new/"

@@ -14,15 +14,15 @@ from django.conf import settings
 from django.core.cache import cache
 from django.core.management.base import BaseCommand, CommandError
 
+from demo.children import Child, ChildFailed, Echo, child, stop_on_signals
+from demo.cluster import cluster, switch
+from demo.expectations import WalkFailed
+from demo.node import node
+from demo.place import node_count, shown_location
+from demo.serving import HOST, PORT_MAX, NoFreePort, open_server, serving
+from demo.walk import Timing, Walk
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.cluster.local_cluster import LocalCluster
-from reader.children import Child, ChildFailed, Echo, child, stop_on_signals
-from reader.cluster import cluster, switch
-from reader.expectations import WalkFailed
-from reader.node import node
-from reader.place import node_count, shown_location
-from reader.serving import HOST, PORT_MAX, NoFreePort, open_server, serving
-from reader.walk import Timing, Walk
 
 PORT_DEFAULT = 8000
 READY = "Serving at "

@@ -11,11 +11,11 @@ from typing import Any
 
 from django.core.cache import cache
 
+from demo.cluster import KILL, START
+from demo.place import node_count
 from django_keyspace.management.cluster.diagnosis import Answer, Answers, lag_of, warnings_of, why_no_leader
 from django_keyspace.management.cluster.node_client import ask_all, node_group_from
 from django_keyspace.management.output.tables import duration, size
-from reader.cluster import KILL, START
-from reader.place import node_count
 
 ASK_TIMEOUT_MS = 1_000
 NOTHING = "–"

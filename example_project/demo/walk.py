@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 from django.conf import settings
 
-from reader.browser import Answer, Browser
-from reader.expectations import expect
-from reader.walk_bookmarks import BookmarkWalk
-from reader.walk_nodes import NodesWalk
+from demo.browser import Answer, Browser
+from demo.expectations import expect
+from demo.walk_bookmarks import BookmarkWalk
+from demo.walk_nodes import NodesWalk
 
 PAGES = ("asyncio", "decimal", "json", "typing", "unittest.mock", "django.test.client")
 WARM_VISITS = 5

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
 from django.core.cache import cache
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect, render
+from django.views.decorators.http import require_POST, require_safe
+from reader import rendering, visitors
+from reader.catalogue import MODULES_TAG
 
-from reader import readers
-from reader.catalogue import MODULES_TAG, Module
-from reader.place import node_count, shown_location
+from demo.place import node_count, shown_location
 
 KEYS_SHOWN_MAX = 100
 KEYS_READ_MAX = 5000
@@ -32,7 +34,6 @@ FAMILIES = (
     Family("pages", "page:", "Rendered pages"),
     Family("views", "views:", "View counters"),
     Family("cold", "cold:", "Times without the cache"),
-    Family("warm", "warm:", "Times from the cache"),
     Family("failed", "failed:", "Modules that fail to import"),
     Family("catalogue", "catalogue", "The module list"),
     Family("fragments", "template.cache.", "Template fragments"),
@@ -61,7 +62,7 @@ class KeyLine:
 
 @dataclass(frozen=True, slots=True)
 class Render:
-    """What a page cost to make, and to take from the cache; None if it was not asked for again."""
+    """What a page cost to make, and to take from the cache; None if it is no longer cached."""
 
     name: str
     cold_ms: float
@@ -94,7 +95,7 @@ class Report:
     visitors_today: int
 
 
-def report(family_slug: str) -> Report:
+def build_report(family_slug: str) -> Report:
     """Gather the report; ``family_slug`` names the family whose keys are listed, if any."""
     status: dict[str, Any] = cache.status()
     counters: dict[str, int] = status["counters"]
@@ -115,10 +116,10 @@ def report(family_slug: str) -> Report:
         families=families,
         other_keys=max(0, keys_total - sum(line.keys for line in families)),
         slowest=slowest,
-        cold_ms_max=max((render.cold_ms for render in slowest), default=1.0),
+        cold_ms_max=max((page.cold_ms for page in slowest), default=1.0),
         shown=shown,
         keys=_key_lines(shown) if shown else [],
-        visitors_today=readers.visitors_since(timedelta(days=1)),
+        visitors_today=visitors.visitors_since(timedelta(days=1)),
     )
 
 
@@ -127,19 +128,29 @@ def slowest_renders() -> list[Render]:
     cold = cache.get_many(cache.list_keys(prefix="cold:", count=KEYS_READ_MAX))
     worst = sorted(cold.items(), key=lambda item: -item[1])[:SLOWEST_SHOWN]
     names = [key.removeprefix("cold:") for key, _ in worst]
-    warm = cache.get_many([f"warm:{name}" for name in names])
-    return [Render(name, cold[f"cold:{name}"], warm.get(f"warm:{name}")) for name in names]
+    return [Render(name, cold[f"cold:{name}"], _time_read(name)) for name in names]
 
 
-def forget_rendered_pages() -> None:
-    """Invalidate the rendered pages, even those that are being rendered, and everything that shows the module list."""
+@require_safe
+def cache_report(request: HttpRequest) -> HttpResponse:
+    """What the cache holds and how it fares."""
+    report = build_report(request.GET.get("keys", ""))
+    return render(request, "demo/cache_report.html", {"report": report, "forgot": request.GET.get("forgot")})
+
+
+@require_POST
+def forget_pages(request: HttpRequest) -> HttpResponse:
+    """Drop all rendered pages, so that the next visit of each is a cold one again. Counters and sessions stay."""
     cache.invalidate_tags(MODULES_TAG)
+    response = redirect("cache")
+    response["Location"] += "?forgot=1"
+    return response
 
 
-def count_by_origin(modules: list[Module]) -> list[tuple[str, int]]:
-    """Return (release that the modules come from, how many), the largest first."""
-    counts = Counter(module.origin or "unknown" for module in modules)
-    return sorted(counts.items(), key=lambda item: (-item[1], item[0]))
+def _time_read(name: str) -> float | None:
+    """Return the milliseconds that reading a page takes now, or None if it isn't cached."""
+    page = rendering.get_cached_page(name)
+    return page.cost_ms if page else None
 
 
 def _key_lines(family: Family) -> list[KeyLine]:
