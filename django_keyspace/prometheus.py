@@ -22,6 +22,7 @@ from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.targets import target_from
 from django_keyspace.node.server.monitoring.metrics import store_families
+from django_keyspace.store.stats.headroom import headroom
 
 
 class StoreCollector:
@@ -53,7 +54,8 @@ class StoreCollector:
         found: dict[str, Any] = {}
         for alias in self._aliases if self._aliases is not None else keyspace_aliases():
             try:
-                figures = target_from({"using": alias}, may_be_new=True).engine.execute("status")
+                target = target_from({"using": alias}, may_be_new=True)
+                figures = target.status() | (headroom(target.store) if target.store else {})
             except (KeyspaceError, CommandError):
                 up.add_metric([alias], 0)
                 continue

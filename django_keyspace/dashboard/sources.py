@@ -37,8 +37,8 @@ def aliases() -> list[str]:
 
 
 def target_of(alias: str) -> Target:
-    """The store of an alias. Raises :class:`CommandError`."""
-    return target_from({"using": alias}, may_be_new=True)
+    """The store of an alias. Raises :class:`CommandError`, also for a missing one, which is not created."""
+    return target_from({"using": alias})
 
 
 def attempt(what: Callable[[], T]) -> tuple[T | None, str]:
@@ -52,7 +52,8 @@ def attempt(what: Callable[[], T]) -> tuple[T | None, str]:
 def overview(alias: str) -> dict[str, Any]:
     """One line of the list of stores."""
     found, error = attempt(lambda: figures_of_alias(target_of(alias)))
-    return {"alias": alias, "error": error, **(found or {})}
+    verdict, _ = attempt(lambda: health_and_nodes(target_of(alias))[0] if found else None)
+    return {"alias": alias, "error": error, "verdict": verdict, **(found or {})}
 
 
 def figures_of_alias(target: Target) -> dict[str, Any]:
@@ -75,8 +76,7 @@ def figures_of_alias(target: Target) -> dict[str, Any]:
 def health_and_nodes(target: Target) -> tuple[Verdict, list[dict[str, Any]]]:
     """Return the health of the store, and its nodes; no nodes for a folder."""
     if target.nodes is None:
-        figures = target.folder_status()
-        return health_of_store("The folder can be read", figures["records"], figures["disk_free_bytes"]), []
+        return health_of_store("The folder can be read", target.folder_status()), []
     answers = ask_all(target.nodes)
     nodes = []
     for answer in answers.answers:

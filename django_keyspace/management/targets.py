@@ -32,6 +32,8 @@ from django_keyspace.protocol.locations import is_path, parse_store_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import Environment, state_of_data
 from django_keyspace.store.files.folder import STATE_FILE, Folder
+from django_keyspace.store.stats import fill_history
+from django_keyspace.store.stats.headroom import headroom
 
 TIMEOUT_MS: Final = 10_000
 """How long an operation of a command may take, retries included."""
@@ -43,7 +45,10 @@ class UnusedStore(CommandError):
     """An alias names a folder that the site has not used yet."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(f"There is no store in {path} yet. The site creates it when it first uses this cache.")
+        super().__init__(
+            f"There is no store in {path} yet. The site creates it when it first uses this cache. If it has done so "
+            "before, check LOCATION and the volume."
+        )
         self.path = path
 
 
@@ -77,9 +82,20 @@ class Target:
         return figures
 
     def folder_status(self) -> dict[str, Any]:
-        """Return the statistics of a folder's store, with the site's limit and the free disk space."""
+        """Return the statistics of a folder's store, with the site's limit, its headroom and the free disk space."""
         figures = self.status()
-        return figures | {"max_bytes": self.max_bytes, "disk_free_bytes": free_disk_bytes(figures["path"])}
+        figures |= {"max_bytes": self.max_bytes, "disk_free_bytes": free_disk_bytes(figures["path"])}
+        if self.store is not None:
+            figures |= headroom(self.store)
+            figures["max_bytes"] = most = self.max_bytes or self._max_bytes_of_users()
+            figures["limit_bytes"] = min(figures["limit_bytes"], most or _NO_LIMIT_BYTES)
+        return figures
+
+    def _max_bytes_of_users(self) -> int | None:
+        """Return the limit of a folder that was named by its path: an alias's, or else the last one in its history."""
+        limits = [config.store.max_bytes for alias in self.aliases() if (config := entry_config(alias))]
+        limits += [line["max_bytes"] for line in reversed(fill_history.read(self.name))]
+        return next((limit for limit in limits if limit != _NO_LIMIT_BYTES), None)
 
     def record_counts(self) -> list[int]:
         """Return the number of records in each database, including those of models."""

@@ -274,6 +274,10 @@ class ReplicatedStore(Store):
         """How many bytes of writes may be in the log before they are applied. :meth:`plan` cannot evict for those."""
         return self.limit_bytes >> 3
 
+    def capacity_bytes(self) -> int:
+        """Return the size above which :meth:`plan` refuses writes."""
+        return self._refuse_bytes
+
     def limit_to(self, size_bytes: int, refuse_bytes: int = 0) -> None:
         """Make :meth:`plan` enforce a lower limit than ``max_bytes``, or restore ``max_bytes``.
 

@@ -59,7 +59,8 @@ from django_keyspace.store.errors import (
 )
 from django_keyspace.store.files.backup import StoreCopy
 from django_keyspace.store.files.compaction import renew
-from django_keyspace.store.files.disk_space import DiskLimit
+from django_keyspace.store.files.disk_space import DiskLimit, room_for_store
+from django_keyspace.store.files.file_ownership import ignore_os_errors
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, Folder
 from django_keyspace.store.files.recovery import PROGRESS_KEY, MaskedTransaction, delete_slice
 from django_keyspace.store.files.startup import open_environment, open_with_lock
@@ -308,6 +309,12 @@ class Store:
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
         return limit_bytes is not None
+
+    def capacity_bytes(self) -> int:
+        """Return how much non-evictable data fits: ``max_bytes``, or less on a small disk."""
+        with ignore_os_errors():
+            return min(room_for_store(self.path), self.options.max_bytes)
+        return self.options.max_bytes
 
     def fit_to_disk(self) -> bool:
         """Adjust the store's limit to the free disk space. Called when the store is opened, and periodically.

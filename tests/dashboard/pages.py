@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import os
 import re
 import shutil
 import subprocess
@@ -21,7 +22,7 @@ from django.utils.safestring import mark_safe
 
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import note_in_folder
-from tests.management.conftest import KINDS, Place, one_node, place_of, three_nodes
+from tests.management.conftest import KINDS, Place, alias_at, one_node, place_of, three_nodes
 
 __all__ = ["one_node", "three_nodes"]
 pytestmark = [
@@ -72,6 +73,16 @@ def test_store_and_key_pages(place: Place) -> None:
     assert ("leader" in page) is (place.kind == "cluster")
     key = client.get(key_page("news:1")).content.decode()
     assert "x" * 50 in key and "Delete" not in key
+
+
+def test_a_missing_and_a_nearly_full_store(tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "records", max_bytes=10**6)}
+    client, pages = client_of("view_store"), (STORE, reverse("admin:django_keyspace_store_changelist"))
+    assert all(b"There is no store in" in client.get(page, {"prefix": "a"}).content for page in pages)
+    assert not (tmp_path / "records").exists()
+    caches["default"].set("a", os.urandom(850_000))
+    for page in pages:
+        assert re.search("WARNING.*Non-evictable data takes", client.get(page).content.decode())
 
 
 def test_misses_by_prefix(place: Place) -> None:

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.cache import caches
 
-from django_keyspace.management.cluster.health import health_of_nodes, health_of_store
-from django_keyspace.testing import running_cluster
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.management.cluster.health import health_of_nodes
+from django_keyspace.store.stats import fill_history
+from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
-from tests.management.conftest import Place, run
+from tests.management.conftest import KINDS, Place, alias_at, place_of, run
 from tests.management.fakes import alone, answers_of, member, status
 
 
@@ -25,8 +31,6 @@ def test_healthy_store_is_ok(place: Place) -> None:
 
 
 def test_a_folder(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    from tests.management.conftest import place_of
-
     with place_of("folder", request, tmp_path / "store") as place:
         place.put("a", "x" * 5000)
         place.put("b", "x", database=2, flags=4)
@@ -53,6 +57,7 @@ def leader(*members: dict[str, Any]) -> dict[str, Any]:
 
 LOST = {"is_connected": False}
 STOPPED = {"heard_ms_ago": 60_000}
+CRAMPED = {"store": {"kept_bytes": 900, "limit_bytes": 1000, "max_bytes": 2000}}
 
 
 @pytest.mark.parametrize(
@@ -80,6 +85,9 @@ STOPPED = {"heard_ms_ago": 60_000}
         ([leader(member("n2", **LOST), member("n3", **LOST)), "n2", "n3"], 2, "writes need 2"),
         ([status("n2", leader=None), status("n3", leader=None), "n1"], 2, "No node leads"),
         (["n1", "n2"], 3, "No node answers"),
+        ([leader() | CRAMPED], 1, "free some disk space"),
+        ([leader() | CRAMPED | {"log": "etcd"}], 1, "free some disk space"),
+        ([leader() | {"disk_free_bytes": 2**20}], 1, "only 1 MiB of disk space"),
         ([alone()], 0, "n1 runs alone"),
         ([alone() | {"disk_free_bytes": 1000}], 1, "a full disk stops writes"),
         ([alone() | {"store": None}], 2, "cannot read its store"),
@@ -90,8 +98,68 @@ def test_verdicts(found: list[Any], code: int, words: str) -> None:
     assert verdict.health == code and words in verdict.line and "\n" not in verdict.line, verdict
 
 
-def test_a_store_on_a_full_disk() -> None:
-    assert health_of_store("s", 1, 10**6).health == 1 and health_of_store("s", 1, 10**12).health == 0
+LIMIT = 4 * 2**20
+
+
+@pytest.fixture(params=KINDS)
+def small(request: pytest.FixtureRequest, tmp_path: Path, settings: Any) -> Iterator[str]:
+    """A small store beside the default one. The aliases ``pages`` and ``records`` share one of its databases."""
+    with contextlib.ExitStack() as stack:
+        location, options = str(tmp_path / "small"), {"max_bytes": LIMIT}
+        if request.param != "folder":
+            start = running_node if request.param == "node" else running_cluster
+            location, options = stack.enter_context(start(**options)).location, {}
+        settings.CACHES = {
+            "default": alias_at(tmp_path / "default"),
+            "records": alias_at(location, **options),
+            "pages": alias_at(location, evictable=True, **options),
+        }
+        caches["default"].set("a", 1)
+        yield location
+
+
+@pytest.mark.node
+@pytest.mark.parametrize(("record_bytes", "page_bytes"), [(300, 30_000), (30_000, 300)])
+def test_a_warning_comes_before_writes_fail(small: str, record_bytes: int, page_bytes: int) -> None:
+    def add(alias: str, size: int) -> None:
+        caches[alias].set_many({f"{alias}:{os.urandom(8).hex()}": os.urandom(size) for _ in range(60_000 // size)})
+
+    for _ in range(15):
+        add("records", record_bytes)
+    for _ in range(80):
+        add("pages", page_bytes)
+    assert run("keyspace_status", "--check").code == 0, "a full cache is healthy"
+    while not run("keyspace_status", "--check", "--location", small).code:
+        add("records", record_bytes)
+    for _ in range(3):
+        add("records", record_bytes)
+    with pytest.raises(NoSpace):
+        for _ in range(20):
+            add("records", record_bytes)
+    for flags in ([], ["--alias", "pages"], ["--location", small], ["--json"]):
+        ran = run("keyspace_status", "--check", *flags)
+        assert ran.code == 1 and ran.out.count("of the 4.0 MiB that max_bytes allows") == 1
+    assert "! Non-evictable data takes" in run("keyspace_status", "--alias", "records").out
+    assert run("keyspace_status", "--check", "--alias", "default").code == 0
+
+
+def test_the_limit_of_a_folder_without_a_site(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    with place_of("folder", request, tmp_path) as place:
+        place.put("a", "x" * 900_000)
+    (tmp_path / fill_history.HISTORY_FILE).unlink(missing_ok=True)
+    assert "max_bytes is unknown" in run("keyspace_status", "--check", "--location", tmp_path).out
+    fill_history.add(str(tmp_path), {"max_bytes": 10**6})
+    assert run("keyspace_status", "--check", "--location", tmp_path).code == 1
+
+
+def test_a_missing_store_is_named_and_not_created(tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {name: alias_at(tmp_path / name) for name in ("default", "records")}
+    missing = f"no store in {tmp_path / 'records'}"
+    assert (ran := run("keyspace_status", "--check")).code == 3 and missing in ran.out
+    caches["default"].set("a", 1)
+    for flags, code in (([], 0), (["--alias", "records"], 3)):
+        assert (ran := run("keyspace_status", "--check", *flags)).code == code and ran.out.count(missing) == 1
+    assert not (tmp_path / "records").exists()
 
 
 @pytest.mark.slow

@@ -29,6 +29,7 @@ def test_metrics_of_all_stores(tmp_path: Path) -> None:
             return found
 
         assert value("store_records") == 2 and value("database_records", database="0") == 2
+        assert value("store_kept_bytes") == 0 and value("store_limit_bytes")
         assert (value("store_hits_total"), value("store_misses_total")) == (1, 1)
         assert registry.get_sample_value("keyspace_store_up", {"alias": "gone"}) == 0 and value("store_up") == 1
         text = prometheus_client.generate_latest(registry).decode()

@@ -9,11 +9,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.management.output.tables import size
 from django_keyspace.protocol.addresses import Endpoint
 
 LAG_ENTRIES_MAX: Final = 10_000
 """A member that is further behind gets a warning."""
 DISK_FREE_BYTES_MIN: Final = 256 * 1024 * 1024
+KEPT_SHARE_MAX: Final = 0.8
+"""A store gets a warning when non-evictable data takes this share of its limit. ``alerts.yml`` has the same number."""
 
 
 @dataclass(slots=True)
@@ -60,6 +63,12 @@ class Answers:
         """The leader's answer. If several nodes claim to lead, the one with the highest term wins."""
         leading = [answer for answer in self.answers if answer.facts.get("role") == "leader"]
         return max(leading, key=lambda answer: int(answer.facts["term"]), default=None)
+
+    @property
+    def store(self) -> dict[str, Any]:
+        """The statistics of the store that admits writes: the leader's or a single node's. Empty if unknown."""
+        found = self.freshest or next(iter(self.statuses), {})
+        return found.get("store") or {}
 
     @property
     def freshest(self) -> dict[str, Any] | None:
@@ -192,11 +201,25 @@ def warnings_of(answers: Answers) -> list[str]:
     """Return warnings for operators about anything but the leader."""
     statuses = answers.statuses
     return [
+        *about_headroom(answers.store),
         *_about_clusters(statuses),
         *_about_doubles(statuses),
         *_about_members(answers),
         *_about_nodes(statuses),
         *_about_releases(statuses),
+    ]
+
+
+def about_headroom(store: dict[str, Any]) -> list[str]:
+    """Return a warning if non-evictable data nears a store's limit. Nodes up to release 0.5.0 do not report that."""
+    if not store.get("kept_bytes") or store["kept_bytes"] < KEPT_SHARE_MAX * store["limit_bytes"]:
+        return []
+    limit, remedy = "max_bytes allows", "raise max_bytes"
+    if store["limit_bytes"] != store["max_bytes"]:
+        limit, remedy = "the disk has room for", "free some disk space"
+    return [
+        f"Non-evictable data takes {size(store['kept_bytes'])} of the {size(store['limit_bytes'])} that {limit}. "
+        f"Writes fail when the store is full: delete records, or {remedy}."
     ]
 
 

@@ -13,6 +13,7 @@ from django_keyspace.management.cluster.diagnosis import (
     ETCD,
     Answers,
     about_full_disks,
+    about_headroom,
     lag_of,
     warnings_of,
     why_no_leader,
@@ -63,10 +64,14 @@ def health_of_nodes(answers: Answers) -> Verdict:
     leader = answers.leader
     if leader is None:
         return Verdict(Health.CRITICAL, " ".join(["No node leads.", *why_no_leader(answers)]))
+    low_disks = sum(status["disk_free_bytes"] < DISK_FREE_BYTES_MIN for status in answers.statuses)
+    lacks_room = bool(about_headroom(answers.store)) or 2 * low_disks >= len(answers.statuses)
     if leader.facts.get("log") == ETCD:
         nodes = counted(len(leader.facts["members"]), "node")
         sentence = f"{leader.name} leads, and etcd keeps the log; {nodes}; lag {_lag(answers):,}."
-        has_trouble = any(status.get("is_full") or status.get("etcd_trouble") for status in answers.statuses)
+        has_trouble = lacks_room or any(
+            status.get("is_full") or status.get("etcd_trouble") for status in answers.statuses
+        )
         return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings_of(answers)]))
     voters = [member for member in leader.facts["members"] if member["role"] == "voter"]
     full = {status["member_id"] for status in answers.statuses if status.get("is_full")}
@@ -75,13 +80,13 @@ def health_of_nodes(answers: Answers) -> Verdict:
     lag = _lag(answers)
     sentence = f"{leader.name} leads in term {leader.facts['term']}; {there} of {counted(len(voters), 'voter')}"
     sentence += f" without {', '.join(lost)}" if lost else ""
-    disks = about_full_disks(answers.statuses)
+    disks = about_full_disks(answers.statuses) + about_headroom(answers.store)
     if there < needed:
         return Verdict(Health.CRITICAL, " ".join([f"{sentence}; writes need {needed}.", *disks]))
     if len(voters) > 1 and there - 1 < needed:
         return Verdict(Health.WARNING, " ".join([f"{sentence}; one more loss stops writes.", *disks]))
-    more = disks if lost else warnings_of(answers)
-    return Verdict(Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
+    more = disks if lost and not lacks_room else warnings_of(answers)
+    return Verdict(Health.WARNING if lacks_room else Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
 
 
 def _lag(answers: Answers) -> int:
@@ -98,15 +103,15 @@ def _alone(status: dict[str, Any]) -> Verdict:
     store = status["store"]
     if store is None:
         return Verdict(Health.CRITICAL, f"{status['node']} cannot read its store. See its log.")
-    return health_of_store(f"{status['node']} runs alone", store["records"], status["disk_free_bytes"])
+    return health_of_store(f"{status['node']} runs alone", store | {"disk_free_bytes": status["disk_free_bytes"]})
 
 
-def health_of_store(name: str, records: int, free_bytes: int) -> Verdict:
-    """Return the health of a store without a cluster.
-
-    It could be read, so only a full disk can make its writes fail.
-    """
-    sentence = f"{name}; {counted(records, 'record')}; {size(free_bytes)} free on disk"
-    if free_bytes < DISK_FREE_BYTES_MIN:
-        return Verdict(Health.WARNING, f"{sentence}: a full disk stops writes.")
-    return Verdict(Health.OK, f"{sentence}.")
+def health_of_store(name: str, figures: dict[str, Any]) -> Verdict:
+    """Return the health of a store without a cluster. It could be read, so only a lack of room can stop its writes."""
+    free_bytes, warnings = figures["disk_free_bytes"], about_headroom(figures)
+    is_low = free_bytes < DISK_FREE_BYTES_MIN
+    sentence = f"{name}; {counted(figures['records'], 'record')}; {size(free_bytes)} free on disk"
+    sentence += ": a full disk stops writes." if is_low else "."
+    if figures.get("kept_bytes") and not figures["max_bytes"]:
+        sentence += " Its max_bytes is unknown here: use --alias to check that limit."
+    return Verdict(Health.WARNING if is_low or warnings else Health.OK, " ".join([sentence, *warnings]))

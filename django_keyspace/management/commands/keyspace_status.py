@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser
+from collections.abc import Iterator
 from typing import Any, Final
 
 from django.core.management.base import CommandError
@@ -11,12 +12,20 @@ from django.core.management.base import CommandError
 from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.cluster.diagnosis import ETCD, Answer, Answers, lag_of, warnings_of, why_no_leader
+from django_keyspace.management.cluster.diagnosis import (
+    ETCD,
+    Answer,
+    Answers,
+    about_headroom,
+    lag_of,
+    warnings_of,
+    why_no_leader,
+)
 from django_keyspace.management.cluster.health import Health, Verdict, health_of_nodes, health_of_store
 from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all
 from django_keyspace.management.output.tables import counted, duration, plain, size, table
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
-from django_keyspace.management.targets import Target, add_target_arguments, target_from
+from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
 from django_keyspace.management.top import cache_sentences
 
 HEADS: Final = (
@@ -59,7 +68,8 @@ class Command(KeyspaceCommand):
         flag(
             "--check",
             action="store_true",
-            help="For monitoring: print one line and exit with 0 (OK), 1 (warning), 2 (no leader) or 3 (unreachable).",
+            help="For monitoring: print one line and exit with 0 (OK), 1 (warning), 2 (no leader) or 3 (unreachable). "
+            "Without --alias or --location, trouble in any other alias is a warning.",
         )
 
     def run(self, options: Options) -> None:
@@ -85,8 +95,6 @@ class Command(KeyspaceCommand):
 
     def _check(self, options: Options) -> None:
         verdict = verdict_of(options)
-        if not options["location"]:
-            verdict = _with_signatures(verdict, options["using"])
         if options["json"]:
             found = {"status": verdict.health.name.lower(), "code": verdict.health.value, "reason": verdict.sentence}
             self.write_json(found)
@@ -101,38 +109,63 @@ class Command(KeyspaceCommand):
             self.write_json(figures)
             return
         self.write_lines(store_lines(figures))
+        self.write_warnings(f"! {warning}" for warning in about_headroom(figures))
 
 
 def verdict_of(options: Options) -> Verdict:
-    """Return the health of the store or nodes that the flags name. An error in reaching them is a verdict too."""
+    """Return the health of what the flags name, or else of all aliases. An error in reaching a store is a verdict too."""
+    checked: list[Target] = []
     try:
-        target = target_from(options)
-        if target.nodes is not None:
-            return health_of_nodes(ask_all(target.nodes, options["timeout"]))
-        figures = target.folder_status()
+        checked.append(target_from(options))
+        health, sentence = _health_of(checked[0], options)
     except (KeyspaceError, CommandError) as error:
-        return Verdict(Health.UNKNOWN, str(error))
-    return health_of_store(f"The store {figures['path']} can be read", figures["records"], figures["disk_free_bytes"])
-
-
-def _with_signatures(verdict: Verdict, named: str | None) -> Verdict:
-    """Warn about aliases that cannot be read or have unknown signatures: the named one, or else all."""
-    health, sentence = verdict
-    if health > Health.WARNING:
-        return verdict
-    for alias in [named] if named else keyspace_aliases():
-        try:
-            counts = count_signatures(alias, SIGNATURE_SCAN_S)
-        except (KeyspaceError, CommandError) as error:
-            health = Health.WARNING
-            sentence += f" The alias {alias!r} cannot be read: {error}"
-            continue
-        if counts.unknown:
-            health = Health.WARNING
-            sentence += f" {counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}"
-        elif not counts.is_complete:
-            sentence += f" Signatures in {alias!r} were checked in part; check --deploy reads all."
+        health, sentence = Health.UNKNOWN, str(error)
+    if options["location"]:
+        return Verdict(health, sentence)
+    first = options["using"] or "default"
+    failed = [*checked] if health > Health.WARNING else []
+    for alias in [first] if options["using"] else keyspace_aliases():
+        if alias != first or health <= Health.WARNING:
+            for found in _findings(alias, options, checked, failed):
+                health, sentence = max(health, found.health), f"{sentence} {found.sentence}"
     return Verdict(health, sentence)
+
+
+def _health_of(target: Target, options: Options) -> Verdict:
+    if target.nodes is not None:
+        return health_of_nodes(ask_all(target.nodes, options["timeout"]))
+    figures = target.folder_status()
+    return health_of_store(f"The store {figures['path']} can be read", figures)
+
+
+def _findings(alias: str, options: Options, checked: list[Target], failed: list[Target]) -> Iterator[Verdict]:
+    """Yield what is wrong with an alias's store and signatures, as warnings at worst.
+
+    Arguments:
+        checked, failed: the stores that were checked, and those that cannot be read. Aliases may share one.
+    """
+    try:
+        target = target_from({"using": alias})
+        if not any(map(target.is_same_as, checked)):
+            checked.append(target)
+            health, sentence = _health_of(target, options)
+            if health > Health.WARNING:
+                failed.append(target)
+                raise CommandError(sentence)
+            if health:
+                yield Verdict(health, f"The alias {alias!r} needs attention: {sentence}")
+        if any(map(target.is_same_as, failed)):
+            return
+        counts = count_signatures(alias, SIGNATURE_SCAN_S)
+    except UnusedStore as error:  # no warning, since a new site has no store either
+        yield Verdict(Health.OK, f"The store of the alias {alias!r} is missing. {error}")
+    except (KeyspaceError, CommandError) as error:
+        yield Verdict(Health.WARNING, f"The alias {alias!r} cannot be read: {error}")
+    else:
+        if counts.unknown:
+            yield Verdict(Health.WARNING, f"{counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}")
+        elif not counts.is_complete:
+            yield Verdict(Health.OK, f"Signatures in {alias!r} were checked in part; check --deploy reads all.")
 
 
 def store_lines(figures: dict[str, Any]) -> list[str]:

@@ -68,6 +68,15 @@ groups:
           summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of disk space left"
           description: "A snapshot needs as much room as the store. A full disk stops the node's writes."
 
+      - alert: KeyspaceStoreNearlyFull
+        expr: keyspace_store_kept_bytes / keyspace_store_limit_bytes >= 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Non-evictable data fills {{ $value | humanizePercentage }} of a store on {{ $labels.instance }}"
+          description: "Writes fail once it is full. keyspace_status --check names the limit to raise."
+
       - alert: KeyspaceWritesRefused
         expr: increase(keyspace_store_no_space_total[10m]) > 0
         labels:

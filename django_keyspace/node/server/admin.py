@@ -73,6 +73,7 @@ class Control:
     Attributes:
         links: the links to the other nodes; None for a standalone node.
         staleness_publisher: publishes the state of the store to local replicas.
+        more_figures: returns the store's statistics that the operation ``status`` lacks.
         warnings: returns further warnings for operators.
         duplicate_addresses: returns the addresses of duplicate members, by member id.
         handlers: the handlers of the other requests of ``operations.CONTROLS``, by name.
@@ -84,6 +85,7 @@ class Control:
         self.staleness_publisher: StalenessPublisher | None = None
         self.handlers: dict[str, Handler] = {}
         self.duplicate_addresses: Callable[[], dict[str, str]] = dict
+        self.more_figures: Callable[[], dict[str, int]] = dict
         self.warnings: Callable[[], list[str]] = list
 
     @property
@@ -173,6 +175,6 @@ class Control:
         """Return the store's statistics, or None while it is being replaced."""
         try:
             figures = self._server.store.read("status")
+            return {name: figures[name] for name in STORE_FIGURES if name in figures} | self.more_figures()
         except KeyspaceError:
             return None
-        return {name: figures[name] for name in STORE_FIGURES if name in figures}

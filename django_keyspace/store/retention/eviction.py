@@ -303,7 +303,7 @@ class Evictor:
         else:
             self._database = generator.choice(self._numbers)
             cursor = context.txn.cursor(db=context.databases[self._database])
-            self._key = cursor.key() if _seek_at_random(cursor, generator) else b""
+            self._key = cursor.key() if seek_at_random(cursor, generator) else b""
 
     def _read_revisions(self, context: WriteContext, records: int) -> None:
         self._revision = context.environment.read_meta(context.txn).revision
@@ -419,7 +419,7 @@ def _scan(context: WriteContext, generator: random.Random) -> Iterator[tuple[Add
                     yield (number, key), context.environment.footprint(len(key) + size_of(record))
 
 
-def _seek_at_random(cursor: Any, generator: random.Random) -> bool:
+def seek_at_random(cursor: Any, generator: random.Random) -> bool:
     """Move the cursor to a random key, in a way that also reaches keys inside clusters with a common prefix.
 
     A random key between the first and the last one mostly lands at the start of a large group of similar keys. So the

@@ -196,6 +196,8 @@ STORE_FIGURES: Final = {
     "records": "Records in the numbered databases.",
     "used_bytes": "Bytes of the pages that hold data.",
     "max_bytes": "The soft limit of used_bytes.",
+    "kept_bytes": "The estimated part of used_bytes that eviction cannot free.",
+    "limit_bytes": "Writes fail when kept_bytes reaches this: max_bytes, or less on a small disk.",
     "file_bytes": "Size of the data file.",
     "map_bytes": "Address space of the data file.",
     "readers": "The most reader slots that were ever taken at a time.",
@@ -248,7 +250,8 @@ def store_families(store: Mapping[str, Any], counters: Mapping[str, int] = Mappi
         counters: a process's own counters for the store.
     """
     for name, help_text in STORE_FIGURES.items():
-        yield Family(f"store_{name}", "gauge", help_text, [({}, store[name])])
+        if name in store:
+            yield Family(f"store_{name}", "gauge", help_text, [({}, store[name])])
     shared = {name: store[name] for name in SHARED_COUNTERS if name in store}
     for name, number in sorted({**counters, **shared}.items()):
         yield Family(f"store_{name}_total", "counter", f"The store's counter {name}.", [({}, number)])

@@ -19,6 +19,7 @@ from django_keyspace.node.server.monitoring.reports import Reports
 from django_keyspace.node.server.server import Server
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.store import Store
+from django_keyspace.store.stats.headroom import headroom
 
 _LAG_INTERVAL_S: Final = 0.5
 
@@ -38,6 +39,10 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
         "copy_read": copies.read,
         "node_report": reports.answer,
     }
+    server.control.more_figures = lambda: headroom(current())
+
+    def store_figures() -> dict[str, Any]:
+        return {**server.store.read("status"), **headroom(current())}
 
     def not_ready() -> str | None:
         if server.draining:
@@ -66,7 +71,7 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
         return cluster.describe() if cluster is not None else None
 
     def metrics() -> str:
-        return server.metrics.text(gauges(), server.store.read("status"), current().counters.as_dict(), figures())
+        return server.metrics.text(gauges(), store_figures(), current().counters.as_dict(), figures())
 
     def status() -> dict[str, Any]:
         config, counted = server.config, server.metrics
@@ -83,7 +88,7 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
             "requests": dict(counted.requests),
             "errors": dict(counted.errors),
             "connections_refused": dict(counted.refused),
-            "store": server.store.read("status"),
+            "store": store_figures(),
             "store_counters": current().counters.as_dict(),
         }
 
