@@ -295,6 +295,7 @@ def test_an_outage_is_shown() -> None:
 
 def test_page_uses_no_external_resources(tmp_path: Path) -> None:
     with caches_at(str(tmp_path)):
+        caches["default"].set("a", 1)
         page = client_of(superuser=True).get(STORE).content.decode()
     links = re.findall(r'(?:src|href|action)="([^"]*)"', page)
     assert len(links) > 5 and all(link.startswith(("/", "?", "#")) and not link.startswith("//") for link in links)

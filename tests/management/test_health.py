@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from django.core.cache import caches
 
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.management.cluster.health import health_of_nodes
 from django_keyspace.store.stats import fill_history
@@ -150,6 +151,15 @@ def test_the_limit_of_a_folder_without_a_site(tmp_path: Path, request: pytest.Fi
     assert "max_bytes is unknown" in run("keyspace_status", "--check", "--location", tmp_path).out
     fill_history.add(str(tmp_path), {"max_bytes": 10**6})
     assert run("keyspace_status", "--check", "--location", tmp_path).code == 1
+
+
+@pytest.mark.node
+@pytest.mark.skipif(IS_WINDOWS, reason="a folder with open files cannot be moved")
+def test_a_node_names_its_missing_folder(tmp_path: Path) -> None:
+    with running_node(data=tmp_path / "data") as node:
+        (tmp_path / "data").rename(tmp_path / "gone")
+        ran = run("keyspace_status", "--check", "--location", node.location)
+    assert ran.code == 3 and f"The data folder {tmp_path / 'data'} " in ran.out
 
 
 def test_a_missing_store_is_named_and_not_created(tmp_path: Path, settings: Any) -> None:

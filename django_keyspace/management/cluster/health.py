@@ -110,7 +110,10 @@ def health_of_store(name: str, figures: dict[str, Any]) -> Verdict:
     """Return the health of a store without a cluster. It could be read, so only a lack of room can stop its writes."""
     free_bytes, warnings = figures["disk_free_bytes"], about_headroom(figures)
     is_low = free_bytes < DISK_FREE_BYTES_MIN
-    sentence = f"{name}; {counted(figures['records'], 'record')}; {size(free_bytes)} free on disk"
+    content = counted(figures["records"], "record")
+    if models := sum(figures.get("model_records_by_database", ())):
+        content += f" and {counted(models, 'record for models')}"
+    sentence = f"{name}; {content}; {size(free_bytes)} free on disk"
     sentence += ": a full disk stops writes." if is_low else "."
     if figures.get("kept_bytes") and not figures["max_bytes"]:
         sentence += " Its max_bytes is unknown here: use --alias to check that limit."

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from django_keyspace import __version__
 from django_keyspace._platform import free_disk_bytes
-from django_keyspace.exceptions import KeyspaceError, NotSupported
+from django_keyspace.exceptions import KeyspaceError, NotSupported, StorageError
 from django_keyspace.node.commit_log import ReplicatedLog
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.replication.administration import REMOVED
@@ -138,6 +138,12 @@ class Control:
         """Return the node's status as plain data. A cluster node adds the fields of :meth:`LogDriver.describe`."""
         server = self._server
         config, requests = server.config, server.metrics.requests
+        try:
+            free_bytes = free_disk_bytes(config.data)
+        except FileNotFoundError as error:
+            raise StorageError(
+                f"The data folder {config.data} of node {config.node_id} is missing. Check the volume."
+            ) from error
         writes = sum(number for name, number in requests.items() if name in WRITES)
         asked = sum(number for name, number in requests.items() if name in CONTROLS)
         found: dict[str, Any] = {
@@ -153,7 +159,7 @@ class Control:
             "is_draining": server.draining,
             "connections": len(server.connections),
             "requests": {"reads": sum(requests.values()) - writes - asked, "writes": writes},
-            "disk_free_bytes": free_disk_bytes(config.data),
+            "disk_free_bytes": free_bytes,
             "store": self._store_figures(),
             "no_leader": None,
             "warnings": self.warnings(),

@@ -24,6 +24,8 @@ _RECORDS_PER_PLACE: Final = 8
 _SAMPLE_BYTES_MAX: Final = 16 * 2**20
 _DEADLINE_BYTES: Final = 20
 """The approximate size of an entry in the deadline index, without its key."""
+_SPREAD_MAX: Final = 3
+"""In partly empty pages, records take up to about this many times their size."""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 
 
@@ -53,7 +55,9 @@ def _kept_bytes(txn: Any, environment: Environment) -> int:
     for number, pair in counts.items():
         table = environment.databases[number]
         kept, evictable = _sizes(txn, environment, table, pair)
-        pages += _pages(txn, table) * evictable.own / (kept.own + evictable.own or 1)
+        own = _pages(txn, table) * evictable.own / (kept.own + evictable.own or 1)
+        # The sample may have missed a few large non-evictable records.
+        pages += min(own, _SPREAD_MAX * evictable.own / environment.page_bytes) if pair[0] else own
         shared_evictable += evictable.shared
         shared += kept.shared + evictable.shared
     pages += _pages(txn, environment.pages) * (shared_evictable / shared if shared else 1)
