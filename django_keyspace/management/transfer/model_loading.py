@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import json
 import re
 from collections import Counter
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from django_keyspace._utils.textfiles import decode_text
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
 from django_keyspace.kv import signals
 from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED, Dumped, read_object, store
@@ -18,9 +19,11 @@ from django_keyspace.kv.persistence import bulk_writes
 BLOCK_OBJECTS: Final = 500
 BLOCK_BYTES: Final = 1024 * 1024
 _SPACE: Final = re.compile(r"[\s,]*")
-_READ_CHARACTERS: Final = 2**16
+_READ_BYTES: Final = 2**16
 _UTF8_MARK: Final = b"\xef\xbb\xbf"
-_UTF16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
+_WIDE_ENCODING: Final = re.compile(r"utf-(16|32)")
+_COMPRESSED: Final = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"PK\x03\x04", b"\x5d\0\0")
+"""How gzip, bzip2, xz, zip and lzma files begin."""
 
 
 class Entry(NamedTuple):
@@ -41,47 +44,61 @@ def entries_of(stream: BinaryIO) -> Iterator[Entry]:
     """Read JSON lines, or the list that ``dumpdata`` writes, with or without an indent.
 
     Raises:
-        InvalidArgument: a list is not JSON.
-        ConfigurationError: the file is not UTF-8.
+        InvalidArgument: the file is not UTF-8, or a list is not JSON.
     """
     reader = io.BufferedReader(stream) if isinstance(stream, io.RawIOBase) else stream
-    first = reader.readline()
-    if first.startswith(_UTF16_MARKS):
-        decode_text(first, "it")
+    first, start = reader.readline(), 1
+    if first.startswith(_COMPRESSED):
+        raise InvalidArgument("it is compressed. Unpack it first.")
     first = first.removeprefix(_UTF8_MARK)
+    while first.isspace():
+        first, start = reader.readline(), start + 1
+    if wide := _WIDE_ENCODING.match(json.detect_encoding(first)):
+        raise InvalidArgument(
+            f"it is not UTF-8 but {wide[0].upper()}, as some editors and PowerShell write it. Save it as UTF-8."
+        )
     if first.lstrip().startswith(b"["):
-        yield from _listed(first, reader)
+        yield from _listed(first, reader, start)
         return
-    number = 1
-    while first:
-        if not first.isspace():
-            yield Entry(number, f"line {number:,}", first)
-        first = reader.readline()
-        number += 1
+    for number, line in enumerate(chain([first], reader), start):
+        if line and not line.isspace():
+            yield Entry(number, f"line {number:,}", line)
 
 
-def _listed(first: bytes, stream: BinaryIO) -> Iterator[Entry]:
-    """Read the objects of a JSON list, of which only some are in memory at a time."""
-    text = io.TextIOWrapper(stream, encoding="utf-8", errors="surrogateescape")
-    decoder = json.JSONDecoder()
-    buffer, position, number = first.decode(errors="surrogateescape"), 0, 0
-    position = buffer.index("[") + 1
+def _listed(first: bytes, stream: BinaryIO, line: int) -> Iterator[Entry]:
+    """Read the objects of a JSON list that begins in a line, of which only some are in memory at a time."""
+    decoder, utf8 = json.JSONDecoder(), codecs.getincrementaldecoder("utf-8")()
+    buffer, position, number, more = "", 0, 0, first.partition(b"[")[2]
     while True:
+        if more:
+            line += buffer.count("\n", 0, position)
+            buffer, position = buffer[position:], 0
+            try:
+                buffer, more = buffer + utf8.decode(more), b""
+            except UnicodeDecodeError as error:
+                line += buffer.count("\n") + error.object.count(b"\n", 0, error.start)
+                raise InvalidArgument(
+                    f"it is not UTF-8: line {line:,} has the byte {error.object[error.start]:#04x}. Save it as UTF-8."
+                ) from error
         position = _SPACE.match(buffer, position).end()  # type: ignore[union-attr]
         if buffer.startswith("]", position):
-            text.detach()
-            return
+            break
         try:
             content, position = decoder.raw_decode(buffer, position)
         except (ValueError, RecursionError) as error:
-            more = text.read(max(len(buffer) - position, _READ_CHARACTERS))
-            if not more:
-                text.detach()
-                raise InvalidArgument(f"object {number + 1:,} is not valid JSON: {error}.") from error
-            buffer, position = buffer[position:] + more, 0
-            continue
+            if more := stream.read(max(len(buffer) - position, _READ_BYTES)):
+                continue
+            why = (
+                f"{error.msg} (line {line + error.lineno - 1:,})" if isinstance(error, json.JSONDecodeError) else error
+            )
+            raise InvalidArgument(f"object {number + 1:,} is not valid JSON: {why}.") from error
         number += 1
         yield Entry(number, f"object {number:,}", content)
+    if buffer[position + 1 :].strip() or any(map(bytes.strip, stream)):
+        line += buffer.count("\n", 0, position)
+        raise InvalidArgument(
+            f"there is extra data after the list that ends in line {line:,}. Remove it, or give each list its own file."
+        )
 
 
 class InvalidEntry(Exception):
