@@ -8,14 +8,15 @@ import json
 import os
 import sys
 from argparse import SUPPRESS, ArgumentParser, _SubParsersAction
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ClassVar, Final, Literal
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.output.tables import plain
+from django_keyspace.management.output.tables import counted, plain
+from django_keyspace.operations.partial_writes import cause_of
 
 Options = dict[str, Any]
 
@@ -61,11 +62,14 @@ class KeyspaceCommand(BaseCommand):
     Attributes:
         example: a command line without ``manage.py``, shown below the help.
         json_help: the help of ``--json``; None for a command without that flag.
+        effects: returns a sentence about what the command has changed so far, or "". A command that writes in several
+            steps sets it. An error then ends with that sentence, and no longer claims that nothing was changed.
     """
 
     example: ClassVar[str] = ""
     json_help: ClassVar[str | None] = "Print the result as JSON."
     requires_system_checks: list[str] | tuple[str, ...] | Literal["__all__"] = []
+    effects: Callable[[], str]
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         """Add the example and the shared flags to the command's own."""
@@ -90,10 +94,18 @@ class KeyspaceCommand(BaseCommand):
         for name in _PATH_OPTIONS:
             if options.get(name):  # a shell does not expand --to=~/backup
                 options[name] = os.path.expanduser(options[name])
+        self.effects = str
         try:
             self.run(options)
         except KeyspaceError as error:
-            raise CommandError(str(error)) from error
+            raise CommandError(self._with_effects(str(error))) from error
+        except CommandError as error:
+            error.args = (self._with_effects(str(error)),)
+            raise
+
+    def _with_effects(self, message: str) -> str:
+        effects, separator = self.effects(), "\n" if "\n" in message else " "
+        return f"{cause_of(message)}{separator}{effects}" if effects else message
 
     def run(self, options: Options) -> None:
         """Do the command's work."""
@@ -111,6 +123,16 @@ class KeyspaceCommand(BaseCommand):
     def write_warnings(self, warnings: Iterable[str]) -> None:
         """Print warnings, with their control characters escaped."""
         self.write_lines(self.style.WARNING(plain(warning)) for warning in warnings)
+
+
+def so_far(verb: str, number: int, noun: str) -> str:
+    """Return a sentence for ``effects``, such as "Copied before that: 2 records.", or "" for none."""
+    return f"{verb} before that: {counted(number, noun)}." if number else ""
+
+
+def listed(heading: str, names: Sequence[str]) -> str:
+    """Return a sentence for ``effects`` that lists names, or "" for none."""
+    return f"{heading}: {', '.join(names)}." if names else ""
 
 
 def _add_standard_flags(parser: ArgumentParser) -> None:

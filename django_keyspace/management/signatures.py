@@ -78,27 +78,24 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
     return counts
 
 
-def resign(alias: str, *, dry_run: bool = False) -> SignatureCounts:
+def resign(alias: str, counts: SignatureCounts, *, dry_run: bool = False) -> None:
     """Sign every record of an alias that depends on a fallback key with ``SECRET_KEY``. Concurrent writes are kept."""
-    counts = SignatureCounts()
     if (database := _database_of(alias)) is not None:
         _resign(database, _site_prefix(alias), counts, dry_run)
-    return counts
 
 
-def resign_store(target: Target, *, dry_run: bool = False) -> SignatureCounts:
+def resign_store(target: Target, counts: SignatureCounts, *, dry_run: bool = False) -> None:
     """Like :func:`resign`, for all keys of a store, or of the database that its location names."""
-    counts = SignatureCounts()
     for number in [target.database] if target.names_database else range(len(target.record_counts())):
         _resign(Database(target.engine.execute, number), b"", counts, dry_run)
-    return counts
 
 
 def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run: bool) -> None:
     for page in database.pages(prefix):
         rows = _outdated(page, counts)
-        counts.fallback += len(rows)
-        if not dry_run:
+        if dry_run:
+            counts.fallback += len(rows)
+        else:
             _resign_records(database, rows, counts)
         for key, record in page:
             if record[TYPE_AT] not in _WITH_ITEMS:
@@ -114,13 +111,15 @@ def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run:
 
 
 def _resign_records(database: Database, rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> None:
+    def advance(records: int) -> None:
+        counts.fallback += records
+
     for _ in range(_ATTEMPTS_MAX):
-        results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows])
+        results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows], advance)
         # A concurrent touch changes the revision and keeps the old signature.
         changed = [(key, now) for (key, _), (done, now) in zip(rows, results, strict=True) if not done and now]
         if not (rows := _outdated(changed, counts)):
             return
-    counts.fallback -= len(rows)
     counts.unfinished |= {key: _BUSY for key, _ in rows}
 
 

@@ -131,14 +131,22 @@ _BASICS: Final = (
         "Address for /healthz, /readyz, /metrics and /status. Except on loopback, the last two require the token in "
         "KEYSPACE_HTTP_TOKEN.",
     ),
-    Flag("log_format", "WORD", "text", "Log plain text, or one JSON object per line.", choices=LOG_FORMATS),
+    Flag(
+        "log_format",
+        "WORD",
+        "text",
+        "Log plain text, or one JSON object per line with time, level, logger, message and error. The summary at "
+        "startup is also JSON if standard output and standard error go to the same place.",
+        choices=LOG_FORMATS,
+    ),
 )
 _SECURITY: Final = (
     Flag(
         "secret_file",
         "FILE",
         None,
-        "File with the shared secret. Alternatively, set KEYSPACE_SECRET or KEYSPACE_SECRET_FILE.",
+        "File with the shared secret. Alternatively, set KEYSPACE_SECRET or KEYSPACE_SECRET_FILE. If you use "
+        "several, they must agree. Lines that start with '#', ';' or '// ' are comments, unless the file has only one word.",
     ),
     Flag("tls_cert", "FILE", None, "Certificate (PEM, with its chain): clients then connect with keyspaces://."),
     Flag("tls_key", "FILE", None, "The certificate's key (PEM)."),

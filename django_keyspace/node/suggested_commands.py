@@ -60,7 +60,7 @@ def joining_command(name: str, members: Sequence[str], options: Mapping[str, str
     """Return the command that starts another node, to be run on that node's host.
 
     If all members are on this machine, so is the new one, on a free port. Otherwise the shell fills in the host's
-    address.
+    address and the home folder.
 
     Arguments:
         name: the new node's name.
@@ -68,14 +68,16 @@ def joining_command(name: str, members: Sequence[str], options: Mapping[str, str
         options: the files for the new node: ``secret_file``, and ``tls_`` with ``ca``, ``cert`` and ``key``.
     """
     places = [parse_listen(member) for member in members]
-    words = ["-m", NODE_MODULE, "--id", name, "--data", f"keyspace-{name}", "--join", ",".join(members)]
+    words = ["-m", NODE_MODULE, "--id", name, "--join", ",".join(members)]
     words += _files(options)
+    folder = f"keyspace-{name}"
     if all(is_loopback(host) for host, _ in places):
-        python = shlex.quote(sys.executable or "python")
+        python, data = shlex.quote(sys.executable or "python"), shlex.quote(os.path.abspath(folder))
         listen = format_address(places[0][0], _free_port(places[0][0], max(port for _, port in places) + 1))
     else:
-        python, listen = "python", f'"$(hostname -I | cut -d" " -f1):{places[0][1]}"'
-    return f"{python} {shlex.join(words)} --listen {listen}"
+        python, data = "python", f'"$HOME"/{shlex.quote(folder)}'
+        listen = f'"$(hostname -I | cut -d" " -f1):{places[0][1]}"'
+    return f"{python} {shlex.join(words)} --data {data} --listen {listen}"
 
 
 def _free_port(host: str, first: int) -> int:

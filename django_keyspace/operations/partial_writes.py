@@ -7,7 +7,7 @@ from typing import Final, Self
 
 from django_keyspace.exceptions import KeyspaceError
 
-_NO_EFFECT: Final = re.compile(r" Nothing was (read or )?(written|changed|done|sent)\.")
+_NO_EFFECT: Final = re.compile(r" Nothing was (read or )?(written|changed|done|sent|imported)\.")
 
 
 def cause_of(message: str) -> str:

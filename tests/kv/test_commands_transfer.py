@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import gzip
 import io
 import json
 import sys
@@ -287,6 +288,25 @@ def test_files_of_other_editors(written: Any) -> None:
         load(written(line.encode("utf-16")))
 
 
+@pytest.mark.parametrize("indent", [None, 2])
+def test_lists_are_read_as_by_loaddata(written: Any, indent: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(model_loading, "_READ_BYTES", 1)
+    text = json.dumps([note(1), note(2) | {"fields": {"text": "é" * 99}}], indent=indent, ensure_ascii=False)
+    for data, words in [
+        (f"{text}{text}".encode(), "extra data after the list"),
+        (f"{text}\n\n{text}".encode(), f"the list that ends in line {len(text.splitlines())}\\."),
+        (text.encode("cp1252"), f"not UTF-8: line {13 if indent else 1} has the byte 0xe9"),
+        (f"\n{text}".encode("utf-16-le"), "but UTF-16"),
+        (text.encode("utf-16-be"), "but UTF-16"),
+        (text.encode("utf-32"), "but UTF-32"),
+        (gzip.compress(text.encode()), "it is compressed"),
+    ]:
+        with pytest.raises(CommandError, match=f"{words}.* 0 objects were loaded"):
+            load(written(data))
+    assert load(written(f"\ufeff\r\n \n {text} \r\n\n".encode())) == "Loaded 2 objects.\n"
+    assert Note.objects.get(pk=2).text == "é" * 99
+
+
 def test_fields_that_the_model_does_not_have(written: Any) -> None:
     old = {"model": "samples.note", "pk": 1, "fields": {"text": "a", "rank": 1, "fax": "1", "text2": "2"}}
     assert load(written(old, old | {"pk": 2})) == (
@@ -357,6 +377,8 @@ def test_a_new_store_does_not_empty_the_dump(tmp_path: Path) -> None:
         with pytest.raises(CommandError, match="never held objects"):
             dump(Person._meta.label, output=str(file))
     assert file.read_text() == good and list(tmp_path.glob(".dump*")) == []
-    Person.objects.create(name="a", email="a@example.org", age=3).delete()
+    person = Person.objects.create(name="a", email="a@example.org", age=3)
+    dump(Person._meta.label, output=str(file))
+    person.delete()
     dump(Person._meta.label, output=str(file))
     assert file.read_text() == "", "objects that were deleted are no loss"

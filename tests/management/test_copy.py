@@ -80,7 +80,7 @@ def test_interrupted_copy_resumes(folder: Place, tmp_path: Path, monkeypatch: py
     ran = run("keyspace_copy", *words)
     assert ran.error is not None and f"--mark {mark}" in ran.error
     written: list[int] = []
-    monkeypatch.setattr(record_pages, "_write", lambda do, calls: written.append(len(calls)) or write(do, calls))
+    monkeypatch.setattr(record_pages, "_write", lambda *given: written.append(len(given[1])) or write(*given))
     ran = run("keyspace_copy", folder.location, new, "--mark", mark, "--prefix", "0")
     assert ran.error is not None and "another copy" in ran.error and not written
     assert run("keyspace_copy", *words).json["records"] == 2_500 and sum(written) == 500

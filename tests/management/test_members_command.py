@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import json
+import os
+import shlex
 from typing import Any
 
 import pytest
@@ -186,7 +188,8 @@ def test_add_prints_the_start_command_and_promotes_the_node(cluster: FakeCluster
     cluster.before_asking = joins
     out, err, error = run("add", "n4")
     assert error is None and "n4 is a voter now." in out
-    assert "--id n4 --data keyspace-n4 --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003 --listen 127.0.0.1:" in err
+    assert "--id n4 --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003 " in err
+    assert f"--data {shlex.quote(os.path.abspath('keyspace-n4'))} --listen 127.0.0.1:" in err
     assert err.count("--join") == 1
 
 

@@ -281,10 +281,10 @@ def test_a_source_that_changes_or_lacks_an_index(settings: Any, tmp_path: Path, 
     members.create(email="a")
     put = object_copy.Database.put
 
-    def write_between(database: Any, rows: Any, **options: Any) -> int:
+    def write_between(database: Any, rows: Any, *more: Any, **options: Any) -> None:
         if rows and rows[0][0].startswith(b"u"):
             members.update(plan="paid")
-        return put(database, rows, **options)
+        put(database, rows, *more, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(object_copy.Database, "put", write_between)

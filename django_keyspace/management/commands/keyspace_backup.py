@@ -16,7 +16,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.base import KeyspaceCommand, Options, listed
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import size
 from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
@@ -28,6 +28,7 @@ from django_keyspace.management.transfer.backup_file import (
     description_in,
     kept_records_in,
 )
+from django_keyspace.management.transfer.only_copy import kept_sentence, moved_sentence
 from django_keyspace.store.files.file_ownership import make_folders
 
 
@@ -95,6 +96,7 @@ class Command(KeyspaceCommand):
         except OSError as error:
             raise CommandError(f"Cannot create the folder {options['to']}: {error.strerror}.") from error
         backups: list[Backup] = []
+        self.effects = lambda: listed("Files written", [backup.path for backup in backups])
         failures = []
         for alias in keyspace_aliases():
             if any(alias in backup.description.aliases for backup in backups):
@@ -140,8 +142,7 @@ class Command(KeyspaceCommand):
         if backup.damage and backup.damage.is_harmless:
             self.stderr.write(f"{backup.damage.sentence} {_remedy(backup)}", self.style.WARNING)
         if backup.earlier and not _failure(backup):
-            moved = f"{backup.read_from} is not the store of the earlier backup, which was kept as {backup.earlier}."
-            self.stderr.write(moved, self.style.WARNING)
+            self.stderr.write(moved_sentence(backup.read_from, "backup", backup.earlier), self.style.WARNING)
         return backup
 
 
@@ -161,11 +162,8 @@ def _remedy(backup: Backup) -> str:
 
 def _failure(backup: Backup) -> str:
     """Return the error for a backup that has not replaced the earlier one, or else an empty string."""
-    if backup.has_less:
-        return (
-            f"{backup.read_from} is a new store, and holds far less than {backup.earlier}, so that backup was kept. Check the "
-            f"location and the volume, or restore it. If the loss is intended, move {backup.path} over it."
-        )
+    if backup.earlier and backup.has_less:
+        return kept_sentence(backup.read_from, "backup", backup.earlier, backup.path)
     if backup.damage is None or backup.damage.is_harmless:
         return ""
     return (

@@ -13,7 +13,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.persistence import index_repair
 from django_keyspace.kv.persistence.index_repair import MISSING, Drift, Page
 from django_keyspace.kv.persistence.storage import Storage
-from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.base import KeyspaceCommand, Options, so_far
 from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
@@ -42,14 +42,14 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Check each model."""
-        reports = []
+        reports: list[_Report] = []
+        self.effects = lambda: so_far("Repaired", sum(report.repairs for report in reports), "record")
         for storage in storages(options["models"], options["using"]):
             try:
-                report = _Report(storage)
+                reports.append(report := _Report(storage))
                 self._check(report, options)
             except KeyspaceError as error:
                 raise CommandError(f"{storage.meta.label}: {error}") from error
-            reports.append(report)
             if not options["json"]:
                 self._print_report(report, options["fix"])
         left = sum(report.left for report in reports)
@@ -107,12 +107,13 @@ class _Report:
         records, entries: how many were checked.
         found: the inconsistencies, in the order in which they were found.
         left: how many of them are not repaired.
+        repairs: how many objects were mended and entries deleted.
         not_ready: names of indexes that are being built, where missing entries are expected.
     """
 
     def __init__(self, storage: Storage) -> None:
         self.storage = storage
-        self.records = self.entries = self.left = 0
+        self.records = self.entries = self.left = self.repairs = 0
         self.found: list[Drift] = []
         self._seen: set[bytes] = set()
         storage.schema.forget()
@@ -133,7 +134,9 @@ class _Report:
         self._seen.update(drift.entry for drift in drifts if drift.entry)
         if fix:
             for key in dict.fromkeys(drift.key for drift in drifts):
-                self.left += len(storage._run(index_repair.mend_object(storage, key)))
+                left = storage._run(index_repair.mend_object(storage, key))
+                self.left += len(left)
+                self.repairs += not left
         else:
             self.left += len(drifts)
 
@@ -144,6 +147,7 @@ class _Report:
         for drift in page.found:
             if fix:
                 storage._run(index_repair.drop_orphan(storage, drift))
+                self.repairs += 1
             if drift.entry not in self._seen:  # one object's wrong entry is also another object's extra entry
                 self.found.append(drift)
                 self.left += not fix

@@ -11,7 +11,7 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
-from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.base import KeyspaceCommand, Options, so_far
 from django_keyspace.management.cluster.node_client import add_security_arguments
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.progress import Progress
@@ -88,6 +88,7 @@ class Command(KeyspaceCommand):
             done = mark.records if mark else 0
             total_known = None if plan.prefix else total
             with Progress(self.stderr, "Copied", "records", total=total_known, done=done, quiet=quiet) as progress:
+                self.effects = lambda: so_far("Copied", progress.done, "record")
                 copy = RecordCopy(source, target, plan, progress.advance, marks, warnings=warnings)
                 copy.replaced = 0 if there and not plan.keeps_existing else None
                 number = copy.run()

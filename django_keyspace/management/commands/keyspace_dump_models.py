@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
+import shutil
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -16,8 +16,11 @@ from django_keyspace.kv.dump import dumped
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.models import storages
-from django_keyspace.management.output.files import writing
+from django_keyspace.management.output.files import create_beside, is_stream, writing
 from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.transfer.earlier_dump import new_stores
+from django_keyspace.management.transfer.only_copy import NEW, OLD, has_far_less, kept_sentence, moved_sentence
 
 
 class Command(KeyspaceCommand):
@@ -25,7 +28,8 @@ class Command(KeyspaceCommand):
 
     help = (
         "Write the objects of key-value models as JSON lines, in Django's serialization convention. keyspace_load_models reads "
-        "them. The site can keep running, but the dump is not a snapshot."
+        "them. The site can keep running, but the dump is not a snapshot. If the store has been lost since the file "
+        "was written, the earlier dump is kept, as by keyspace_backup."
     )
     json_help = None
     requires_system_checks = "__all__"
@@ -40,28 +44,47 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Dump each model."""
-        chosen = storages(options["models"], options["using"])
-        number = 0
+        chosen, output = storages(options["models"], options["using"]), options["output"]
         try:
-            with self._writer(options["output"]) as write:
-                for storage in chosen:
-                    total = storage._run(storage.number_of_records())
-                    if not total:
-                        _keep_only_copy(storage, options["output"])
-                    with Progress(
-                        self.stderr, "Wrote", storage.meta.label, total=total, quiet=options["verbosity"] < 1
-                    ) as bar:
-                        for lines in dumped(storage):
-                            if lines:
-                                write("\n".join(lines) + "\n")
-                            bar.advance(len(lines))
-                        number += bar.done
+            if output != "-" and os.path.exists(output) and not is_stream(output):
+                self._protect(output, chosen, options)
+            self._dump(chosen, output, options)
         except OSError as error:
-            raise CommandError(f"{options['output']} cannot be written: {error}.") from error
+            raise CommandError(f"{output} cannot be written: {error}.") from error
         except KeyspaceError as error:
             raise CommandError(f"{error} The dump is not complete.") from error
-        if options["verbosity"] >= 1 and options["output"] != "-":
-            self.stderr.write(f"Wrote {number:,} objects to {options['output']}.", str)
+
+    def _protect(self, output: str, chosen: list[Storage], options: Options) -> None:
+        """Keep the earlier dump if it is of a store that was lost. Raises if the new one must not take its name."""
+        stores = new_stores(output, chosen)
+        for store in stores:
+            if store.never_held:
+                if any(storage._run(storage.number_of_records()) for storage in chosen):
+                    self._dump(chosen, create_beside(output, NEW), options)
+                raise CommandError(
+                    f"The store has never held objects of {', '.join(store.never_held)}, but {output} has some, so that file "
+                    "was kept. Check LOCATION and the volume, or load the file. If the loss is intended, delete it."
+                )
+            if has_far_less(store.held, store.at_risk):
+                self._dump(chosen, new := create_beside(output, NEW), options)
+                raise CommandError(kept_sentence(store.name, "dump", output, new))
+        if stores:
+            old = shutil.copyfile(output, create_beside(output, OLD))  # the file itself keeps its owner and links
+            self.stderr.write(moved_sentence(stores[0].name, "dump", old), self.style.WARNING)
+
+    def _dump(self, chosen: list[Storage], output: str, options: Options) -> None:
+        number, quiet = 0, options["verbosity"] < 1
+        with self._writer(output) as write:
+            for storage in chosen:
+                total = storage._run(storage.number_of_records())
+                with Progress(self.stderr, "Wrote", storage.meta.label, total=total, quiet=quiet) as bar:
+                    for lines in dumped(storage):
+                        if lines:
+                            write("\n".join(lines) + "\n")
+                        bar.advance(len(lines))
+                    number += bar.done
+        if not quiet and output != "-":
+            self.stderr.write(f"Wrote {counted(number, 'object')} to {output}.", str)
 
     @contextlib.contextmanager
     def _writer(self, output: str) -> Iterator[Callable[[str], Any]]:
@@ -70,17 +93,3 @@ class Command(KeyspaceCommand):
             return
         with writing(output) as stream:
             yield stream.write
-
-
-def _keep_only_copy(storage: Storage, output: str) -> None:
-    """Refuse to replace a dump that has objects of a model which the store has never held, since that store is a new one."""
-    definition, _ = storage._run(storage.schema.read())
-    if any(definition) or output == "-" or not os.path.isfile(output):
-        return
-    head = json.dumps({"model": storage.meta.label_lower}, ensure_ascii=False).removesuffix("}").encode()
-    with open(output, "rb") as earlier:
-        if any(line.startswith(head) for line in earlier):
-            raise CommandError(
-                f"The store has never held objects of {storage.meta.label}, but {output} has some, so that file was kept. "
-                "Check LOCATION and the volume, or load the file. If the loss is intended, delete it."
-            )

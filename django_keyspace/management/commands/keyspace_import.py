@@ -105,7 +105,6 @@ class Command(KeyspaceCommand):
             raise CommandError("--key-prefix cannot be combined with --strip or --raw.")
         keyspace_cache(options["alias"])
         source = open_source(options["source"])
-        importer = None
         try:
             for warning in source.warnings():
                 self.stderr.write(warning, self.style.WARNING)
@@ -113,17 +112,14 @@ class Command(KeyspaceCommand):
             if marks.says:
                 self.stderr.write(marks.says, str)
             importer = self._importer(source, marks, options)
+            if not options["dry_run"]:
+                self.effects = lambda: _effects(importer.tally)
             self._import(source, source.pages(marks.last), importer, marks, options)
             self._report(importer, options)
             if not importer.tally.imported and marks.last is None:
                 self.write_warnings(_why_nothing(source, importer.tally, marks.strip))
         except KeyspaceError as error:
-            done = importer.tally.imported if importer else 0
-            if options["dry_run"]:
-                raise
-            more = f" {replaced_sentence(importer.tally.replaced)}" if importer and importer.tally.replaced else ""
-            sentence = f"Imported before that: {counted(done, 'record')}.{more}"
-            raise CommandError(f"{printable(error)}\n{sentence}") from error
+            raise CommandError(printable(error)) from error
         finally:
             source.close()
 
@@ -230,6 +226,11 @@ class Command(KeyspaceCommand):
             stdout=self.stdout,
             stderr=self.stderr,
         )
+
+
+def _effects(tally: Tally) -> str:
+    more = f" {replaced_sentence(tally.replaced)}" if tally.replaced else ""
+    return f"Imported before that: {counted(tally.imported, 'record')}.{more}"
 
 
 def _why_nothing(source: Source, tally: Tally, strip: str) -> Iterator[str]:

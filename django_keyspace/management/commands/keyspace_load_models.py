@@ -56,6 +56,7 @@ class Command(KeyspaceCommand):
             options["using"], keep_existing=options["keep_existing"], ignore_unknown=options["ignorenonexistent"]
         )
         marks = _Marks(NoteFile(options["mark"], "keyspace_load_models"))
+        self.effects = lambda: _before(loader.tally[LOADED])
         with Progress(self.stderr, "Read", "objects", quiet=options["verbosity"] < 1) as bar:
             for name in options["files"]:
                 self._load(name, loader, marks, bar)
@@ -85,13 +86,12 @@ class Command(KeyspaceCommand):
                 loader.flush()
             marks.note(name, sys.maxsize)
         except OSError as error:
-            raise CommandError(f"{name} can't be read: {error}. {_before(loader)}") from error
+            raise CommandError(f"{name} can't be read: {error}.") from error
         except InvalidEntry as error:
             marks.note(name, error.entry.number - 1)
-            text = str(error).removesuffix(" Nothing was changed.")
-            raise CommandError(f"{where}, {error.entry.place}: {printable(text)} {_before(loader)}") from error
+            raise CommandError(f"{where}, {error.entry.place}: {printable(error)}") from error
         except KeyspaceError as error:
-            raise CommandError(f"{where}: {printable(error)} {_before(loader)}") from error
+            raise CommandError(f"{where}: {printable(error)}") from error
 
 
 class _Marks:
@@ -133,5 +133,5 @@ def _opened(name: str) -> Iterator[BinaryIO]:
         yield stream
 
 
-def _before(loader: Loader) -> str:
-    return f"{loader.tally[LOADED]:,} objects were loaded before it."
+def _before(loaded: int) -> str:
+    return f"{counted(loaded, 'object')} {'was' if loaded == 1 else 'were'} loaded before it."

@@ -217,9 +217,8 @@ class Command(KeyspaceCommand):
         answers = _wait_for_leader(nodes, options)
         leader = answers.leader
         if leader is None:
-            raise CommandError(
-                "\n  ".join(["The leader has stepped down, but no new leader was elected.", *why_no_leader(answers)])
-            )
+            self.effects = lambda: "The leader has stepped down, but no new leader was elected."
+            raise CommandError("\n  ".join(["No node leads.", *why_no_leader(answers)]))
         if options["member"] not in (None, leader.name, leader.member_id):
             raise CommandError(f"{leader.name} leads now, not {options['member']}: it was elected first. Try again.")
         self._print_success(f"{leader.name} leads now, in term {leader.facts['term']}.")

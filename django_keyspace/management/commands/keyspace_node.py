@@ -47,10 +47,7 @@ class Command(KeyspaceCommand):
 
     help = (
         "Run a keyspace node: a process that serves one store. Without arguments, a development node on loopback, "
-        "whose durability is commit if an alias asks for that. In the secret file, a comment line starts with '#', "
-        "';' or '// '. A file with only one word has no comment: that word is the secret. If the secret is given in "
-        "several ways, they must agree. With --log-format json, each line has a time, level, logger, message and "
-        "error. The summary at startup is also JSON, if standard output and standard error go to the same place."
+        "whose durability is commit if an alias asks for that."
     )
     json_help = None
 

@@ -118,11 +118,19 @@ class Command(KeyspaceCommand):
     def _print_result(self, identity: Identity, address: str, options: Options) -> None:
         made = f"Cluster {identity.cluster} with the voter {identity.member_id} is in {options['to']}."
         self.stdout.write(self.style.SUCCESS(made))
-        start = [sys.executable, "-m", "django_keyspace.node", "--id", identity.node, "--data", options["to"]]
+        start = [
+            sys.executable,
+            "-m",
+            "django_keyspace.node",
+            "--id",
+            identity.node,
+            "--data",
+            os.path.abspath(options["to"]),
+        ]
         if address:
             start += ["--listen", address]
         if options["secret_file"]:
-            start += ["--secret-file", options["secret_file"]]
+            start += ["--secret-file", os.path.abspath(options["secret_file"])]
         add = adding_command([identity.node], address, options)
         for line in (
             f"Start it with its other usual flags: {shlex.join(start)}",

@@ -16,7 +16,7 @@ from django_keyspace.kv.persistence.index_repair import DUPLICATE, Drift
 from django_keyspace.kv.persistence.indexed_writes import partial_write
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.kv.records import Found
-from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.base import KeyspaceCommand, Options, listed
 from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
@@ -65,6 +65,8 @@ class Command(KeyspaceCommand):
         """Reindex each model."""
         consent = Consent(*([names] if isinstance(names := options[flag], str) else names for flag in Consent._fields))
         failed, losses = [], set[tuple[str, str]]()
+        self._states: dict[str, str] = {}
+        self.effects = lambda: listed("Reindexed", [f"{label} ({state})" for label, state in self._states.items()])
         for storage in storages(options["models"], options["using"]):
             findings = Findings(consent)
             try:
@@ -107,9 +109,11 @@ class Command(KeyspaceCommand):
             for line in _plan(storage, findings, is_moving, state.ready):
                 self.stdout.write(f"{label}: would {line}.")
         else:
+            self._states[label] = "in part"
             self._convert(storage, findings, options)
             if problems := self._build(storage, options):
                 return problems
+            self._states[label] = "completely"
             self.stdout.write(self.style.SUCCESS(f"{label}: {', '.join(storage.meta.indexes) or 'no index'} ready."))
         return []
 

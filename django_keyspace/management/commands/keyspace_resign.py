@@ -10,10 +10,10 @@ from django.core.management.base import CommandError
 
 from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.base import KeyspaceCommand, Options, so_far
 from django_keyspace.management.cluster.node_client import add_security_arguments
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, resign, resign_store
+from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, SignatureCounts, resign, resign_store
 from django_keyspace.management.targets import target_from
 
 _KEEP_OLD_KEY: Final = (
@@ -50,14 +50,19 @@ class Command(KeyspaceCommand):
         problems = []
         location = options["location"]
         named = location or options["using"]
-        for name in [named] if named else keyspace_aliases() or ["default"]:
+        scans = {name: SignatureCounts() for name in ([named] if named else keyspace_aliases() or ["default"])}
+        if not options["dry_run"]:
+            self.effects = lambda: so_far("Re-signed", sum(counts.fallback for counts in scans.values()), "record")
+        for name, counts in scans.items():
             try:
                 if location:
-                    counts = resign_store(target_from(options), dry_run=options["dry_run"])
+                    resign_store(target_from(options), counts, dry_run=options["dry_run"])
                 else:
-                    counts = resign(name, dry_run=options["dry_run"])
+                    resign(name, counts, dry_run=options["dry_run"])
             except (KeyspaceError, CommandError) as error:
-                problems.append(f"{name!r} was not re-signed, so keep the old key. {error}")
+                problems.append(
+                    f"{name!r} was not {'fully ' if counts.fallback else ''}re-signed, so keep the old key. {error}"
+                )
                 continue
             results[name] = {"records": counts.fallback, "unknown": counts.unknown}
             if options["verbosity"] and not options["json"]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from argparse import ArgumentParser
@@ -15,7 +16,7 @@ from django.core.management.base import CommandError
 from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, UncleanStore
-from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.base import KeyspaceCommand, Options, so_far
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted, plain
@@ -30,10 +31,10 @@ from django_keyspace.management.transfer.copy_plan import (
     without_bystanders,
 )
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
+from django_keyspace.management.transfer.record_pages import Advance
 from django_keyspace.management.transfer.replacement import Replacement, carry_out, plan_replacement, require_room
 from django_keyspace.management.transfer.restore import (
     SKIP_IDS_DEFAULT,
-    Advance,
     describe,
     replacement_advice,
     restore_folder,
@@ -148,6 +149,8 @@ class Command(KeyspaceCommand):
         return f"{file} is intact: {content_of(found)} from {where}.", result | asdict(found)
 
     def _restore(self, options: Options) -> Result:
+        self._restored = self._progress("records", options, "Restored")
+        self.effects = lambda: so_far("Restored", self._restored.done, "record")
         if options["all"]:
             return self._restore_all(options)
         if options["replace"]:
@@ -193,7 +196,7 @@ class Command(KeyspaceCommand):
             "--listen",
             address,
             "--data",
-            data,
+            os.path.abspath(data),
         ]
         needs = "" if is_loopback(host) else ", with a secret in the file that KEYSPACE_SECRET_FILE names"
         lines = (
@@ -262,7 +265,8 @@ class Command(KeyspaceCommand):
                 question = f"{what_is_at_risk(source, target, plan)} {_OVERWRITES}"
                 confirm(question, yes=options["yes"] or plan.keeps_existing)
             warnings = list(plan_warnings(source, target, plan, is_explicit=options["database"] is not None))
-            with self._progress("records", options, "Restored") as progress:
+            total = _records_in(source, plan)
+            with self._restored as progress:
                 number = RecordCopy(
                     source,
                     target,
@@ -274,26 +278,32 @@ class Command(KeyspaceCommand):
                     warnings=warnings,
                 ).run()
         sentence = f"{counted(number, 'record')} of {file} restored into {target.name}{plan.renumbering}."
+        sentence += _about_the_rest(total - number, warnings)
         return sentence, {"location": target.name, "records": number, "warnings": warnings}
 
     def _replace(self, jobs: list[tuple[Target, Options]], options: Options) -> Result:
         """Check every backup and confirm once, then replace."""
         with ExitStack() as stack:
-            progress = self._progress("records", options, "Restored")
+            progress = self._restored
             replacements = self._prepare(jobs, stack, progress.advance)
             lines = [
                 line for one in replacements for line in (*one.describe(_description(one.source.name)), *one.warnings)
             ]
             confirm("\n".join([*map(plain, lines), _REPLACES]), yes=options["yes"])
+            total = sum(_records_in(one.source, one.plan) for one in replacements)
+            self.effects = lambda: (
+                f"Restored before that: {counted(progress.done, 'record')}. Others may have been deleted. "
+                "The restore is incomplete. Run the command again to finish it."
+            )
             try:
                 with progress:
                     written, deleted = carry_out(replacements)
-            except (KeyspaceError, KeyboardInterrupt) as error:
-                cause = str(error).replace(" Nothing was written.", "") or "Interrupted."
-                raise CommandError(f"{cause} The restore is incomplete. Run the command again to finish it.") from error
+            except KeyboardInterrupt as error:
+                raise CommandError("Interrupted.") from error
         names = ", ".join(dict.fromkeys(one.target.name for one in replacements))
         sentence = f"Returned {names} to the backup: {counted(written, 'record')} written, {deleted:,} deleted."
         warnings = [warning for one in replacements for warning in one.warnings]
+        sentence += _about_the_rest(total - written, warnings)
         return sentence, {"location": names, "records": written, "deleted": deleted, "warnings": warnings}
 
     def _prepare(self, jobs: list[tuple[Target, Options]], stack: ExitStack, advance: Advance) -> list[Replacement]:
@@ -322,6 +332,21 @@ class Command(KeyspaceCommand):
                 _require_own(one)
         require_room(replacements)
         return replacements
+
+
+def _records_in(source: Target, plan: CopyPlan) -> int:
+    counts = source.record_counts()
+    return sum(counts[number] for number in plan.databases)
+
+
+def _about_the_rest(records: int, warnings: list[str]) -> str:
+    """Return a line that says why fewer records were written than the backup has, or an empty string."""
+    if records <= 0:
+        return ""
+    return (
+        f"\nSkipped {counted(records, 'record')} of the backup: in the store already, expired, or locks and values with "
+        f"tags, which are never restored.{' See also the warnings.' if warnings else ''}"
+    )
 
 
 def _require_undamaged(file: str) -> None:

@@ -9,7 +9,7 @@ from django.core.management.base import CommandError
 from django_keyspace.backend.aliases import alias_config, keyspace_aliases
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.base import KeyspaceCommand, Options
+from django_keyspace.management.base import KeyspaceCommand, Options, listed
 from django_keyspace.management.keys import add_database_argument, invalidation_sentence, keys_from
 from django_keyspace.management.output.tables import plain
 from django_keyspace.management.output.value_display import INVALIDATED
@@ -72,11 +72,13 @@ class Command(KeyspaceCommand):
         names = [named] if named else [alias for alias in keyspace_aliases() if alias_config(alias).evictable]
         if not names:
             raise CommandError("No evictable alias uses django-keyspace. Name the store with --location.")
-        in_use, failures = set[str](), []
+        in_use, done, failures = set[str](), list[str](), []
+        self.effects = lambda: listed("They were invalidated in", done)
         for name in names:
             try:
                 keys = keys_from(options if named else options | {"using": name})
                 in_use |= keys.invalidate(tags, options["key_prefix"] or "")
+                done.append(repr(str(name)))
             except UnusedStore:
                 continue
             except (KeyspaceError, CommandError) as error:

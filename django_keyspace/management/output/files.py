@@ -8,12 +8,28 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 from typing import IO, Final
 
 from django_keyspace._platform import change_owner, replace_file
 from django_keyspace.store.files.file_ownership import give_to_owner
 
 _DESCRIPTOR_NAMES: Final = ("/dev/std", "/dev/fd/", "/proc/")
+
+
+def is_stream(name: str) -> bool:
+    """Return whether a path is written to directly, and not replaced."""
+    # /dev/stdout may be a regular file that a shell has open: only writing through the name reaches it.
+    return os.path.abspath(name).startswith(_DESCRIPTOR_NAMES) or (os.path.exists(name) and not os.path.isfile(name))
+
+
+def create_beside(path: str, suffix: str) -> str:
+    """Return the name of a file beside another. If it is missing, create it, readable by no more users than the other."""
+    name = os.path.realpath(path) + suffix
+    with contextlib.suppress(FileExistsError):
+        Path(name).touch(stat.S_IMODE(os.stat(path).st_mode) | stat.S_IWUSR, exist_ok=False)
+        give_to_owner(name)
+    return name
 
 
 @contextlib.contextmanager
@@ -31,8 +47,7 @@ def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
         status: os.stat_result | None = os.stat(name)
     except FileNotFoundError:
         status = None
-    # /dev/stdout may be a regular file that a shell has open: only writing through the name reaches it.
-    if os.path.abspath(name).startswith(_DESCRIPTOR_NAMES) or (status and not stat.S_ISREG(status.st_mode)):
+    if is_stream(name):
         with open(name, "w", encoding="utf-8", newline="\n") as stream:
             yield stream
         return

@@ -18,6 +18,7 @@ from typing import Any, Final
 from django_keyspace._platform import open_file
 from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore
 from django_keyspace.management.output.tables import counted
+from django_keyspace.management.transfer.only_copy import NEW, OLD, has_far_less
 from django_keyspace.node.io.disk import DiskFile, HostDisk, HostFile
 from django_keyspace.node.raft import Membership
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotWriter
@@ -255,12 +256,12 @@ class BackupWriter:
         if damage and not damage.is_harmless:
             name += ".damaged"
             require_target(path := self._disk.path(name))
-        elif at_risk and kept_records_in(self._disk.path(temporary)) <= at_risk / 2:
-            name, earlier, has_less = f"{name}.new", path, True
+        elif at_risk and has_far_less(kept_records_in(self._disk.path(temporary)), at_risk):
+            name, earlier, has_less = name + NEW, path, True
             require_target(path := self._disk.path(name))
         elif at_risk:
-            require_target(earlier := self._disk.path(f"{name}.old"))
-            self._disk.rename(name, f"{name}.old")
+            require_target(earlier := self._disk.path(name + OLD))
+            self._disk.rename(name, name + OLD)
         give_to_owner(self._disk.path(temporary))
         self._disk.rename(temporary, name)
         self._disk.sync_folder()

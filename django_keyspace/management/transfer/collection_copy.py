@@ -137,8 +137,8 @@ def _split(words: Iterable[bytes], per_member: int) -> Iterator[Words]:
         yield part
 
 
-def copy_collections(source: Database, writer: CollectionWriter, keys: Iterable[bytes], warnings: list[str]) -> int:
-    """Copy collections, and return how many were stored. One that keeps changing is copied as it was read, with a warning."""
+def copy_collections(source: Database, writer: CollectionWriter, keys: Iterable[bytes], warnings: list[str]) -> None:
+    """Copy collections. One that keeps changing is copied as it was read, with a warning."""
     for key in keys:
         if key.startswith(_TEMPORARY_PREFIX):
             continue
@@ -158,7 +158,6 @@ def copy_collections(source: Database, writer: CollectionWriter, keys: Iterable[
                 warnings.append(f"The {type_name} {key!r:.100} changed during the copy, which may be inexact.")
             break
     writer.flush()
-    return len(writer.stored)
 
 
 def _words(read: Iterable[tuple[int, Words]], revisions: set[int], *, may_change: bool) -> Iterator[bytes]:

@@ -87,8 +87,7 @@ class ModelCopy:
         if self.target.get(SCHEMA + self.prefix) is None and not self.target.has_prefix(OBJECT + self.prefix):
             for kind in (SCHEMA, INDEX, UNIQUE, OBJECT):  # objects last, so that none exists without its entries
                 for rows in self.source.pages(kind + self.prefix):
-                    self.target.put(rows)
-                    self.advance(len(rows))
+                    self.target.put(rows, self.advance)
         else:
             self._merge(keeps_existing, replaces)
         if self._source_state() != before:

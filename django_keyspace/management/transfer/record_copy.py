@@ -161,27 +161,27 @@ class RecordCopy:
             values = [row for row in wanted if not is_lease(row[1])]
             if self.replaced is not None:
                 self.replaced += len(target.existing([key for key, _ in values]))
-            self._count(
-                target.put(
-                    [row for row in values if not is_collection(row[1])], keeps_existing=self.plan.keeps_existing
-                )
-            )
+            plain = [row for row in values if not is_collection(row[1])]
+            target.put(plain, self._count, keeps_existing=self.plan.keeps_existing)
             self._copy_collections(source, target, [key for key, record in values if is_collection(record)])
             if self.copies_locks:
-                self._count(target.put(locks, keeps_existing=True))  # never take a lock from its holder
+                target.put(locks, self._count, keeps_existing=True)  # never take a lock from its holder
             self._mark.key = rows[-1][0]
             self.marks.write(self._mark)
 
     def _copy_collections(self, source: Database, target: Database, keys: list[bytes]) -> None:
         writer = CollectionWriter(target, keeps_existing=self.plan.keeps_existing)
-        self._count(copy_collections(source, writer, keys, self.warnings))
+        try:
+            copy_collections(source, writer, keys, self.warnings)
+        finally:
+            self._count(len(writer.stored))
 
     def _copy_models(self, source: Database, target: Database) -> None:
         prefixes, others = find_models(source)
         for prefix in prefixes:
             self._copy_model(ModelCopy(source, target, prefix, self._count, self.warnings.append))
         rows = [(key, record) for key in others if (record := source.get(key))]
-        self._count(target.put(rows, keeps_existing=self.plan.keeps_existing))
+        target.put(rows, self._count, keeps_existing=self.plan.keeps_existing)
 
     def _copy_model(self, copy: ModelCopy) -> None:
         copy.run(keeps_existing=self.plan.keeps_existing, skip_ids=self.skip_ids)

@@ -17,6 +17,7 @@ from django_keyspace.store.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is
 BATCH_BYTES_MAX: Final = 1024 * 1024
 _OVERLAID: Final = int(Flag.OVERLAID)
 
+Advance = Callable[[int], None]
 Execute = Callable[..., Any]
 """Runs an operation: ``execute(name, *arguments)``."""
 
@@ -55,10 +56,12 @@ class Database:
         for page in self.pages(prefix):
             yield from page
 
-    def put(self, rows: Sequence[tuple[bytes, bytes]], *, keeps_existing: bool = False) -> int:
-        """Write records that were read elsewhere. Returns how many were stored."""
+    def put(
+        self, rows: Sequence[tuple[bytes, bytes]], advance: Advance | None = None, *, keeps_existing: bool = False
+    ) -> None:
+        """Write records that were read elsewhere. See :func:`write_all` for ``advance``."""
         presence = "absent" if keeps_existing else "always"
-        return sum(write_all(self.execute, [call_for(self.number, key, record, presence) for key, record in rows]))
+        write_all(self.execute, [call_for(self.number, key, record, presence) for key, record in rows], advance)
 
     def raise_counter(self, key: bytes, least: int, flags: int = 0) -> None:
         """Raise a counter to at least a value, creating it with these flags if necessary."""
@@ -119,9 +122,11 @@ def call_for(database: int, key: bytes, record: bytes, presence: str = "always")
     return ("set", database, key, (value_type, flags & ~_OVERLAID, payload_of(record)), expire, presence)
 
 
-def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:
+def write_all(write: Execute, calls: Iterable[Call], advance: Advance | None = None) -> list[Any]:
     """Send writes in batches of bounded size, and return their results.
 
+    Arguments:
+        advance: called with the number of records that each batch of ``set`` or ``cas`` has stored, even if an error follows.
     Raises:
         KeyspaceError: the error of the first refused write; the earlier ones were applied.
     """
@@ -131,21 +136,24 @@ def write_all(write: Execute, calls: Iterable[Call]) -> list[Any]:
     for call in calls:
         added = payload_bytes_of(call)
         if portion and (size_bytes + added > BATCH_BYTES_MAX or len(portion) >= PAGE_ROWS_MAX):
-            results += _write(write, portion)
+            results += _write(write, portion, advance)
             portion, size_bytes = [], 0
         portion.append(call)
         size_bytes += added
-    return results + _write(write, portion) if portion else results
+    return results + _write(write, portion, advance) if portion else results
 
 
-def _write(write: Execute, calls: Sequence[Call]) -> list[Any]:
+def _write(write: Execute, calls: Sequence[Call], advance: Advance | None) -> list[Any]:
     try:
         answers = write("batch", list(calls))
     except NoSpace:
         if len(calls) == 1:
             raise
         # A store admits a batch by its size, although the records may fit into half-empty pages.
-        return _write(write, calls[: len(calls) // 2]) + _write(write, calls[len(calls) // 2 :])
+        return _write(write, calls[: len(calls) // 2], advance) + _write(write, calls[len(calls) // 2 :], advance)
+    if advance:
+        done = [(call[0], answer) for call, (word, answer) in zip(calls, answers, strict=True) if word == "ok"]
+        advance(sum(answer[0] if name == "cas" else answer for name, answer in done))
     for call, (word, answer) in zip(calls, answers, strict=True):
         if word != "ok":
             error: KeyspaceError = error_from_code(word, answer)

@@ -188,10 +188,9 @@ class Replacement(RecordCopy):
                 if is_collection(record):
                     collections.append(key)
                 else:
-                    self._count(1)
                     yield call_for(target.number, key, record)
 
-        write_all(target.execute, calls())
+        write_all(target.execute, calls(), self._count)
         try:
             self._copy_collections(source, target, collections)
         except NoSpace:  # an atomic replacement needs room for both versions

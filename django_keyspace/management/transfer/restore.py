@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -18,7 +17,7 @@ from django_keyspace.management.targets import Target, open_folder
 from django_keyspace.management.transfer.backup import FolderSource
 from django_keyspace.management.transfer.backup_file import Description, open_backup, verify
 from django_keyspace.management.transfer.object_copy import SEQUENCE
-from django_keyspace.management.transfer.record_pages import Database
+from django_keyspace.management.transfer.record_pages import Advance, Database
 from django_keyspace.node.identity import Identity, member_info, new_cluster_id, write_identity
 from django_keyspace.node.io.disk import NEW_SUFFIX, HostDisk
 from django_keyspace.node.journal import Batch, Journal
@@ -28,7 +27,7 @@ from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, forget_store
 from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.files.file_ownership import give_to_owner, make_folders
-from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState, new_store_id
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 _PARTIAL: Final = DATA_FILE + NEW_SUFFIX
@@ -40,8 +39,6 @@ _BOOT_OF_BACKUP: Final = "restored"
 """Differs from every boot id, so that the store does not compare this host's uptime with that of the backup's host."""
 SKIP_IDS_DEFAULT: Final = 1_000_000
 """A backup does not know the ids that were handed out after it, so each model's sequence skips this many."""
-
-Advance = Callable[[int], None]
 
 
 def describe(path: str, advance: Advance) -> tuple[Description | None, list[str]]:
@@ -91,7 +88,7 @@ def create_store(
         staging.create()
         # With a state file and no data, the folder refuses to open.
         state = FolderState(
-            store_id=uuid.uuid4().hex,
+            store_id=new_store_id(),
             boot_id=_BOOT_OF_BACKUP,
             keeps_records=True,
             revision_floor=revision_floor(log_ms),

@@ -14,8 +14,10 @@ import copy
 import json
 import logging
 import os
+import re
 import uuid
 from dataclasses import asdict, dataclass
+from time import time_ns
 from typing import Final
 
 import lmdb
@@ -83,7 +85,7 @@ class FolderState:
 
     Attributes:
         format: version of the files' layout.
-        store_id: random name of this store, made with it.
+        store_id: unique name of this store, made with it: see :func:`new_store_id`.
         boot_id: the boot of the machine in which the store was last opened.
         clean: True if all writes are synced, None if a checkpoint covers the unsynced ones, otherwise False. Release 0.1 reads
             None as not clean, and replaces it with False before it writes.
@@ -99,6 +101,16 @@ class FolderState:
     keeps_records: bool = False
     made: bool = True
     revision_floor: int = 0
+
+    @property
+    def created_ms(self) -> int:
+        """When the store was created, by its id; 0 if the id does not tell, as up to release 0.5.0."""
+        return int(self.store_id[:12], 16) if re.match("[0-9a-f]{12}7", self.store_id) else 0
+
+
+def new_store_id() -> str:
+    """Return a UUID of version 7, which begins with the milliseconds since the epoch."""
+    return f"{time_ns() // 1_000_000:012x}7{uuid.uuid4().hex[13:]}"
 
 
 def boot_id() -> str:
@@ -177,7 +189,7 @@ class Folder:
         has_data = os.path.exists(self.file(DATA_FILE))
         state = self._read_state(has_data)
         if state is None:
-            self.state = FolderState(store_id=uuid.uuid4().hex, boot_id=self._boot_now(), made=False)
+            self.state = FolderState(store_id=new_store_id(), boot_id=self._boot_now(), made=False)
             self.save()
             return True
         self.state = state

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace
+from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.range_scans import shorter_slice
 from django_keyspace.store.pieces import size_of
 from django_keyspace.store.record import Flag, flags_and_bucket
@@ -45,13 +46,15 @@ def clear_evictable(store: Store, database: int, wait_s: float) -> int:
         "clear", lambda txn, environment: txn.stat(environment.overlay)["entries"]
     ):
         return deleted
-    try:
-        rest: int = store.write("clear", database, False, wait_s=wait_s)  # this also deletes the keys' own expiries
-    except NoSpace:
-        if is_within:
-            raise
-        rest = delete_evictable(store, store, database, wait_s, always=True) or 0
-    return (deleted or 0) + rest
+    with PartialWrite("Keys deleted") as progress:
+        progress.done = deleted or 0
+        try:
+            rest: int = store.write("clear", database, False, wait_s=wait_s)  # this also deletes the keys' own expiries
+        except NoSpace:
+            if is_within:
+                raise
+            rest = delete_evictable(store, store, database, wait_s, always=True) or 0
+    return progress.done + rest
 
 
 def delete_evictable(
@@ -76,24 +79,25 @@ def delete_evictable(
     ):
         return None
     store.read_ahead(database)
-    deleted, key, most = 0, b"", SLICE_RECORDS
-    while True:
-        found, next_key = _evictable_from(store, database, key, 1, _SCAN_RECORDS)
-        if found:
-            try:
-                number, next_key = _delete_slice(store, orderer, database, found[0], wait_s, most)
-            except NoSpace as error:
-                most = shorter_slice(most, error)
-                continue
-            deleted += number
-        if next_key is None:
-            return deleted
-        key = next_key
+    key, most = b"", SLICE_RECORDS
+    with PartialWrite("Keys deleted") as progress:
+        while True:
+            found, next_key = _evictable_from(store, database, key, 1, _SCAN_RECORDS)
+            if found:
+                try:
+                    number, next_key = _delete_slice(store, orderer, database, found[0], wait_s, most)
+                except NoSpace as error:
+                    most = shorter_slice(most, error)
+                    continue
+                progress.done += number
+            if next_key is None:
+                return progress.done
+            key = next_key
 
 
 def remove_expiries(store: Store, orderer: Orderer, database: int) -> int:
     """Remove the expiries of a database's keys in slices, each of which rewrites few values. Returns their number."""
-    removed, start = 0, b""
+    start = b""
 
     def next_keys(txn: Any, environment: Environment) -> list[bytes]:
         keys, size_bytes = [], 0
@@ -105,13 +109,14 @@ def remove_expiries(store: Store, orderer: Orderer, database: int) -> int:
                 break
         return keys
 
-    while keys := store.read_transaction("clear expiries", next_keys):
-        for answer in orderer.write_many([("remove_expiry", database, key) for key in keys]):
-            if isinstance(answer, KeyspaceError):
-                raise answer
-            removed += answer
-        start = keys[-1] + b"\0"
-    return removed
+    with PartialWrite("Expiries removed") as progress:
+        while keys := store.read_transaction("clear expiries", next_keys):
+            for answer in orderer.write_many([("remove_expiry", database, key) for key in keys]):
+                if isinstance(answer, KeyspaceError):
+                    raise answer
+                progress.done += answer
+            start = keys[-1] + b"\0"
+    return progress.done
 
 
 def _needs_slices(txn: Any, environment: Environment, database: int) -> bool:

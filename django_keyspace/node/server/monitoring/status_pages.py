@@ -11,6 +11,7 @@ from typing import Any, Final
 from django_keyspace import __version__
 from django_keyspace._platform import free_disk_bytes
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.node.replication.served_member import ServedMember
 from django_keyspace.node.server.backup_copies import Copies
 from django_keyspace.node.server.monitoring.http import Pages
@@ -19,6 +20,7 @@ from django_keyspace.node.server.monitoring.reports import Reports
 from django_keyspace.node.server.server import Server
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.store import Store
+from django_keyspace.store.files.file_ownership import ignore_os_errors
 from django_keyspace.store.stats.headroom import headroom
 
 _LAG_INTERVAL_S: Final = 0.5
@@ -39,7 +41,8 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
         "copy_read": copies.read,
         "node_report": reports.answer,
     }
-    server.control.more_figures = lambda: headroom(current())
+    created_ms = _created_ms(server.config.data, current())
+    server.control.more_figures = lambda: headroom(current()) | {"created_ms": created_ms}
 
     def store_figures() -> dict[str, Any]:
         return {**server.store.read("status"), **headroom(current())}
@@ -93,6 +96,13 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
         }
 
     return Pages(not_ready, metrics, status)
+
+
+def _created_ms(data: str, store: Store) -> int:
+    """Return when the node began to hold data. Snapshots replace a member's store, so its identity counts instead."""
+    with ignore_os_errors():
+        return store.folder.state.created_ms or int(os.path.getmtime(os.path.join(data, IDENTITY_FILE)) * 1000)
+    return 0
 
 
 def certificate_figures(tls: ServerTls | None) -> dict[str, float]:

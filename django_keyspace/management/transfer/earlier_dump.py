@@ -1,0 +1,80 @@
+"""Finds the objects of an earlier dump that came from another store than the present one.
+
+Unlike a backup, a dump does not name its store, so that equal objects give equal files. A store is another one if it
+is younger than the file, has never held the model, or has handed out fewer automatic ids.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.kv.persistence.storage import Storage
+from django_keyspace.management.cluster.node_client import ask_all
+from django_keyspace.management.targets import target_from
+from django_keyspace.management.transfer.model_loading import entries_of
+
+
+@dataclass(slots=True)
+class NewStore:
+    """A store that has taken the place of a dump's.
+
+    Attributes:
+        name: its location.
+        held, at_risk: how many objects of the dump's models the store has, and how many the dump has.
+        never_held: the labels of those models that the store has never held.
+    """
+
+    name: str
+    held: int = 0
+    at_risk: int = 0
+    never_held: list[str] = field(default_factory=list)
+
+
+def new_stores(path: str, storages: Sequence[Storage]) -> list[NewStore]:
+    """Return the stores of these models that are not the ones from which a dump was made."""
+    counts, last_ids = _contents(path)
+    storages = [storage for storage in storages if counts[storage.meta.label_lower]]
+    stores = {alias: _name_and_creation(alias) for alias in {storage.alias for storage in storages}}
+    found: dict[str, NewStore] = {}
+    for storage in storages:
+        label, (name, created_ms) = storage.meta.label_lower, stores[storage.alias]
+        held = storage._run(storage.number_of_records())
+        is_unknown = not held and not any(storage._run(storage.schema.read())[0])
+        is_behind = storage.meta.auto_field is not None and storage._run(storage.raise_sequence(0)) < last_ids[label]
+        if is_unknown or is_behind or created_ms > os.path.getmtime(path) * 1000:
+            store = found.setdefault(name, NewStore(name))
+            store.held += held
+            store.at_risk += counts[label]
+            store.never_held += [storage.meta.label] if is_unknown else []
+    return list(found.values())
+
+
+def _contents(path: str) -> tuple[Counter[str], Counter[str]]:
+    """Return each model's number of objects and last automatic id, as far as the file is a dump."""
+    counts, last_ids, last_keys = Counter[str](), dict[str, int](), dict[str, int]()
+    with open(path, "rb") as stream, contextlib.suppress(KeyspaceError):
+        for _, _, content in entries_of(stream):
+            with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
+                parts = json.loads(content) if isinstance(content, bytes) else content
+                counts[parts["model"]] += 1
+                if "last_id" in parts:
+                    last_ids[parts["model"]] = int(parts["last_id"])
+                if isinstance(parts["pk"], int):  # format 1 has no last_id
+                    last_keys[parts["model"]] = parts["pk"]
+    return counts, Counter(last_keys | last_ids)
+
+
+def _name_and_creation(alias: str) -> tuple[str, int]:
+    """Return a store's location, and when it was created; 0 if unknown. A cluster is as old as its oldest member."""
+    target = target_from({"using": alias}, may_be_new=True)
+    if target.nodes is None:
+        target.status()  # opens the store
+        return target.name, target.store.folder.state.created_ms if target.store else 0
+    stores = [status["store"] for status in ask_all(target.nodes).statuses if status["store"]]
+    return target.name, min((store.get("created_ms", 0) for store in stores), default=0)

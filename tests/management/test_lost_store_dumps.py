@@ -1,0 +1,77 @@
+"""A nightly ``keyspace_dump_models`` keeps the earlier file after the store was lost."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.testing import running_cluster, running_node
+from tests.kv.samples import Note, Person
+from tests.management.conftest import KINDS, Ran, alias_at, run
+
+pytestmark = pytest.mark.node
+
+
+@pytest.fixture(params=KINDS)
+def lose_store(request: pytest.FixtureRequest, tmp_path: Path, settings: Any) -> Iterator[Callable[[], None]]:
+    numbers = itertools.count()
+    with contextlib.ExitStack() as stack:
+
+        def lose() -> None:
+            stack.close()
+            location = str(tmp_path / str(next(numbers)))
+            if request.param != "folder":
+                location = stack.enter_context(
+                    running_node() if request.param == "node" else running_cluster(1)
+                ).location
+            settings.CACHES = {"default": alias_at(location)}
+
+        lose()
+        yield lose
+
+
+def dump(file: Path) -> Ran:
+    return run("keyspace_dump_models", "samples.Person", "samples.Note", "-o", file)
+
+
+def lines(file: Path) -> dict[str, int]:
+    return {one.suffix: one.read_text().count("\n") for one in file.parent.glob(f"{file.name}*")}
+
+
+def add_people(*numbers: int) -> None:
+    Person.objects.bulk_create(Person(name=f"p{number}", email=f"{number}@example.org") for number in numbers)
+
+
+def test_each_night_after_a_loss(lose_store: Callable[[], None], tmp_path: Path) -> None:
+    file = tmp_path / "dump"
+    file.touch(0o600)
+    add_people(*range(10))
+    assert dump(file).code == 0
+    lose_store()
+    assert dump(file).code == 1 and lines(file) == {"": 10}
+    for night in range(1, 6):
+        add_people(night)
+        assert "is a new store" in str(dump(file).error) and lines(file) == {"": 10, ".new": night}
+    add_people(6)
+    assert "dump.old" in dump(file).err and lines(file) == {"": 6, ".new": 5, ".old": 10}
+    Person.objects.exclude(pk="p1").delete()
+    assert dump(file).code == 0 and lines(file) == {"": 1, ".new": 5, ".old": 10}
+    assert len({one.stat().st_mode for one in tmp_path.glob("dump*")}) == 1
+
+
+@pytest.mark.parametrize("lacking", ["", ', "format": 2, "last_id": 10'], ids=["format 2", "format 1"])
+def test_a_dump_that_was_fetched_after_the_loss(lacking: str, lose_store: Callable[[], None], tmp_path: Path) -> None:
+    file = tmp_path / "dump"
+    Note.objects.bulk_create(Note() for _ in range(10))
+    dump(file)
+    lose_store()
+    Note.objects.create()
+    file.write_text(file.read_text().replace(lacking, ""))
+    assert dump(file).code == 1 and lines(file) == {"": 10, ".new": 1}
+    file.with_suffix(".new").replace(file)
+    assert dump(file).code == 0 and lines(file) == {"": 1}
