@@ -66,8 +66,9 @@ def members(cluster: RunningCluster) -> dict[str, str]:
     return {member["name"]: member["role"] for member in json.loads(out)["members"]}
 
 
-def test_start_command_printed_by_add_works_verbatim(tmp_path: Path) -> None:
+def test_start_command_printed_by_add_works_verbatim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also in a cluster with a secret, whose file the operator has named."""
+    monkeypatch.chdir(tmp_path)
     secret_file = tmp_path / "the secret"
     secret_file.write_text("known to friends only")
     secret_file.chmod(0o600)
