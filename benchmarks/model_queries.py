@@ -14,6 +14,7 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from time import process_time
 from typing import Any
@@ -74,6 +75,26 @@ SINGLE_OBJECTS: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
 ADMIN_PAGES: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
     name: (title, lambda admin, _, name=name: model_admin.show(admin, name))  # type: ignore[misc]
     for name, (title, _) in model_admin.PAGES.items()
+}
+
+
+def _choices(name: str, admin: Any, _: int) -> list[Any]:
+    return list(admin.get_queryset(None).distinct().order_by(name).values_list(name, flat=True))
+
+
+def _middle_page(order: list[str], admin: Any, number: int, **chosen: str) -> list[int]:
+    low = number // (len(model_admin.CITIES) if chosen else 1) // 2
+    return _keys(admin.get_queryset(None).filter(**chosen).order_by(*order, "-pk")[low : low + 100])
+
+
+#: Single queries of such pages.
+ADMIN_PAGES |= {
+    "choices": ("admin: choices of an indexed filter", partial(_choices, "city")),
+    "middle": ("admin: middle page", partial(_middle_page, [])),
+    "middle_up": ("admin: middle page by date", partial(_middle_page, ["joined"])),
+    "middle_down": ("admin: middle page by date, descending", partial(_middle_page, ["-joined"])),
+    "middle_ties": ("admin: middle page by city", partial(_middle_page, ["city"])),
+    "middle_chosen": ("admin: middle page of one city", partial(_middle_page, [], city="Oslo")),
 }
 
 

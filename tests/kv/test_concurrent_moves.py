@@ -50,7 +50,13 @@ CONDITIONS = {
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"_FIRST_ROWS": 2, "_FEW": 1, "_PROBES": (2, 4096), "PAGE_ROWS_MAX": 4}.items():
+    for name, value in {
+        "_FIRST_ROWS": 2,
+        "_FEW": 1,
+        "_PROBES": (2, 4096),
+        "PAGE_ROWS_MAX": 4,
+        "_SKIPPED_MIN": 1,
+    }.items():
         monkeypatch.setattr(cursor, name, value)
 
 
@@ -126,3 +132,31 @@ def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPat
     Mover.objects.exists()
     between_reads(monkeypatch, lambda: Mover.objects.update(city="b"))
     assert not list(Mover.objects.filter(city="a"))
+
+
+@pytest.mark.parametrize("order", [("score", "pk"), ("score", "-pk"), ("-score", "pk"), ("-score", "-pk")])
+@pytest.mark.parametrize("is_deep", [False, True])
+def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str], is_deep: bool) -> None:
+    monkeypatch.setattr("django_keyspace.kv.queries.offsets.PAGE_ROWS_MAX", 4)
+    if is_deep:
+        monkeypatch.setattr(cursor, "_RECOUNTED_MAX", 0)
+        monkeypatch.setattr("django_keyspace.kv.queries.moved_objects._RELISTED_BYTES_MAX", 0)
+    Mover.objects.bulk_create(Mover(pk=pk, score=pk // 3, seat=pk) for pk in range(40))
+    chance, keys = random.Random(0), Mover.objects.order_by(*order).values_list("pk", flat=True)
+    before = list(keys.all())
+    scores = [pk // 3 for pk in before[:12]]
+    between_reads(monkeypatch, lambda: Mover(pk=before[0]).update(score=chance.choice(scores)))
+    for low in range(17, 27):
+        shifts = range(-3, 4) if is_deep else [0]  # each page that is skipped may have the moving object
+        assert list(keys[low : low + 5]) in [before[low + shift :][:5] for shift in shifts]
+
+
+@pytest.mark.parametrize("moving", [0, 1, 30])
+def test_distinct_values(monkeypatch: pytest.MonkeyPatch, moving: int) -> None:
+    Mover.objects.bulk_create(Mover(pk=pk, score=pk // 10, seat=pk) for pk in range(31))
+    chance = random.Random(0)
+    scores = [-1, 3] if moving == 30 else [0, 1, 2]
+    between_reads(monkeypatch, lambda: Mover(pk=moving).update(score=chance.choice(scores)))
+    for _ in range(20):
+        found = Mover.objects.values_list("score", flat=True).distinct().order_by("score")
+        assert list(found) in ([0, 1, 2, 3], [-1, 0, 1, 2])

@@ -17,13 +17,15 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.kv.errors import warn
+from django_keyspace.kv.persistence.key_layout import EXACT_BYTES
 from django_keyspace.kv.queries.batches import matching
 from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.moved_objects import LISTED_ROWS_MAX, MoveTracker
-from django_keyspace.kv.queries.planner import QueryPlan, Range, make_plans, total_order
-from django_keyspace.kv.queries.terms import Order, Term
+from django_keyspace.kv.queries.offsets import clipped, key_at
+from django_keyspace.kv.queries.planner import ABOVE_VALUES, QueryPlan, Range, make_plans, total_order
+from django_keyspace.kv.queries.terms import Order, Term, fields_of
 from django_keyspace.kv.records import Found
-from django_keyspace.operations import AFTER, KEY_BYTES_MAX, PAGE_ROWS_MAX
+from django_keyspace.operations import AFTER, PAGE_ROWS_MAX
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, revision_of
 
@@ -38,7 +40,9 @@ _PROBES: Final = (64, 512, 4096)
 _KEYS_PER_OBJECT: Final = 4
 """While a sliced query reads one object in the wanted order, it counts this many keys of the other plans."""
 _RECOUNTED_MAX: Final = 10_000
-"""Up to this many objects are read to correct a count that concurrent writes may have disturbed."""
+"""Up to this many objects are read to correct a count or an offset that concurrent writes may have disturbed."""
+_SKIPPED_MIN: Final = 200
+"""Below this offset, reading the objects costs less than the further calls that would skip them."""
 
 
 class ScanWarning(RuntimeWarning):
@@ -83,7 +87,15 @@ class Walk:
 
     def moved(self) -> Steps[list[Found]]:
         """Return the records that match, but were missed so far because they moved."""
-        return (yield from self.moves.missed(self._where, self._seen)) if self.moves else []
+        found = (yield from self.moves.missed(self._where, self._seen)) if self.moves else []
+        return list(filter(self._is_in_ranges, found))
+
+    def _is_in_ranges(self, found: Found) -> bool:
+        """Return False for a record in the part of an index that an offset has skipped."""
+        if self.plan.keys is not None or (index := self.plan.source.index) is None:
+            return True
+        entry = index.entry(self.storage.current_data(found[1]), found[0]) or b""
+        return any(wanted.covers(entry) for wanted in self.plan.ranges)
 
     def next_in_order(self) -> Steps[list[Found] | None]:
         """Like :meth:`next_page`, without the records that have moved."""
@@ -105,10 +117,11 @@ class Walk:
         return None
 
     def _next_records(self) -> Steps[list[Found] | None]:
-        storage, index = self.storage, self.plan.source.index
         rows = yield from (self._list() if self.plan.keys is None else self._look_up(self.plan.keys))
-        if not rows:
-            return rows
+        return (yield from self._records_of(rows)) if rows else rows
+
+    def _records_of(self, rows: list[Found]) -> Steps[list[Found]]:
+        storage, index = self.storage, self.plan.source.index
         if index is None:
             skip = len(self.plan.source.prefix)
             found = [(key[skip:], record) for key, record in rows]
@@ -148,12 +161,8 @@ class Walk:
         skip: bool | str = False
         if self._start is not None:
             start, skip = self._start, AFTER
-        elif forward:
-            start, skip = wanted.start
         else:
-            start = (wanted.high or b"")[:KEY_BYTES_MAX]
-            # A truncated bound sorts below the real bound.
-            skip = wanted.high is not None and len(wanted.high) <= KEY_BYTES_MAX and AFTER
+            start, skip = wanted.start if forward else wanted.end
         rows: list[Found]
         call = "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
         rows, more = (yield from self.moves.read(*call)) if self.moves else (yield call)
@@ -240,8 +249,7 @@ class _Top:
         """The slice ends inside a long run of equal values: ask for the best of that run with a query of its own."""
         _, record = self._rows[-1][2]
         row = self._read(self._storage.current_data(record))
-        names = [str(sort.field) for sort in self._plan.presorted]
-        equal = [Condition(name, *(("isnull", True) if row[name] is None else ("exact", row[name]))) for name in names]
+        equal = _equal_to({name: row[name] for name in fields_of(sort.term for sort in self._plan.presorted)})
         rest = Cursor(self._storage, joined(self._where, *equal), self._order, 0, most, self.walk.moves)
         return (yield from self._with_moved(self._merged(self._sorted()[:most], (yield from rest.all()))))
 
@@ -316,12 +324,48 @@ class Cursor:
             most *= 4
         return (yield from self._top(small).advance(sys.maxsize))
 
+    def _skip_offset(self) -> Steps[list[Found] | None]:
+        """Return the slice without reading the objects before it; None if keys alone cannot tell where it begins."""
+        if self.streams and not (self._order and self._high):
+            return None
+        plans = (yield from self._plans()) if self._order else [(yield from self.plan())]
+        plan = next((each for each in plans if each.is_exact and (each.presorted or not each.sort)), None)
+        if plan is None:
+            return None
+        moves = self._moves or (MoveTracker(self.storage) if _uses_index(plan) else None)
+        key = yield from key_at(moves.read if moves else _read, self.storage.database, plan, self._low)
+        if key is not None and len(key) > EXACT_BYTES:
+            return None
+        found = [] if key is None else (yield from self._slice_at(plan, key, moves))
+        return None if moves and (moves.saw_writes or moves.outdated) and self._low <= _RECOUNTED_MAX else found
+
+    def _slice_at(self, plan: QueryPlan, key: bytes, moves: MoveTracker | None) -> Steps[list[Found]]:
+        """Return the slice, given the key that the plan has at its offset."""
+        storage, size = self.storage, self._high and self._high - self._low
+        found, low, high = list[Found](), key, key + b"\0"
+        if plan.sort:  # the objects that tie with this one have another order, so they take a query of their own
+            names = plan.source.names_through(fields_of(sort.term for sort in plan.presorted))
+            values, tie = plan.source.split(key, names)
+            passed = clipped(plan, tie, low) if plan.forward else clipped(plan, high, tie + ABOVE_VALUES)
+            offset = yield from _size(storage, passed, sys.maxsize, moves)
+            where = joined(*_equal_to(values), *(each for each in plan.used if each.field not in values))
+            found = yield from Cursor(storage, where, self._order, offset, size and offset + size, moves).all()
+            if len(found) == size:
+                return found
+            low, high = tie + ABOVE_VALUES, tie
+        rest = clipped(plan, low=low) if plan.forward else clipped(plan, high=high)
+        more = yield from _Top(storage, rest, self._where, self._order, size, moves).advance(sys.maxsize)
+        seen = dict(found)
+        return (found + [each for each in more or () if each[0] not in seen])[:size]
+
     def next_page(self) -> Steps[list[Found] | None]:
         """Return the next records, which may be none; None at the end."""
         if self._is_done:
             return None
         if self._walk is not None:
             page = yield from self._walk.next_page()
+        elif self._low >= _SKIPPED_MIN and (page := (yield from self._skip_offset())) is not None:
+            self._position = self._low
         elif self._order and self._high is not None:
             page = yield from self._first_in_order((yield from self._plans()), self._high)
         elif (plan := (yield from self.plan())).sort or (self._order and _uses_index(plan) and not self.streams):
@@ -346,7 +390,7 @@ class Cursor:
         """Return the number of records in the slice."""
         plan, most = (yield from self.plan()), sys.maxsize if self._high is None else self._high
         number, moves = 0, MoveTracker(self.storage) if _uses_index(plan) else None
-        if plan.ranges and not plan.rest.children and most > _FEW:
+        if plan.is_exact and most > _FEW:
             number = yield from _size(self.storage, plan, most, moves)
         # A few entries are checked against their records, so that count() agrees with get() even on a damaged index.
         if number <= (_RECOUNTED_MAX if moves and moves.saw_writes else _FEW):
@@ -354,6 +398,10 @@ class Cursor:
             while number < most and (page := (yield from walk.next_page())) is not None:
                 number += len(page)
         return max(min(number, most) - self._low, 0)
+
+
+def _equal_to(values: dict[str, object]) -> list[Condition]:
+    return [Condition(name, *(("isnull", True) if each is None else ("exact", each))) for name, each in values.items()]
 
 
 def _uses_index(plan: QueryPlan) -> bool:

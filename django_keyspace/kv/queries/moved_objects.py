@@ -43,6 +43,11 @@ class MoveTracker:
         self._pages: list[tuple[Call, bytes | None]] = []
         self._bytes = 0
 
+    @property
+    def needs_scan(self) -> bool:
+        """Whether objects may have moved, and the pages are too large to list again."""
+        return self.saw_writes and self._bytes > _RELISTED_BYTES_MAX
+
     def read(self, *call: Any) -> Steps[Any]:
         """Return the result of a read, and note the state of the store that it saw."""
         answer, revision, *_ = yield from ops.safe_read(call)
@@ -88,7 +93,7 @@ class MoveTracker:
 
     def _list_again(self) -> Steps[list[bytes] | None]:
         """Return the keys of the objects that are on the pages now; None if one read cannot cover them."""
-        if self._bytes > _RELISTED_BYTES_MAX:
+        if self.needs_scan:
             return None
         answers = yield from self.read("batch", [call for call, _ in self._pages])
         prefix = self._storage.meta.record_prefix

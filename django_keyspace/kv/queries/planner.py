@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.persistence.key_layout import EXACT_BYTES, short_entry
-from django_keyspace.kv.persistence.ordered_encoding import ordered, ordered_beginning
+from django_keyspace.kv.persistence.ordered_encoding import ordered, ordered_beginning, read_ordered
 from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, is_impossible, operands
 from django_keyspace.kv.queries.terms import Column, Order, Sort, Term
 from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, KEY_BYTES_MAX
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 RANGES_MAX: Final = 1_000
 """A query reads at most this many ranges. With a longer list in ``in``, it reads one range and filters."""
+ABOVE_VALUES: Final = b"\xff"
+"""Sorts after every encoded value."""
 
 _ABOVE_NONE: Final = end_of_prefix(ordered(None)) or b""
 _BOUNDS: Final = frozenset({"gt", "gte", "lt", "lte", "startswith"})
@@ -48,6 +50,15 @@ class Range(NamedTuple):
     def start(self) -> tuple[bytes, bool | str]:
         """The arguments ``start_key`` and ``skip`` of a listing. A truncated bound sorts below the real bound."""
         return self.low[:KEY_BYTES_MAX], len(self.low) > KEY_BYTES_MAX and AFTER
+
+    @property
+    def end(self) -> tuple[bytes, bool | str]:
+        """Like :attr:`start`, for a listing that runs backwards."""
+        return (self.high or b"")[:KEY_BYTES_MAX], self.high is not None and len(self.high) <= KEY_BYTES_MAX and AFTER
+
+    def covers(self, key: bytes) -> bool:
+        """Return True if a key lies in the range."""
+        return key.startswith(self.prefix) and self.low <= key and (self.high is None or key < self.high)
 
 
 def make_range(beginning: bytes, low: bytes, high: bytes | None) -> Range:
@@ -82,6 +93,18 @@ class Source:
     index: Index | None
     prefix: bytes
     columns: tuple[FieldPlan, ...]
+
+    def names_through(self, wanted: Collection[str]) -> list[str]:
+        """Return the names of as many leading columns as it takes to include some fields; of all, if one is missing."""
+        names = [plan.name for plan in self.columns]
+        return next((names[:end] for end in range(len(names)) if set(names[:end]).issuperset(wanted)), names)
+
+    def split(self, key: bytes, names: Iterable[str]) -> tuple[dict[str, object], bytes]:
+        """Return the values of the leading columns in an unhashed key, and the prefix that holds them."""
+        values, end = {}, len(self.prefix)
+        for name in names:
+            values[name], end = read_ordered(key, end)
+        return values, key[:end]
 
     def __str__(self) -> str:
         if self.index is None:
@@ -118,6 +141,11 @@ class QueryPlan(NamedTuple):
     def is_narrowed(self) -> bool:
         """Whether the plan reads only a part of its source."""
         return bool(self.used) or not self.ranges
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the plan reads ranges in which every key is a result."""
+        return bool(self.ranges) and not self.rest.children
 
     @property
     def is_scan(self) -> bool:

@@ -11,6 +11,7 @@ from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, lo
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries.batches import Batch
 from django_keyspace.kv.queries.cursor import Cursor
+from django_keyspace.kv.queries.distinct_values import representatives
 from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
 from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.query import Query
@@ -126,7 +127,8 @@ class Results:
         groups: dict[Hashable, tuple[Row, Found, Totals]] = {}
         names, read = fields_of(reductions), self._storage.row_reader(keys + terms)
         keys = list(dict.fromkeys(keys))
-        while (page := (yield from self.cursor.next_page())) is not None:
+
+        def add(page: list[Found]) -> None:
             batch = Batch.of(self._storage, page)
             labels = list(zip(*(_identities(term.evaluate_many(batch)) for term in keys), strict=True))
             labels = labels or [()] * len(page)
@@ -138,6 +140,13 @@ class Results:
             if reductions:
                 for label, row in zip(labels, batch.rows(names), strict=True):
                     groups[label][2].add(row)
+
+        are_columns = not reductions and all(isinstance(term, Column) for term in keys)
+        if are_columns and (page := (yield from representatives(self._storage, self.where, keys))) is not None:
+            add(page)
+        else:
+            while (page := (yield from self.cursor.next_page())) is not None:
+                add(page)
         return [(row | totals.results(), found) for row, found, totals in groups.values()]
 
     def count(self) -> Steps[int]:
