@@ -28,7 +28,7 @@ class _RowForm(PartialSaveForm):
         for bound in self if self.has_changed() else ():
             if bound.field.show_hidden_initial and bound.html_initial_name in self.data:
                 if bound.field.has_changed(bound.initial, self.data[bound.html_initial_name]):
-                    message = _("Another user has changed this value. Reload the page.")
+                    message = _("Another user has changed this value. Leave this page and open it again.")
                     self.add_error(bound.name, forms.ValidationError(message, code="conflict"))
         return super().clean()
 

@@ -124,7 +124,9 @@ class ModelForm(PartialSaveForm):
     def _add_save_error(self, error: Conflict | DuplicateValue) -> None:
         if isinstance(error, Conflict):
             self.conflict = error
-            sentence = _("Another user has changed this object. Reload the page to see the changes.")
+            sentence = _(
+                "Another user has changed this object. Copy your changes, then leave this page and open it again."
+            )
             if error.stored is None:
                 sentence = _("This object has been deleted.")
             self.add_error(None, ValidationError(sentence, code="conflict"))

@@ -145,7 +145,9 @@ def test_conflict_found_during_validation() -> None:
     form = BookForm(sent, instance=Book.objects.get())
     assert not form.is_valid()
     assert form.errors.as_data()["__all__"][0].code == "conflict"
-    assert form.non_field_errors() == ["Another user has changed this object. Reload the page to see the changes."]
+    assert form.non_field_errors() == [
+        "Another user has changed this object. Copy your changes, then leave this page and open it again."
+    ]
     assert (form.conflict.mine.pages, form.conflict.stored.pages, form.conflict.stored.tags) == (6, 7, ["theirs"])
     # Resubmitting unchanged is still a conflict; only a form based on the stored version may write.
     assert not BookForm(form.data, instance=Book.objects.get()).is_valid()
@@ -164,7 +166,7 @@ def test_conflict_between_validation_and_save() -> None:
     with pytest.raises(kv.Conflict):
         form.save()
     assert not form.is_valid() and form.non_field_errors() == [
-        "Another user has changed this object. Reload the page to see the changes."
+        "Another user has changed this object. Copy your changes, then leave this page and open it again."
     ]
     assert form.conflict.stored.pages == 7
     form = form.on_top_of_stored()
@@ -412,5 +414,6 @@ def test_updates(templates: None) -> None:
     response = page(ChangeBook, sent, pk="Emma")  # the same page, sent once more
     assert (
         response.status_code == 200
-        and b"Another user has changed this object. Reload the page to see the changes." in response.content
+        and b"Another user has changed this object. Copy your changes, then leave this page and open it again."
+        in response.content
     )
