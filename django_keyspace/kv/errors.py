@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from django.conf import settings
 from django.core.exceptions import AppRegistryNotReady, FieldError, ValidationError
-from django.db import IntegrityError, NotSupportedError
+from django.db import DatabaseError, IntegrityError, NotSupportedError
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import InvalidArgument, LocalError
@@ -37,6 +37,14 @@ class Conflict(LocalError):
         super().__init__(message)
         self.mine = mine
         self.stored = stored
+
+
+class NotUpdated(Conflict, DatabaseError):
+    """``update_fields`` or ``force_update`` found no object. (``DatabaseError``, as Django raises.)"""
+
+
+class NotStored(NotUpdated, InvalidArgument):
+    """An object that was made from a key, and not read, does not exist in the store."""
 
 
 class DuplicateValue(LocalError, IntegrityError):

@@ -104,6 +104,12 @@ class Model(ModelHooks, metaclass=ModelBase):
             warn_if_database(self._meta, using)
         return self._own_storage(using)
 
+    def __require_key(self, action: str) -> None:
+        """Refuse an object that stands for no stored one. The ORM knows a deleted object by its cleared key."""
+        if not self._is_pk_set() or (self._state.adding and self._state.db):
+            reason = "was deleted" if self._is_pk_set() else "has no key"
+            raise InvalidArgument(f"{self!r} is not stored, so it cannot be {action}: it {reason}. Save it first.")
+
     @property
     def pk(self) -> Any:
         """The key: its value, or a tuple if it has several fields."""
@@ -162,8 +168,10 @@ class Model(ModelHooks, metaclass=ModelBase):
         names = None if update_fields is None else frozenset(storage.changeable(name).name for name in update_fields)
         if names is not None and not names:
             return
-        if (names or force_update) and (force_insert or not self._is_pk_set() or (names and self._state.adding)):
-            raise InvalidArgument(f"{self!r} was never stored, or has force_insert, so there is nothing to update.")
+        if (names or force_update) and force_insert:
+            raise InvalidArgument("force_insert cannot be combined with force_update or update_fields.")
+        if names or (force_update and not self._is_pk_set()):
+            self.__require_key("updated")
         yield from storage.save(
             self, force=force, insert=force_insert, update=force_update, update_fields=names, timeout=timeout
         )
@@ -176,11 +184,11 @@ class Model(ModelHooks, metaclass=ModelBase):
         Returns:
             ``(number deleted, {label: number})``, as in Django.
         """
-        if self._state.adding:
-            raise InvalidArgument(f"{self!r} is not stored, so it cannot be deleted. Nothing was changed.")
+        self.__require_key("deleted")
         storage = self.__storage_for(using)
+        lists_zero = self._state.adding and not storage.has_delete_receivers()  # as the ORM does
         deleted = int((yield from storage.delete(self, self)))
-        return deleted, {self._meta.label: deleted} if deleted else {}
+        return deleted, {self._meta.label: deleted} if deleted or lists_zero else {}
 
     delete, adelete = model_twins(_delete, alters_data=True)
 
@@ -268,8 +276,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             visit = Visit.objects.get(pk="ada")
             visit.update(city="Oslo", pages=F("pages") + 1)
         """
-        if self._state.adding:
-            raise InvalidArgument(f"{self!r} is not stored, so there is nothing to change.")
+        self.__require_key("updated")
         if not (yield from self._own_storage().change(self, changes, reload=True)):
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
         return self
@@ -288,8 +295,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             visit = Visit.objects.get(pk="ada")
             visit.touch(3600)
         """
-        if self._state.adding:
-            raise InvalidArgument(f"{self!r} is not stored, so it has no timeout. Nothing was changed.")
+        self.__require_key("given a timeout")
         storage = self._own_storage()
         return (yield from storage.change(self, {}, self._meta.timeout if timeout is UNSET else timeout))
 

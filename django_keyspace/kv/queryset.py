@@ -24,7 +24,6 @@ from django_keyspace.kv.queries.lookups import NOTHING, SEPARATOR, joined
 from django_keyspace.kv.queries.query import Query
 from django_keyspace.kv.queries.results import Results
 from django_keyspace.kv.queries.terms import Function
-from django_keyspace.kv.signals import post_delete, pre_delete
 from django_keyspace.kv.twins import model_twins
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steppable, Steps
@@ -790,7 +789,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         storage = self._own_storage()
         results = yield from self.__start(self.__to_write("delete").unordered())
-        has_receivers = pre_delete.has_listeners(self.model) or post_delete.has_listeners(self.model)
+        has_receivers = storage.has_delete_receivers()
         self._answers = None
         # A condition may fail for some object, and must do so before anything is deleted.
         read = results.cursor.all if results.where.children or has_receivers else results.cursor.next_page

@@ -69,6 +69,18 @@ RULES: dict[str, list[str]] = {
     "sort": ["'<-><field>'"] * 4 + ["(<any>).desc()", "F('m').asc(nulls_last=True)", "F('t').desc(nulls_first=True)"],
     "ordered": ["<set>.order_by(<sort>, '<->pk')", "<set>.order_by(<sort>, <sort>, '<->id')", "<ordered>.reverse()"],
     "slice": ["", "[:1]", "[:3]", "[2:5]", "[4:]", "[1:9][2:4]", "[3:3]"],
+    "indexed": ["n", "m", "s", "price", "on", "day", "at", "mail", "code"],
+    "covered": ["M.objects.order_by('<-><indexed>', '<->pk')"] * 3 + [
+        "M.objects.order_by('<->pk')", "M.objects.filter(pk__<cmp>=<id>).order_by('<->pk')",
+        "M.objects.filter(on=<bool>).order_by('<->pk')", "M.objects.filter(m__isnull=<bool>).order_by('<->m', '<->pk')",
+        "M.objects.filter(n__<cmp>=<int>).order_by('<->n', '<->pk')", "M.objects.order_by('<->s', '<->m', '<->pk')",
+        "M.objects.filter(n__in=[<int>, <int>, 1]).order_by('<->n', <sort>, '<->pk')",
+        "M.objects.filter(s__in=[<word>, <word>, 'a'], m__<cmp>=<int>).order_by('<->s', '<->pk')",
+    ],
+    "skipping": ["<covered>[<id>:][:3]", "<covered><slice>"] * 2 + [
+        "f = '<indexed>'; <covered>.distinct().order_by('<->' + f).values_list(f, flat=True)<slice>",
+        "<covered>.values('m', 's').distinct().order_by('<->s', '<->m')",
+    ],
     "total": [
         "Sum(<number>)", "Avg(<number>)", "Min('<field>')", "Max('<field>')", "Max(<text>)", "Count('*')",
         "Count('<field>', distinct=<bool>)", "Count('pk', filter=Q(m__<cmp>=<int>))", "Sum(F('price') * F('n'))",
@@ -110,8 +122,12 @@ RULES: dict[str, list[str]] = {
         "a = M.objects.only('n').get(pk=<id>); M.objects.update(t='a'); a.n = 2; a.@save()",
         "a = <one>; M.objects.filter(pk=a.pk).update(m=6); a.@refresh_from_db(fields=['m']); a.@save()",
         "a = <ordered>; len(a); a.@update(m=<int>); a",
+        "M(pk=<id>).@delete()", "a = M(pk=<id>); a.<assign>; a.@save(update_fields=['m', 'code']); a._state.adding",
+        "a = M(pk=<id>, state='old', <values>); a.@save(force_update=True); a.n = 4; a.@save()",
+        "M.objects.@bulk_update([M(pk=<id>, m=<int?>), M(pk=99)], ['m'])",
+        "a = M(pk=<id>); a.@refresh_from_db(); a.m = 3; a.@save(); a",
     ],
-    "statement": ["<read>"] * 3 + ["<write>"],
+    "statement": ["<read>"] * 3 + ["<write>", "<skipping>"],
 }  # fmt: skip
 """``<name>`` stands for one of a rule's texts. ``@`` marks a method that may be called through its async twin."""
 

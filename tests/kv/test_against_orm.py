@@ -14,17 +14,27 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import MultipleObjectsReturned, ObjectDoesNotExist, ValidationError
-from django.db import IntegrityError, connection, models, transaction
+from django.db import DatabaseError, IntegrityError, connection, models, transaction
 from django.db.models import functions, lookups
 from django.db.models.fields.json import KT
 
 from django_keyspace import kv
-from django_keyspace.kv.queries import cursor
+from django_keyspace.kv import registry
+from django_keyspace.kv.queries import cursor, offsets
 from tests.kv.drift import drift
 from tests.kv.programs import generate
+from tests.waiting import await_condition
 
 SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "6").split("-")))
-ERRORS = (IntegrityError, ObjectDoesNotExist, MultipleObjectsReturned, IndexError, ValueError, ValidationError)
+ERRORS = (
+    IntegrityError,
+    DatabaseError,
+    ObjectDoesNotExist,
+    MultipleObjectsReturned,
+    IndexError,
+    ValueError,
+    ValidationError,
+)
 
 
 class LowerField(models.CharField):
@@ -108,16 +118,25 @@ def outcome(model: Any, statement: str, is_async: bool = False) -> Any:
         return next(kind for kind in ERRORS if isinstance(error, kind)).__name__.replace("Validation", "Value")
 
 
-@pytest.mark.exhaustive
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make two dozen objects take the paths of large models."""
+    for name, value in {"_FIRST_ROWS": 1, "_FEW": 1, "_PROBES": (2, 6), "PAGE_ROWS_MAX": 3, "_SKIPPED_MIN": 1}.items():
+        monkeypatch.setattr(cursor, name, value)
+    monkeypatch.setattr(offsets, "PAGE_ROWS_MAX", 3)
+    monkeypatch.setattr("django_keyspace.store.queries.COUNT_SLICE_ROWS", 3)
+    monkeypatch.setattr("django_keyspace.store.queries._FAST_COUNT_ROWS", 5)
+
+
+LONG = [pytest.mark.exhaustive, pytest.mark.slow]
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[] if seed == 1 else LONG) for seed in SEEDS])
 def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    if seed % 2:  # so that two dozen objects take the paths of large models
-        for name, value in {"_FIRST_ROWS": 1, "_FEW": 1, "_PROBES": (2, 6), "PAGE_ROWS_MAX": 3}.items():
-            monkeypatch.setattr(cursor, name, value)
+    if seed % 2:
+        shrink_pages(monkeypatch)
     chance = random.Random(seed)
     program = [f"M.objects.create(code='k{number}', {generate(chance, 'values')})" for number in range(24)]
-    for statement in program + [generate(chance, "statement") for _ in range(200)]:
+    for statement in program + [generate(chance, "statement") for _ in range(250)]:
         # Ours goes first: a statement may read the table in a subquery.
         ours, theirs = outcome(Ours, statement, chance.random() < 0.3), outcome(Table, statement)
         refused_early = statement.endswith("update(s=None)") and (ours, theirs) == ("IntegrityError", plain(0))
@@ -125,3 +144,48 @@ def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed:
         if re.search("create|update|delete|save", statement):
             assert list(Ours.objects.values_list()) == list(Table.objects.order_by("pk").values_list()), statement
     assert drift(Ours._storage().runtime.engine, Ours) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS[::6])
+@pytest.mark.parametrize("state", ["live", "expired", "unbuilt"])
+def test_offsets_and_distinct_values(tables: None, monkeypatch: pytest.MonkeyPatch, state: str, seed: int) -> None:
+    shrink_pages(monkeypatch)
+    chance, writer = random.Random(seed), Ours
+    if state == "unbuilt":
+        monkeypatch.setattr(registry, "_models", {})
+        writer = define("Ours", kv.Model, n=models.IntegerField(), on=models.BooleanField())
+    for number in range(40):
+        values = eval(f"dict(pk={number}, code='k{number}', {generate(chance, 'values')})", NAMES)
+        if state == "expired" and (values["n"] == 2 or number % 5 == 0):
+            writer(**values).save(timeout=0.05)
+        else:
+            writer.objects.create(**values)
+            Table.objects.create(**values)
+    await_condition(lambda: Ours.objects.count() == Table.objects.count())
+    assert ("scan" in Ours.objects.filter(n=1).explain()) == (state == "unbuilt")
+    for statement in (generate(chance, "skipping") for _ in range(250)):
+        assert outcome(Ours, statement) == outcome(Table, statement), statement
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_objects_that_were_not_read(tables: None, is_async: bool) -> None:
+    values = f"state='old', {generate(random.Random(0), 'values')}"
+    program = [f"M.objects.create(code='k{pk}', {values})" for pk in (1, 2, 3)]
+    for pk in (1, "'2'", 9, None):
+        program += [
+            f"a = M(pk={pk}, m=5); a.@save(update_fields=['m']); [a._state.adding, a._state.db]",
+            f"M(pk={pk}, m=F('m') + 1, code='free').@save(update_fields=['m', 'code'])",
+            f"M(pk={pk}, code='k3').@save(update_fields=['code'])",
+            f"M(pk={pk}).@save(update_fields=['m'], force_insert=True)",
+            f"M.objects.@bulk_update([M(pk={pk}, m=8)], ['m'])",
+            f"a = M(pk={pk}); a.@refresh_from_db(fields=['m']); a.m += 1; a.@save(update_fields=['m'])",
+            f"a = M(pk={pk}, {values}); a.@save(force_update=True); a.n = 4; a.@save()",
+            f"M(pk={pk}).@delete()",
+            f"a = M(pk={pk}); a.@delete(); a.@delete()",
+        ]
+    for statement in program:
+        ours, theirs = outcome(Ours, statement, is_async), outcome(Table, statement)
+        assert ours == theirs, statement
+        assert list(Ours.objects.values_list()) == list(Table.objects.order_by("pk").values_list()), statement
+        assert drift(Ours._storage().runtime.engine, Ours) == []

@@ -142,8 +142,8 @@ def test_a_deleted_object_is_a_conflict(alias: Place, ask: Ask) -> None:
     assert Account.objects.count() == 1
 
 
-def test_deleting_what_was_never_stored_is_refused(alias: Place, ask: Ask) -> None:
-    for method, arguments in (("delete", ()), ("incr", ("money",)), ("touch", ()), ("update", ())):
+def test_changing_what_was_never_stored_is_refused(alias: Place, ask: Ask) -> None:
+    for method, arguments in (("incr", ("money",)), ("touch", ()), ("update", ())):
         with pytest.raises(InvalidArgument, match=r"not stored"):
             ask(account(), method, *arguments)
 
@@ -193,7 +193,7 @@ def test_update_fields_merges_into_the_stored_object(alias: Place, ask: Ask) -> 
     for names, error in ((["mony"], "no field 'mony'. Did you mean 'money'"), ("money", "list of field names")):
         with pytest.raises(InvalidArgument, match=error):
             ask(mine, "save", update_fields=names)
-    with pytest.raises(InvalidArgument, match=r"never stored"):
+    with pytest.raises(InvalidArgument, match=r"not stored"):
         ask(account("bob"), "save", update_fields=["money"])
     theirs.delete()
     with pytest.raises(kv.Conflict):

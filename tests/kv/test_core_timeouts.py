@@ -64,6 +64,20 @@ def test_the_timeout_of_the_class(alias: Place, ask: Ask) -> None:
     assert ask(never, "ttl") is None and never._state.deadline_ms == 0
 
 
+def test_writes_by_key_keep_the_timeout_and_the_other_fields(ask: Ask) -> None:
+    Ticket(code="a", seat=1).save(timeout=60)
+    ask(unread := Ticket(code="a", price=5), "save", update_fields=["price"])
+    with pytest.raises(kv.DuplicateValue):
+        ask(unread, "save")  # would erase the seat
+    assert ask(Ticket(code="a"), "incr", "price") == 6
+    assert Ticket.objects.get(price=6, seat=1).ttl() <= 60
+    assert ask(Ticket(code="a"), "touch", SHORT_S)
+    await_end(unread)
+    with pytest.raises(kv.Conflict, match="not stored"):
+        ask(Ticket(code="a"), "save", update_fields=["price"])
+    assert ask(Ticket(code="a"), "delete")[0] == 0
+
+
 def test_the_timeout_of_an_object(alias: Place, ask: Ask) -> None:
     ticket = Ticket(code="a", seat=1)
     ask(ticket, "save", timeout=60)

@@ -35,6 +35,9 @@ STATEMENTS = [
     "Item.objects.update_or_create(name=NAME, defaults={'n': 5, 'tags': ['x']})[0].tags",
     "Item.objects.get_or_create(name=NAME)[1]",
     "Item.objects.filter(name=NAME).delete()[0]",
+    "[Item(pk=o.pk).delete()[0] for o in Item.objects.filter(name=NAME)]",
+    "Item(pk=999).delete()[0]",
+    "[Item(pk=o.pk, n=7).save(update_fields=['n', 'tags']) for o in Item.objects.filter(name=NAME)]",
     "[getattr(item, 'loaded', None) for item in Item.objects.order_by('name')]",
     "[[o.tags, o.save(update_fields=['tags'])][0] is o.tags for o in Item.objects.filter(name=NAME)]",
 ]

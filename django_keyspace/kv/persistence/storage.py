@@ -29,6 +29,8 @@ from django_keyspace.kv.errors import (
     InvalidValue,
     ModelChanged,
     ModelsNotReady,
+    NotStored,
+    NotUpdated,
     QueryError,
     warn,
 )
@@ -401,7 +403,7 @@ class Storage(EffectRunner):
         created = False
         if update_fields is not None or update:
             if not (yield from self.change(obj, self._values(obj, update_fields), timeout)):
-                raise self.conflict(obj, None)
+                raise self.conflict(obj, None, NotUpdated)
         elif force and obj._is_pk_set():
             created = yield from self._overwrite(obj, timeout, raw)
         elif not insert and (key := self.own_key(obj)):
@@ -516,17 +518,33 @@ class Storage(EffectRunner):
     def change(
         self, obj: Model, values: Mapping[str, object], timeout: object = UNSET, reload: bool = False
     ) -> Steps[bool]:
-        """Store some fields, or only the timeout. Returns False if the object is gone. See :meth:`note_change`."""
+        """Store some fields, or only the timeout. Returns False if the object is gone. See :meth:`note_change`.
+
+        Raises:
+            NotStored: the object was never read, and its key is unused.
+        """
         changes = yield from self.changes(values, refuse_parts=reload)
 
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record, reload)
+            if not obj._state.record:
+                obj._state.adding, obj._state.db = False, self.alias
+                # With a record, the next save() would write the defaults of the fields that were never read.
+                if self._names <= {*changes, *self.meta.key_names}:
+                    self._note_record(obj, record)
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
             return None if data is None else self.changed(data, changes)
 
         writer = Writer(self, edit, lambda key: timeout, on_stored, tolerates_duplicates=not changes)
-        return (yield from self._write_one(obj.key_bytes(), writer))
+        exists = yield from self._write_one(obj.key_bytes(), writer)
+        if not exists and obj._state.adding:
+            raise NotStored(f"{obj!r} is not stored, so there is nothing to update. Check its key, or create it.", obj)
+        return exists
+
+    def has_delete_receivers(self) -> bool:
+        """Return True if a deletion has to send signals."""
+        return signals.pre_delete.has_listeners(self.model) or signals.post_delete.has_listeners(self.model)
 
     def delete(self, obj: Model, origin: object) -> Steps[bool]:
         """Delete an object, and send signals. Returns False if it was gone already."""
@@ -536,7 +554,7 @@ class Storage(EffectRunner):
             yield CallMethod(signals.pre_delete, "send", sent)
         writer = Writer(self, lambda key, old, data: None if old is None else DELETE, lambda key: UNSET)
         existed = yield from self._write_one(obj.key_bytes(), writer)
-        obj._state.adding, obj._state.record = True, b""
+        obj._state.adding, obj._state.db, obj._state.record = True, obj._state.db or self.meta.using, b""
         if signals.post_delete.has_listeners(self.model):
             yield CallMethod(signals.post_delete, "send", sent)
         return existed
@@ -610,10 +628,10 @@ class Storage(EffectRunner):
 
     # ------------------------------------------------------------------------------------------- errors
 
-    def conflict(self, obj: Model, found: bytes | None) -> Conflict:
+    def conflict(self, obj: Model, found: bytes | None, kind: type[Conflict] = Conflict) -> Conflict:
         """Return the error for an object whose record is not the one that it was read from."""
         happened = "was deleted or has expired" if found is None else "was changed in the store"
-        return Conflict(
+        return kind(
             f"{obj!r} {happened} since it was read, so it was not saved. Call refresh_from_db() and repeat the change, "
             "or use save(force=True).",
             obj,
