@@ -37,7 +37,7 @@ def run(*arguments: str) -> str:
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_site() -> None:
-    assert "Ran 13 tests" in run("django", "test", "tests.kv.shop.cases", "--settings=tests.kv.shop.settings")
+    assert "Ran 14 tests" in run("django", "test", "tests.kv.shop.cases", "--settings=tests.kv.shop.settings")
 
 
 @pytest.mark.exhaustive

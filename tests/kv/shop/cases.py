@@ -1,6 +1,8 @@
 import io
 import json
+import sys
 import tempfile
+import types
 from pathlib import Path
 from unittest import mock
 
@@ -16,8 +18,9 @@ from django.views.generic import DetailView
 
 from django_keyspace import kv
 from django_keyspace.exceptions import ConfigurationError
+from tests.doc_pages import blocks, read
 from tests.kv.shop.models import Item, Shelf
-from tests.kv.shop.urls import FILTERS, ItemAdmin
+from tests.kv.shop.urls import FILTERS, ItemAdmin, Items
 
 ADMIN = "/admin/shop/item/"
 TYPED = [
@@ -162,6 +165,24 @@ class Tools(TestCase):
         shelves = [("a", 1), ("a", 2), ("b", 1), ("x" * 2000, 3)]
         codes = [self.post("/shelves/", code=code, row=row, column=1).status_code for code, row in shelves]
         self.assertEqual(codes, [201, 400, 400, 400])
+
+    def test_the_documented_handler_of_conflicts(self):
+        api = types.ModuleType("shop.api")
+        for block in blocks(read("docs/models.md")):
+            if "exception_handler" in block.text:
+                exec(block.text, vars(api))
+        self.enterContext(mock.patch.dict(sys.modules, {"shop.api": api}))
+        self.enterContext(self.settings(REST_FRAMEWORK=api.REST_FRAMEWORK))
+
+        def rename(pk, name, meanwhile=lambda: None):
+            with mock.patch.object(Items, "perform_update", lambda view, serializer: (meanwhile(), serializer.save())):
+                return self.client.patch(f"/items/{pk}/", {"name": name}, "application/json").status_code
+
+        self.assertEqual(rename(1, "x", lambda: Item.objects.update(count=9)), 409)
+        self.assertEqual(rename(2, "y", lambda: Item.objects.create(name="y")), 409)
+        self.assertEqual(rename(3, "z", Item(pk=3).delete), 409)
+        self.assertEqual([rename(1, "x"), rename(2, "y"), rename(3, "z")], [200, 400, 404])
+        self.assertEqual(list(Item.objects.values_list("name", "count")), [("b", 9), ("x", 9), ("y", 0)])
 
     def test_input_causes_no_server_error(self):
         for text in TYPED:
