@@ -19,25 +19,20 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @pytest.mark.stress
 def test_rule_1_and_16_a_killed_process_loses_nothing_that_it_acknowledged(tmp_path: Path) -> None:
-    acknowledged = (0, 0, 0)
     for lines in (3, 40, 150, 1, 80):
-        process = subprocess.Popen(
+        with subprocess.Popen(
             [sys.executable, "-m", "tests.node.journal.victim", str(tmp_path)],
             cwd=ROOT,
             stdout=subprocess.PIPE,
             text=True,
-        )
-        try:
-            assert process.stdout is not None
-            for _ in range(lines):
-                acknowledged = tuple(map(int, process.stdout.readline().split()))
-        finally:
-            process.send_signal(signal.SIGKILL)
-            rest = process.communicate(timeout=60)[0].splitlines(keepends=True)
-        for line in rest:
-            if line.endswith("\n"):
-                acknowledged = tuple(map(int, line.split()))
-        last, term, commit = acknowledged
+        ) as process:
+            try:
+                printed = [process.stdout.readline() for _ in range(lines)]
+            finally:
+                process.send_signal(signal.SIGKILL)
+            printed += process.stdout  # communicate() would skip what readline() has buffered
+        assert all(printed), "the process ended by itself"
+        last, term, commit = map(int, [line for line in printed if line.endswith("\n")][-1].split())
         journal = Journal.open(HostDisk(str(tmp_path)))
         journal.require_reaches(commit)
         state = journal.hard_state()
