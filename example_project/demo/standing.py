@@ -130,11 +130,11 @@ def of_cluster(answers: Answers) -> Standing:
 
 def _store_tiles(figures: dict[str, Any]) -> dict[str, str]:
     if not figures:
-        return {"Records": NOTHING, "Size": NOTHING, "Size at most": NOTHING}
+        return {"Records": NOTHING, "Size": NOTHING, "Size limit": NOTHING}
     return {
         "Records": f"{figures['records']:,}",
         "Size": size(figures["used_bytes"]),
-        "Size at most": size(figures["max_bytes"]),
+        "Size limit": size(figures["max_bytes"]),
     }
 
 

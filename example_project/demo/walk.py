@@ -182,7 +182,7 @@ class Walk:
         expect(forged.status == 403, f"A forged form was answered with {forged.status}, expected 403.")
         views = int(self.page("/module/json/").element("views"))
         sent = self.visitor.post("/cache/forget/", {"csrfmiddlewaretoken": token[1] if token else ""})
-        expect(sent.status == 200 and "forgotten" in sent.text, f"Forgetting the pages answered {sent.status}.")
+        expect(sent.status == 200 and "were cleared" in sent.text, f"Forgetting the pages answered {sent.status}.")
         answer = self.page("/module/json/")
         expect(answer.headers["X-Page-Cache"] == "miss", "A forgotten page still came from the cache.")
         expect(answer.element("views") == str(views + 1), "Forgetting the pages changed a view counter.")
