@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from benchmarks.peers import redis_server
+from benchmarks.peers import memcached_server, redis_server
 from benchmarks.servers import Workspace
 from tests.doc_pages import blocks, read
 from tests.project.site import Site
@@ -57,6 +57,20 @@ def test_sessions_and_values_move_to_redis(tmp_path):
         site.configure(WITHOUT_PACKAGE + "CACHES = dict.fromkeys(CACHES, CACHES['new'])")
         site.configure("SESSION_ENGINE = 'django.contrib.sessions.backends.cache'")
         site.shell(IMPORTS + READ.format(cookie=cookie))
+
+
+@pytest.mark.skipif(not shutil.which("memcached"), reason="needs memcached")
+def test_a_refused_value_does_not_keep_the_others_from_moving(tmp_path):
+    site = Site(tmp_path, has_model=False, settings=SESSIONS)
+    site.shell(IMPORTS + "cache.set_many({'big': 'x' * 2_000_000, **values})")
+    with Workspace(tmp_path) as workspace:
+        backend = "django.core.cache.backends.memcached.PyMemcacheCache"
+        port = memcached_server(workspace, "memcached", 16).port
+        site.configure(f"CACHES['new'] = {{'BACKEND': {backend!r}, 'LOCATION': '127.0.0.1:{port}'}}")
+        refusal, total = site.shell(SCRIPT).splitlines()
+        assert refusal.startswith("Not copied: big ")
+        assert total == "Copied: 5"
+        site.shell(IMPORTS + "assert caches['new'].get_many(values) == values")
 
 
 VISIT = """
