@@ -98,7 +98,10 @@ class BorrowedNames(KeyMethods, Steppable):
     def _test_and_set(
         self, key: Any, test: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
     ) -> Steps[Any]:
-        """Compare and swap. Returns the new value if it was stored, otherwise None. Prefer :meth:`cas`."""
+        """Store ``value`` if the key holds ``test``, atomically. Returns the new value if it was stored, otherwise None.
+
+        Prefer :meth:`cas`, if the new value may be None, which deletes the key.
+        """
         return value if (yield from self._cas(key, test, value, timeout, version)) else None
 
     test_and_set, atest_and_set = twins(_test_and_set)
@@ -187,7 +190,7 @@ class BorrowedNames(KeyMethods, Steppable):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[list[str]]:
-        """List keys, which may be stale. Prefer :meth:`list_keys`."""
+        """List keys, which may be stale. Prefer :meth:`list_keys`, if you need the latest state."""
         steps = self._list_keys(prefix, start_key, count, skip, forward, version)
         return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
@@ -204,7 +207,7 @@ class BorrowedNames(KeyMethods, Steppable):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[dict[str, Any]]:
-        """List keys and values, which may be stale. Prefer :meth:`list_key_values`."""
+        """List keys and values, which may be stale. Prefer :meth:`list_key_values`, if you need the latest state."""
         steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
         return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
@@ -222,7 +225,7 @@ class BorrowedNames(KeyMethods, Steppable):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[int]:
-        """Count keys; the number may be stale. Prefer :meth:`count`."""
+        """Count keys; the number may be stale. Prefer :meth:`count`, if you need the latest state."""
         steps = self._count(prefix, start_key, count, skip, forward, version)
         return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
