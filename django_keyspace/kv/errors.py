@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from django.conf import settings
+from django.core import exceptions as django_exceptions
 from django.core.exceptions import AppRegistryNotReady, FieldError, ValidationError
 from django.db import DatabaseError, IntegrityError, NotSupportedError
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from django_keyspace.kv.meta_options import Options
 
 _PACKAGE: Final = str(Path(os.path.abspath(__file__)).parents[1]) + os.sep
+
+_ObjectNotUpdated: Any = getattr(django_exceptions, "ObjectNotUpdated", LocalError)  # since Django 6.0
 
 
 class Conflict(LocalError):
@@ -39,7 +42,7 @@ class Conflict(LocalError):
         self.stored = stored
 
 
-class NotUpdated(Conflict, DatabaseError):
+class NotUpdated(Conflict, _ObjectNotUpdated, DatabaseError):  # type: ignore[misc]
     """``update_fields`` or ``force_update`` found no object. (``DatabaseError``, as Django raises.)"""
 
 

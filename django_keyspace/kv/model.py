@@ -18,7 +18,7 @@ from django_keyspace.backend.effects import CallMethod
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.django_internals import ModelHooks, own_receivers, send_to_own_receivers
 from django_keyspace.kv.earlier_releases import constructors
-from django_keyspace.kv.errors import unknown_field, warn_if_database
+from django_keyspace.kv.errors import NotUpdated, unknown_field, warn_if_database
 from django_keyspace.kv.expressions import F, is_expression
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.meta_options import Options
@@ -52,6 +52,7 @@ class Model(ModelHooks, metaclass=ModelBase):
     objects: ClassVar[Manager[Self]]
     DoesNotExist: ClassVar[type[ObjectDoesNotExist]]
     MultipleObjectsReturned: ClassVar[type[MultipleObjectsReturned]]
+    NotUpdated: ClassVar[type[Exception]] = NotUpdated
     _state: ModelState
 
     def __init__(self, /, *ordered: Any, **values: Any) -> None:
@@ -251,6 +252,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             The new number; the object has it too.
         Raises:
             DoesNotExist: the object was deleted, or has expired.
+            InvalidArgument: the object was not read, and its key is unused.
             InvalidValue: the field cannot store the sum. Nothing was changed.
 
         Example:
@@ -271,6 +273,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             The object itself, with the new values.
         Raises:
             DoesNotExist: the object was deleted, or has expired.
+            InvalidArgument: the object was not read, and its key is unused.
 
         Example:
             visit = Visit.objects.get(pk="ada")
@@ -290,6 +293,8 @@ class Model(ModelHooks, metaclass=ModelBase):
             timeout: seconds, a timedelta or None for never; ``Meta.timeout`` if not given.
         Returns:
             False if the object no longer exists.
+        Raises:
+            InvalidArgument: the object was not read, and its key is unused.
 
         Example:
             visit = Visit.objects.get(pk="ada")

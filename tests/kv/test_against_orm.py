@@ -181,6 +181,7 @@ def test_objects_that_were_not_read(tables: None, is_async: bool) -> None:
             f"M.objects.@bulk_update([M(pk={pk}, m=8)], ['m'])",
             f"a = M(pk={pk}); a.@refresh_from_db(fields=['m']); a.m += 1; a.@save(update_fields=['m'])",
             f"a = M(pk={pk}, {values}); a.@save(force_update=True); a.n = 4; a.@save()",
+            f"a = M(pk={pk}, m=1); a.@save(update_fields=['m']); a.n = 2; a.@save(update_fields=['n'])",
             f"M(pk={pk}).@delete()",
             f"a = M(pk={pk}); a.@delete(); a.@delete()",
         ]

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import pickle
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import Any
 
+import django.core.exceptions
 import pytest
 from django.core.cache import caches
-from django.db import IntegrityError
+from django.db import DatabaseError, IntegrityError
 from django.db import models as f
 
 from django_keyspace import kv
@@ -140,6 +142,30 @@ def test_a_deleted_object_is_a_conflict(alias: Place, ask: Ask) -> None:
     assert ask(ann, "delete") == (0, {})  # it was gone already
     ask(ann, "save")  # delete() made a new object of it
     assert Account.objects.count() == 1
+
+
+WRITES_BY_KEY = [
+    lambda obj: obj.save(update_fields=["money"]),
+    lambda obj: obj.save(force=True),
+    lambda obj: obj.incr("money"),
+    lambda obj: obj.update(money=obj.money + 2),
+    lambda obj: obj.touch(600),
+    lambda obj: Account.objects.bulk_update([obj], ["money"]),
+]
+
+
+def test_any_two_writes_of_an_object_that_was_not_read(alias: Place) -> None:
+    for first, second in itertools.product(WRITES_BY_KEY, repeat=2):
+        account().save(force=True)
+        first(unread := account())
+        second(unread)
+        assert Account.objects.get().money == unread.money
+
+
+def test_a_failed_update_is_caught_as_in_the_orm(alias: Place) -> None:
+    with pytest.raises(Account.NotUpdated) as caught:
+        account().save(update_fields=["money"])
+    assert isinstance(caught.value, getattr(django.core.exceptions, "ObjectNotUpdated", DatabaseError))
 
 
 def test_changing_what_was_never_stored_is_refused(alias: Place, ask: Ask) -> None:

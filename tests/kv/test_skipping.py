@@ -64,6 +64,16 @@ def test_many_values_take_few_calls(work: Counter[str], repeats: int) -> None:
     assert work["pages"] < 25 and work["records"] == 2000 // repeats
 
 
+@pytest.mark.slow
+def test_pages_stay_small_while_each_has_one_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    model = define(x=f.IntegerField(db_index=True))
+    model.objects.bulk_create(model(x=n % 50) for n in range(7500))
+    sizes, list_page = [], Walk._list
+    monkeypatch.setattr(Walk, "_list", lambda walk: sizes.append(walk._rows) or list_page(walk))
+    assert model.objects.values("x").distinct().count() == 50
+    assert 0 < sum(sizes) < 2500
+
+
 def test_values_that_are_too_long_for_an_entry() -> None:
     model = define(x=f.TextField(db_index=True))
     model.objects.bulk_create(model(x="ab"[n % 2] * 2000) for n in range(220))

@@ -578,7 +578,8 @@ class Storage(EffectRunner):
         if write.payload and (names := [name for name, value in changes.items() if reload or callable(value)]):
             self._assign(obj, self.written(write.payload), names)
         state = obj._state
-        if record and write.old and state.db == self.alias and payload_of(write.old) == payload_of(state.record):
+        was_read = state.record and state.db == self.alias
+        if was_read and record and write.old and payload_of(write.old) == payload_of(state.record):
             state.record = record
 
     def _assign(self, obj: Model, data: Data, names: Iterable[str]) -> None:

@@ -17,6 +17,8 @@ from django_keyspace.store.record import HEADER_BYTES
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
+_ROWS_PER_VALUE: Final = 40
+"""Listing this many entries costs about as much as a call. So pages grow only while values have fewer objects."""
 _FEW_VALUES: Final = 250
 _OBJECTS_PER_VALUE_MIN: Final = 8
 """With many values that have fewer objects than this, stepping is no faster than a scan."""
@@ -35,9 +37,9 @@ def representatives(storage: Storage, where: Term, columns: Sequence[Term]) -> S
 class _SteppingWalk(Walk):
     def first_of_each(self, names: Sequence[str]) -> Steps[list[Found] | None]:
         """Return the first record with each value of the source's first fields, and the records that have moved."""
-        firsts, listed, size, moves = list[Found](), 0, self._rows, self.moves
+        firsts, listed, moves = list[Found](), 0, self.moves
         while (rows := (yield from self._list())) is not None:
-            position = 0
+            position, known = 0, len(firsts)
             while position < len(rows):
                 firsts.append(rows[position])
                 if len(key := rows[position][0]) > EXACT_BYTES:
@@ -46,8 +48,7 @@ class _SteppingWalk(Walk):
                 position = bisect.bisect_left(rows, (end,), position)
             if self._start is not None:
                 self._start = end
-            # Pages grow with the number of values, so that many values do not take a round trip each.
-            self._rows = min(size + 2 * len(firsts), self._rows_max)
+            self._rows = min(_ROWS_PER_VALUE * max(len(firsts) - known, 1), self._rows_max)
             listed += len(rows)
             if moves:
                 self._seen.update([value[HEADER_BYTES:] for _, value in rows])
