@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -142,6 +144,36 @@ def test_a_warning_comes_before_writes_fail(small: str, record_bytes: int, page_
         assert ran.code == 1 and ran.out.count("of the 4.0 MiB that max_bytes allows") == 1
     assert "! Non-evictable data takes" in run("keyspace_status", "--alias", "records").out
     assert run("keyspace_status", "--check", "--alias", "default").code == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("key", "lists", "members", "member_bytes"),
+    [
+        ("queue", 1, 6000, 900),
+        ("user:2731:events", 1, 2000, 2100),
+        ("queue", 1, 250, 30_000),
+        ("feed", 3000, 8, 300),
+        ("feed", 5, 4000, 300),
+    ],
+)
+def test_collections_are_measured_beside_a_full_cache(
+    tmp_path: Path, settings: Any, key: str, lists: int, members: int, member_bytes: int
+) -> None:
+    options = {"max_bytes": 8 * LIMIT, "durability": "none"}
+    settings.CACHES = {
+        "default": alias_at(tmp_path, evictable=True, **options),
+        "records": alias_at(tmp_path, database=1, **options),
+    }
+    records, random_bytes = caches["records"], Random(0).randbytes
+    records.set_many({f"user:{number}": number for number in range(5000)}, 3600)
+    for number in range(lists):
+        for done in range(0, members, 50):
+            records.rpush(f"{key}:{number}", *[random_bytes(member_bytes) for _ in range(min(members - done, 50))])
+    alone_bytes = records.status()["used_bytes"]
+    for number in range(400):
+        caches["default"].set(f"page:{number}", random_bytes(100_000))
+    assert json.loads(run("keyspace_status", "--json").out)["kept_bytes"] == pytest.approx(alone_bytes, rel=0.2)
 
 
 def test_the_limit_of_a_folder_without_a_site(tmp_path: Path, request: pytest.FixtureRequest) -> None:

@@ -238,7 +238,7 @@ class Admission:
             )
         what = "No evictable records are left."
         if any(has_evictable(context, number) for number in context.environment.databases):
-            what = "The remaining evictable records are held locks, which are never evicted."
+            what = "No evictable records are left, apart from any held locks."
         if limit < self._max_bytes:
             return NoSpace(
                 f"The disk of {self._path} is full: the store has room for {limit:,} bytes and uses "

@@ -6,12 +6,15 @@ A store counts its non-evictable records, but not their bytes. If it also has ev
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import islice
 from random import Random
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from django_keyspace.store.pieces import size_of
+from django_keyspace.store.collections import length_of, size_of
+from django_keyspace.store.collections.pages import OWNERS, address_of
+from django_keyspace.store.pieces import is_stub
 from django_keyspace.store.record import FLAGS_AT, Flag, deadline_of
 from django_keyspace.store.retention.eviction import seek_at_random
 
@@ -24,16 +27,20 @@ _RECORDS_PER_PLACE: Final = 8
 _SAMPLE_BYTES_MAX: Final = 16 * 2**20
 _DEADLINE_BYTES: Final = 20
 """The approximate size of an entry in the deadline index, without its key."""
+_OWNERS_PER_GROUP: Final = 8
+_PIECE_ROW_BYTES: Final = 100
+"""What a piece adds outside its own page: its key, and its share of the value's short last piece."""
+_SPREAD_MIN: Final = 1.3
 _SPREAD_MAX: Final = 3
-"""In partly empty pages, records take up to about this many times their size."""
+"""LMDB's pages are partly empty, so records take between these multiples of their size."""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 
 
 class _Size(NamedTuple):
-    """Bytes in a database's own table, and in the shared table of deadlines, pieces and large collections."""
+    """Bytes in a database's own table, and in the deadline index."""
 
-    own: float
-    shared: float
+    records: float
+    deadlines: float
 
 
 def headroom(store: Store) -> dict[str, int]:
@@ -51,37 +58,87 @@ def _kept_bytes(txn: Any, environment: Environment) -> int:
         return 0
     if not any(evictable for _, evictable in counts.values()):
         return environment.data_bytes(txn)
-    pages = shared_evictable = shared = 0.0
+    evictable_bytes, shared = 0.0, _SharedTable()
     for number, pair in counts.items():
         table = environment.databases[number]
         kept, evictable = _sizes(txn, environment, table, pair)
-        own = _pages(txn, table) * evictable.own / (kept.own + evictable.own or 1)
+        spread = _table_bytes(txn, table) / (kept.records + evictable.records or 1)
         # The sample may have missed a few large non-evictable records.
-        pages += min(own, _SPREAD_MAX * evictable.own / environment.page_bytes) if pair[0] else own
-        shared_evictable += evictable.shared
-        shared += kept.shared + evictable.shared
-    pages += _pages(txn, environment.pages) * (shared_evictable / shared if shared else 1)
-    return environment.data_bytes(txn) - round(pages * environment.page_bytes)
+        evictable_bytes += evictable.records * (min(spread, _SPREAD_MAX) if kept.records else spread)
+        shared.kept += kept.deadlines
+        shared.evictable += evictable.deadlines
+        for record, weight in _collections(txn, environment, number):
+            shared.add_collection(environment, record, weight)
+    return environment.data_bytes(txn) - round(evictable_bytes + shared.evictable_bytes(txn, environment))
 
 
-def _pages(txn: Any, table: Any) -> int:
+@dataclass(slots=True)
+class _SharedTable:
+    """The bytes in the table that deadlines, pieces and large collections share.
+
+    Attributes:
+        kept, evictable: of rows that share a page with others.
+        kept_overflow: of non-evictable members that have pages of their own. All other such pages are evictable.
+    """
+
+    kept: float = 0
+    evictable: float = 0
+    kept_overflow: float = 0
+
+    def add_collection(self, environment: Environment, record: bytes, weight: float) -> None:
+        size, members = size_of(record), length_of(record)
+        is_large = size // members > environment.page_bytes // 2
+        if record[FLAGS_AT] & _EVICTABLE:
+            self.evictable += 0 if is_large else weight * size
+        elif is_large:
+            self.kept_overflow += weight * members * environment.footprint(size // members)
+        else:
+            self.kept += weight * size
+
+    def evictable_bytes(self, txn: Any, environment: Environment) -> float:
+        total, overflow_pages = _table_bytes(txn, environment.pages), int(txn.stat(environment.pages)["overflow_pages"])
+        rows = self.kept + self.evictable + overflow_pages * _PIECE_ROW_BYTES
+        spread = (total - overflow_pages * environment.page_bytes) / (rows or 1)
+        return max(total - self.kept_overflow - self.kept * min(max(spread, _SPREAD_MIN), _SPREAD_MAX), 0)
+
+
+def _table_bytes(txn: Any, table: Any) -> int:
     stat = txn.stat(table)
-    return int(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
+    return int((stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"])
+
+
+def _collections(txn: Any, environment: Environment, database: int) -> Iterator[tuple[bytes, float]]:
+    """Yield the records of a database's large collections, each with the number of collections that it stands for.
+
+    One queue can fill a store, so a sample of keys would not do. This reads the owners of pages, grouped by the first
+    byte of their id. A large group has the ids of pieces, or else hashes, so that its first ones are a fair sample.
+    """
+    cursor = txn.cursor(db=environment.pages)
+    for first_byte in range(256):
+        prefix, records, weight = OWNERS + address_of(database, bytes([first_byte])), list[bytes](), 1.0
+        for row, key in cursor if cursor.set_range(prefix) else ():
+            record = txn.get(key, None, environment.databases[database]) if row.startswith(prefix) else None
+            if record is None:
+                break
+            if len(records) == _OWNERS_PER_GROUP:
+                weight = 1 if is_stub(record) else 2**56 / int.from_bytes(row[len(prefix) :])
+                break
+            records.append(record)
+        yield from ((record, weight) for record in records if length_of(record))
 
 
 def _sizes(txn: Any, environment: Environment, table: Any, counts: tuple[int, int]) -> Iterator[_Size]:
     """Yield the estimated size of a database's non-evictable records, and then that of its evictable ones."""
     samples: tuple[dict[bytes, _Size], ...] = ({}, {})
-    is_small = (
-        sum(counts) <= _PLACES * _RECORDS_PER_PLACE and _pages(txn, table) * environment.page_bytes <= _SAMPLE_BYTES_MAX
-    )
+    is_small = sum(counts) <= _PLACES * _RECORDS_PER_PLACE and _table_bytes(txn, table) <= _SAMPLE_BYTES_MAX
     cursor = txn.cursor(db=table)
     for key, record in cursor if is_small else _sample(cursor):
-        shared = size_of(record) - len(record) + (len(key) + _DEADLINE_BYTES if deadline_of(record)[0] else 0)
-        samples[bool(record[FLAGS_AT] & _EVICTABLE)][key] = _Size(environment.footprint(len(key) + len(record)), shared)
+        deadline_bytes = len(key) + _DEADLINE_BYTES if deadline_of(record)[0] else 0
+        size = _Size(environment.footprint(len(key) + len(record)), deadline_bytes)
+        samples[bool(record[FLAGS_AT] & _EVICTABLE)][key] = size
     for count, sample in zip(counts, samples, strict=True):
         sizes = (sample or samples[0] or samples[1]).values() or [_Size(0, 0)]
-        yield _Size(count * fmean(size.own for size in sizes), count * fmean(size.shared for size in sizes))
+        yield _Size(count * fmean(size.records for size in sizes), count * fmean(size.deadlines for size in sizes))
 
 
 def _sample(cursor: Any) -> Iterator[tuple[bytes, bytes]]:
