@@ -102,6 +102,10 @@ class KeyspaceCommand(BaseCommand):
         except CommandError as error:
             error.args = (self._with_effects(str(error)),)
             raise
+        except KeyboardInterrupt as error:
+            if effects := self.effects():
+                error.add_note(f"{effects} The interrupted step may have taken effect too.")
+            raise
 
     def _with_effects(self, message: str) -> str:
         effects, separator = self.effects(), "\n" if "\n" in message else " "

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -59,9 +61,28 @@ def test_each_night_after_a_loss(lose_store: Callable[[], None], tmp_path: Path)
         assert "is a new store" in str(dump(file).error) and lines(file) == {"": 10, ".new": night}
     add_people(6)
     assert "dump.old" in dump(file).err and lines(file) == {"": 6, ".new": 5, ".old": 10}
-    Person.objects.exclude(pk="p1").delete()
-    assert dump(file).code == 0 and lines(file) == {"": 1, ".new": 5, ".old": 10}
+    Person.objects.filter(pk="p1").delete()
+    assert dump(file).code == 0 and lines(file) == {"": 5, ".new": 5, ".old": 10}
     assert len({one.stat().st_mode for one in tmp_path.glob("dump*")}) == 1
+
+
+def test_a_loss_that_looks_like_a_deletion(lose_store: Callable[[], None], tmp_path: Path) -> None:
+    file = tmp_path / "dump"
+    add_people(*range(10))
+    dump(file)
+    lose_store()
+    add_people(1)
+    os.utime(file, (time.time() + 60,) * 2)
+    assert "far fewer objects of samples.Person" in dump(file).err
+    assert dump(file).code == 0 and lines(file) == {"": 1, ".old": 10}
+
+
+def test_deleting_objects_with_automatic_ids_is_no_loss(lose_store: Callable[[], None], tmp_path: Path) -> None:
+    file = tmp_path / "dump"
+    Note.objects.bulk_create(Note() for _ in range(10))
+    dump(file)
+    Note.objects.exclude(pk=1).delete()
+    assert dump(file).code == 0 and lines(file) == {"": 1}
 
 
 @pytest.mark.parametrize("lacking", ["", ', "format": 2, "last_id": 10'], ids=["format 2", "format 1"])

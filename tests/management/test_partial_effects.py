@@ -11,6 +11,7 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.exceptions import LockTimeout
+from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.targets import target_from
 from django_keyspace.store.retention import clearing
 from tests.kv.samples import Note
@@ -49,6 +50,19 @@ def test_a_target_that_fills_up(command: str, content: str, tmp_path: Path, sett
 def test_a_refusal_without_effect_says_so() -> None:
     caches["default"].set("a", os.urandom(2 * 10**6))
     assert "Nothing was written." in str(run("keyspace_copy", "default", "small").error)
+
+
+def test_ctrl_c(monkeypatch: pytest.MonkeyPatch) -> None:
+    caches["default"].set_many(dict.fromkeys(range(7), 1))
+    advance = Progress.advance
+
+    def interrupt(*arguments: Any) -> None:
+        advance(*arguments)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Progress, "advance", interrupt)
+    with pytest.raises(KeyboardInterrupt, match="Copied before that: 7 records"):
+        run("keyspace_copy", "default", "small")
 
 
 def test_loading_objects(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ class Command(KeyspaceCommand):
 
     def _protect(self, output: str, chosen: list[Storage], options: Options) -> None:
         """Keep the earlier dump if it is of a store that was lost. Raises if the new one must not take its name."""
-        stores = new_stores(output, chosen)
+        stores, doubtful = new_stores(output, chosen)
         for store in stores:
             if store.never_held:
                 if any(storage._run(storage.number_of_records()) for storage in chosen):
@@ -68,9 +68,10 @@ class Command(KeyspaceCommand):
             if has_far_less(store.held, store.at_risk):
                 self._dump(chosen, new := create_beside(output, NEW), options)
                 raise CommandError(kept_sentence(store.name, "dump", output, new))
-        if stores:
+        if stores or doubtful:
             old = shutil.copyfile(output, create_beside(output, OLD))  # the file itself keeps its owner and links
-            self.stderr.write(moved_sentence(stores[0].name, "dump", old), self.style.WARNING)
+            fewer = f"The store has far fewer objects of {', '.join(doubtful)} than the earlier dump, which was kept as {old}."
+            self.stderr.write(moved_sentence(stores[0].name, "dump", old) if stores else fewer, self.style.WARNING)
 
     def _dump(self, chosen: list[Storage], output: str, options: Options) -> None:
         number, quiet = 0, options["verbosity"] < 1

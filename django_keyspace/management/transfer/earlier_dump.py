@@ -1,7 +1,8 @@
 """Finds the objects of an earlier dump that came from another store than the present one.
 
 Unlike a backup, a dump does not name its store, so that equal objects give equal files. A store is another one if it
-is younger than the file, has never held the model, or has handed out fewer automatic ids.
+is younger than the file, has never held the model, or has handed out fewer automatic ids. Without such ids, a
+store that has far fewer objects may be another one too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.transfer.model_loading import entries_of
+from django_keyspace.management.transfer.only_copy import has_far_less
 
 
 @dataclass(slots=True)
@@ -36,12 +38,13 @@ class NewStore:
     never_held: list[str] = field(default_factory=list)
 
 
-def new_stores(path: str, storages: Sequence[Storage]) -> list[NewStore]:
-    """Return the stores of these models that are not the ones from which a dump was made."""
+def new_stores(path: str, storages: Sequence[Storage]) -> tuple[list[NewStore], list[str]]:
+    """Return the stores of these models that a dump was not made from, and the labels of models where that is in doubt."""
     counts, last_ids = _contents(path)
     storages = [storage for storage in storages if counts[storage.meta.label_lower]]
     stores = {alias: _name_and_creation(alias) for alias in {storage.alias for storage in storages}}
     found: dict[str, NewStore] = {}
+    doubtful = []
     for storage in storages:
         label, (name, created_ms) = storage.meta.label_lower, stores[storage.alias]
         held = storage._run(storage.number_of_records())
@@ -52,7 +55,9 @@ def new_stores(path: str, storages: Sequence[Storage]) -> list[NewStore]:
             store.held += held
             store.at_risk += counts[label]
             store.never_held += [storage.meta.label] if is_unknown else []
-    return list(found.values())
+        elif storage.meta.auto_field is None and has_far_less(held, counts[label]):
+            doubtful.append(storage.meta.label)
+    return list(found.values()), doubtful
 
 
 def _contents(path: str) -> tuple[Counter[str], Counter[str]]:
