@@ -150,15 +150,16 @@ def test_a_warning_comes_before_writes_fail(small: str, record_bytes: int, page_
 @pytest.mark.parametrize(
     ("key", "lists", "members", "member_bytes"),
     [
-        ("queue", 1, 6000, 900),
-        ("user:2731:events", 1, 2000, 2100),
-        ("queue", 1, 250, 30_000),
-        ("feed", 3000, 8, 300),
-        ("feed", 5, 4000, 300),
+        ("queue", 1, 6000, [900]),
+        ("user:2731:events", 1, 2000, [2100]),
+        ("queue", 1, 3000, [1000, 2200]),
+        ("queue", 1, 250, [30_000]),
+        ("feed", 3000, 8, [300]),
+        ("feed", 5, 4000, [300]),
     ],
 )
 def test_collections_are_measured_beside_a_full_cache(
-    tmp_path: Path, settings: Any, key: str, lists: int, members: int, member_bytes: int
+    tmp_path: Path, settings: Any, key: str, lists: int, members: int, member_bytes: list[int]
 ) -> None:
     options = {"max_bytes": 8 * LIMIT, "durability": "none"}
     settings.CACHES = {
@@ -169,11 +170,20 @@ def test_collections_are_measured_beside_a_full_cache(
     records.set_many({f"user:{number}": number for number in range(5000)}, 3600)
     for number in range(lists):
         for done in range(0, members, 50):
-            records.rpush(f"{key}:{number}", *[random_bytes(member_bytes) for _ in range(min(members - done, 50))])
+            records.rpush(f"{key}:{number}", *map(random_bytes, (member_bytes * 50)[: min(members - done, 50)]))
     alone_bytes = records.status()["used_bytes"]
     for number in range(400):
         caches["default"].set(f"page:{number}", random_bytes(100_000))
     assert json.loads(run("keyspace_status", "--json").out)["kept_bytes"] == pytest.approx(alone_bytes, rel=0.2)
+
+
+def test_one_durable_key_in_a_cache_with_many_prefixes(tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path, evictable=True), "records": alias_at(tmp_path)}
+    caches["records"].set("session", 1)
+    caches["default"].set_many({f"{prefix}:{number}": 1 for prefix in "abcdefghijklmnoqrs" for number in range(20)})
+    caches["default"].set_many({f"product:{number}": os.urandom(3000) for number in range(2000)})
+    figures = json.loads(run("keyspace_status", "--json").out)
+    assert figures["kept_bytes"] < figures["used_bytes"] / 20
 
 
 def test_the_limit_of_a_folder_without_a_site(tmp_path: Path, request: pytest.FixtureRequest) -> None:

@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django_keyspace.store.collections import length_of, size_of
-from django_keyspace.store.collections.pages import OWNERS, address_of
+from django_keyspace.store.collections.pages import OWNERS, PAGES, address_of, id_of
 from django_keyspace.store.pieces import is_stub
 from django_keyspace.store.record import FLAGS_AT, Flag, deadline_of
 from django_keyspace.store.retention.eviction import seek_at_random
@@ -32,7 +32,7 @@ _PIECE_ROW_BYTES: Final = 100
 """What a piece adds outside its own page: its key, and its share of the value's short last piece."""
 _SPREAD_MIN: Final = 1.3
 _SPREAD_MAX: Final = 3
-"""LMDB's pages are partly empty, so records take between these multiples of their size."""
+"""LMDB's pages are partly empty, so rows take between these multiples of their size."""
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 
 
@@ -58,18 +58,16 @@ def _kept_bytes(txn: Any, environment: Environment) -> int:
         return 0
     if not any(evictable for _, evictable in counts.values()):
         return environment.data_bytes(txn)
-    evictable_bytes, shared = 0.0, _SharedTable()
+    evictable_bytes, shared = 0.0, _SharedTable(txn, environment)
     for number, pair in counts.items():
         table = environment.databases[number]
         kept, evictable = _sizes(txn, environment, table, pair)
-        spread = _table_bytes(txn, table) / (kept.records + evictable.records or 1)
-        # The sample may have missed a few large non-evictable records.
-        evictable_bytes += evictable.records * (min(spread, _SPREAD_MAX) if kept.records else spread)
+        evictable_bytes += _table_bytes(txn, table) * evictable.records / (kept.records + evictable.records or 1)
         shared.kept += kept.deadlines
         shared.evictable += evictable.deadlines
         for record, weight in _collections(txn, environment, number):
-            shared.add_collection(environment, record, weight)
-    return environment.data_bytes(txn) - round(evictable_bytes + shared.evictable_bytes(txn, environment))
+            shared.add_collection(number, record, weight)
+    return environment.data_bytes(txn) - round(evictable_bytes + shared.evictable_bytes())
 
 
 @dataclass(slots=True)
@@ -81,21 +79,35 @@ class _SharedTable:
         kept_overflow: of non-evictable members that have pages of their own. All other such pages are evictable.
     """
 
+    txn: Any
+    environment: Environment
     kept: float = 0
     evictable: float = 0
     kept_overflow: float = 0
+    _read_bytes: int = 0
 
-    def add_collection(self, environment: Environment, record: bytes, weight: float) -> None:
-        size, members = size_of(record), length_of(record)
-        is_large = size // members > environment.page_bytes // 2
+    def add_collection(self, database: int, record: bytes, weight: float) -> None:
+        sizes = [*self._first_rows(database, record)] or [size_of(record) // length_of(record)]
+        large = [size for size in sizes if size > self.environment.page_bytes // 2 - 24]
+        weight *= size_of(record) / (sum(sizes) or 1)
         if record[FLAGS_AT] & _EVICTABLE:
-            self.evictable += 0 if is_large else weight * size
-        elif is_large:
-            self.kept_overflow += weight * members * environment.footprint(size // members)
+            self.evictable += weight * (sum(sizes) - sum(large))
         else:
-            self.kept += weight * size
+            self.kept += weight * (sum(sizes) - sum(large))
+            self.kept_overflow += weight * sum(map(self.environment.footprint, large))
 
-    def evictable_bytes(self, txn: Any, environment: Environment) -> float:
+    def _first_rows(self, database: int, record: bytes) -> Iterator[int]:
+        """Yield the sizes of a collection's first rows; none once enough has been read."""
+        prefix, cursor = PAGES + address_of(database, id_of(record)), self.txn.cursor(db=self.environment.pages)
+        enough = min(self._read_bytes + min(size_of(record) // 8, _SAMPLE_BYTES_MAX // 32), _SAMPLE_BYTES_MAX)
+        found = cursor.set_range(prefix)
+        while found and self._read_bytes < enough and cursor.key().startswith(prefix):
+            yield (size := sum(map(len, cursor.item())))
+            self._read_bytes += size
+            found = cursor.next()
+
+    def evictable_bytes(self) -> float:
+        txn, environment = self.txn, self.environment
         total, overflow_pages = _table_bytes(txn, environment.pages), int(txn.stat(environment.pages)["overflow_pages"])
         rows = self.kept + self.evictable + overflow_pages * _PIECE_ROW_BYTES
         spread = (total - overflow_pages * environment.page_bytes) / (rows or 1)
