@@ -61,8 +61,8 @@ def test_each_night_after_a_loss(lose_store: Callable[[], None], tmp_path: Path)
         assert "is a new store" in str(dump(file).error) and lines(file) == {"": 10, ".new": night}
     add_people(6)
     assert "dump.old" in dump(file).err and lines(file) == {"": 6, ".new": 5, ".old": 10}
-    Person.objects.filter(pk="p1").delete()
-    assert dump(file).code == 0 and lines(file) == {"": 5, ".new": 5, ".old": 10}
+    Person.objects.exclude(pk="p1").delete()
+    assert dump(file).code == 0 and lines(file) == {"": 1, ".new": 5, ".old": 10}
     assert len({one.stat().st_mode for one in tmp_path.glob("dump*")}) == 1
 
 
@@ -74,7 +74,8 @@ def test_a_loss_that_looks_like_a_deletion(lose_store: Callable[[], None], tmp_p
     add_people(1)
     os.utime(file, (time.time() + 60,) * 2)
     assert "far fewer objects of samples.Person" in dump(file).err
-    assert dump(file).code == 0 and lines(file) == {"": 1, ".old": 10}
+    Person.objects.all().delete()
+    assert dump(file).code == 0 and lines(file) == {"": 0, ".prev": 10}
 
 
 def test_deleting_objects_with_automatic_ids_is_no_loss(lose_store: Callable[[], None], tmp_path: Path) -> None:

@@ -68,10 +68,13 @@ class Command(KeyspaceCommand):
             if has_far_less(store.held, store.at_risk):
                 self._dump(chosen, new := create_beside(output, NEW), options)
                 raise CommandError(kept_sentence(store.name, "dump", output, new))
-        if stores or doubtful:
+        if stores:
             old = shutil.copyfile(output, create_beside(output, OLD))  # the file itself keeps its owner and links
-            fewer = f"The store has far fewer objects of {', '.join(doubtful)} than the earlier dump, which was kept as {old}."
-            self.stderr.write(moved_sentence(stores[0].name, "dump", old) if stores else fewer, self.style.WARNING)
+            self.stderr.write(moved_sentence(stores[0].name, "dump", old), self.style.WARNING)
+        elif doubtful:  # a mere doubt must not replace the dump of a store that was certainly lost
+            old = shutil.copyfile(output, create_beside(output, ".prev"))
+            fewer = f"The store has far fewer objects of {', '.join(doubtful)} than the earlier dump"
+            self.stderr.write(f"{fewer}, which was kept as {old}.", self.style.WARNING)
 
     def _dump(self, chosen: list[Storage], output: str, options: Options) -> None:
         number, quiet = 0, options["verbosity"] < 1

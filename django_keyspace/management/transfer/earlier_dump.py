@@ -13,6 +13,7 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.persistence.storage import Storage
@@ -20,6 +21,9 @@ from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.transfer.model_loading import entries_of
 from django_keyspace.management.transfer.only_copy import has_far_less
+
+_DOUBTFUL_MIN: Final = 10
+"""A model with fewer objects often loses half of them in ordinary use."""
 
 
 @dataclass(slots=True)
@@ -55,7 +59,7 @@ def new_stores(path: str, storages: Sequence[Storage]) -> tuple[list[NewStore], 
             store.held += held
             store.at_risk += counts[label]
             store.never_held += [storage.meta.label] if is_unknown else []
-        elif storage.meta.auto_field is None and has_far_less(held, counts[label]):
+        elif storage.meta.auto_field is None and counts[label] >= _DOUBTFUL_MIN and has_far_less(held, counts[label]):
             doubtful.append(storage.meta.label)
     return list(found.values()), doubtful
 
