@@ -88,7 +88,7 @@ class _SharedTable:
 
     def add_collection(self, database: int, record: bytes, weight: float) -> None:
         sizes = [*self._first_rows(database, record)] or [size_of(record) // length_of(record)]
-        large = [size for size in sizes if size > self.environment.page_bytes // 2 - 24]
+        large = [size for size in sizes if self.environment.footprint(size) >= self.environment.page_bytes]
         weight *= size_of(record) / (sum(sizes) or 1)
         if record[FLAGS_AT] & _EVICTABLE:
             self.evictable += weight * (sum(sizes) - sum(large))
