@@ -68,7 +68,7 @@ class Maintenance(BackgroundThread):
         """Do the upkeep once a second."""
         while not self.is_stopping:
             self.sleep(0 if self._is_recovering else TICK_S)
-            if self.is_stopping:
+            if self.is_stopping or not self._store.is_open:  # a tick would open the store again
                 return
             self._is_recovering = False
             try:

@@ -18,6 +18,14 @@ from django_keyspace.store.clock import steady_s
 _EXIT_WAIT_S: Final = 1.0
 
 
+class _JobThread(DaemonThread):
+    """A thread that knows its job, so that the job can find all of its threads."""
+
+    def __init__(self, job: BackgroundThread) -> None:
+        super().__init__(target=job._run, name=job._name)
+        self.job = job
+
+
 class BackgroundThread:
     """Base class of jobs that are done on a thread of their own.
 
@@ -35,7 +43,6 @@ class BackgroundThread:
         self._turn = threading.Lock()  # held by the running thread; never waited for
         self._asleep = threading.Lock()  # released to wake the thread
         self._asleep.acquire()
-        self._started: threading.Thread | None = None  # the most recently started thread
         self._thread: threading.Thread | None = None  # the running thread
 
     def work(self) -> None:
@@ -49,18 +56,20 @@ class BackgroundThread:
     def start(self) -> bool:
         """Start the thread unless it is running. Returns False at the thread limit, and during interpreter shutdown."""
         if not self.is_running:
-            started = self._started = DaemonThread(target=self._run, name=self._name)
             try:
-                started.start()
+                _JobThread(self).start()
             except RuntimeError:
                 return False
         return True
 
     @property
     def is_starting(self) -> bool:
-        """Whether a thread was started that has not begun its work yet."""
-        started = self._started
-        return started is not None and started.is_alive() and not self.is_running
+        """Whether a thread was started that may still begin the work. There can be several, even while one is running."""
+        ignored = threading.current_thread(), self._thread if self.is_running else None
+        return any(
+            isinstance(thread, _JobThread) and thread.job is self and thread not in ignored and thread.is_alive()
+            for thread in threading.enumerate()
+        )
 
     def stop(self) -> None:
         """End the thread and wait for it; does not wait in the thread itself."""

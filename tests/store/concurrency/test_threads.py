@@ -5,12 +5,14 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import shutil
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import lmdb
@@ -19,6 +21,7 @@ import pytest
 from django_keyspace.exceptions import ConfigurationError, LockTimeout, StorageError
 from django_keyspace.store import Store, StoreOptions, forget_store, maintenance, open_store, registry
 from django_keyspace.store import store as store_module
+from django_keyspace.store.concurrency import background_thread
 from django_keyspace.store.concurrency.locking import WriterLock
 from tests.store.helpers import MIB, got, put, small_options, val
 from tests.waiting import await_condition
@@ -218,7 +221,8 @@ def test_writes_are_done_where_no_thread_can_be_started(store_folder: Path, monk
         assert store.write("incr", 0, b"n", 1, 0, None, 0) == 1
         store.submit([("incr", 0, b"n", 1, 0, None, 0)] * 2, answers.extend)
         assert answers == [2, 3]
-    assert store.write("incr", 0, b"n", 1, 0, None, 0) == 4 and store._maintenance._started.is_alive()
+    assert store.write("incr", 0, b"n", 1, 0, None, 0) == 4
+    await_condition(lambda: store._maintenance.is_running)
 
 
 def test_shutdown_finishes_what_was_submitted(store_folder: Path) -> None:
@@ -239,7 +243,7 @@ def test_shutdown_finishes_what_was_submitted(store_folder: Path) -> None:
 def upkept(store_folder: Path) -> Store:
     """A store whose upkeep runs only when the test says so."""
     store = open_store(store_folder, small_options(durability="interval"))
-    store._maintenance._start = lambda: None
+    store._maintenance.start = lambda: None
     return store
 
 
@@ -359,6 +363,47 @@ def test_no_store_thread_runs_during_a_fork(store_folder: Path) -> None:
         finally:
             registry._after_fork_in_parent()
     assert answers == [True] * 3
+
+
+@pytest.mark.parametrize("name", ["_maintenance", "_writer"])
+def test_shutdown_waits_for_a_thread_that_is_slow_to_start(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """On a busy machine, a second write can start another thread before the first thread has run at all."""
+    store = open_store(store_folder, small_options())
+    assert got(store, b"k") is None
+    job = getattr(store, name)
+    run, late, may_run = job._run, [], threading.Event()
+
+    def run_late() -> None:
+        late.append(threading.current_thread())
+        may_run.wait()
+        run()
+
+    with monkeypatch.context() as patched:
+        patched.setattr(job, "_run", run_late)
+        job.start()
+    job.start()
+    await_condition(lambda: late and job.is_running)
+    # The first thread is held up until the caller waits for it.
+    monkeypatch.setattr(background_thread, "time", SimpleNamespace(sleep=lambda _: may_run.set()))
+    monkeypatch.setattr(background_thread, "thread_exists", lambda _: False)
+    try:
+        store.shutdown()
+        assert not late[0].is_alive() and not job.is_running
+    finally:
+        may_run.set()
+
+
+def test_upkeep_does_not_recreate_a_closed_store(upkept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "TICK_S", 0)
+    put(upkept, b"k")
+    upkept.shutdown()
+    shutil.rmtree(upkept.path)
+    thread = threading.Thread(target=upkept._maintenance._run, daemon=True)
+    thread.start()
+    await_condition(lambda: upkept.is_open or not thread.is_alive())
+    assert not upkept.is_open and not os.path.exists(upkept.path)
 
 
 def test_replaced_data_file_is_reopened(upkept: Store, caplog: pytest.LogCaptureFixture) -> None:
