@@ -110,6 +110,8 @@ class BackgroundThread:
 
 def _await_exit(native_id: int | None) -> None:
     """Wait until the operating system has removed the thread, which is slightly after ``join()`` returns."""
+    if native_id == threading.get_native_id():
+        return  # a greenlet, which ran on the caller's own thread
     ends_s = steady_s() + _EXIT_WAIT_S
     while thread_exists(native_id) and steady_s() < ends_s:
         time.sleep(0.0001)

@@ -395,6 +395,17 @@ def test_shutdown_waits_for_a_thread_that_is_slow_to_start(
         may_run.set()
 
 
+def test_shutdown_does_not_wait_for_its_own_thread(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under gevent, the upkeep is a greenlet, and has the native id of the thread that stops it."""
+    store, awaited = open_store(store_folder, small_options()), []
+    put(store, b"k")
+    await_condition(lambda: store._maintenance.is_running)
+    store._maintenance._thread._native_id = threading.get_native_id()
+    monkeypatch.setattr(background_thread, "thread_exists", awaited.append)
+    store.shutdown()
+    assert not awaited and not store._maintenance.is_running
+
+
 def test_upkeep_does_not_recreate_a_closed_store(upkept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "TICK_S", 0)
     put(upkept, b"k")
