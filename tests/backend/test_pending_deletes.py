@@ -36,7 +36,7 @@ def node() -> Iterator[RunningNode]:
 @pytest.fixture
 def _no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave the deletes to the test's own calls."""
-    monkeypatch.setattr(pending_deletes, "_retry", lambda reference: None)
+    monkeypatch.setattr(pending_deletes.InvalidatingEngine, "_start_thread", lambda engine: None)
 
 
 def cache_of(node: RunningNode, **options: Any) -> KeyspaceCache:
