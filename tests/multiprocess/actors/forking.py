@@ -204,6 +204,7 @@ def fork_busily(folder: str, how: str) -> None:
     told = [_in_child(os.fork, lambda: _use(cache))]
     with warnings.catch_warnings(record=True) as warned, _busy_transaction(cache):
         warnings.simplefilter("always")
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python's own, since 3.12
         told.append(_in_child(FORKS[how], lambda: _use(cache)))
         warned_about = [f"{warning.category.__name__}: {warning.message}" for warning in warned]
         told.append(_use(cache))

@@ -361,7 +361,7 @@ def test_resize_cancels_a_running_copy(real: Any) -> None:
 def test_copy_that_cannot_start_reports_the_cause(real: Any) -> None:
     _, _, open_in = real
     store = open_in("old")
-    with pytest.raises(StorageError, match="could not be copied: integer division"):
+    with pytest.raises(StorageError, match=r"could not be copied: .*by zero"):
         with store.copy(lambda transaction: 1 // 0):
             pass
     Path(store.path).mkdir(parents=True, exist_ok=True)
