@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from django_keyspace.store.tag_records import UNCOUNTED_KEY
 from tests.node.etcd.servers import needs_etcd
+from tests.sim.checker import check
 from tests.sim.history import Event
 from tests.sim.model import pack_record
 
@@ -19,7 +21,7 @@ from .nemesis.faults import NEED_CUTS, NEED_DISKS, TELLS
 from .nemesis.namespaces import why_no_namespaces
 from .nemesis.place import running_place
 from .nemesis.run import ROOT, run
-from .nemesis.verify import Broken, check_once, check_totals
+from .nemesis.verify import Broken, check_once, check_totals, without_marker
 
 FAULTS = (
     "kill_leader", "freeze_leader", "cut_off_leader_from_all", "deafen_leader", "kill_all", "restart_each", "wipe_follower",
@@ -139,6 +141,17 @@ def once(value: bytes, outcome: str = "ok") -> Event:
 
 def count(delta: int, outcome: str = "ok") -> Event:
     return Event("c", 1, ("incr", 0, b"total:0", delta, 0, None, 0), 1, 2, outcome, 1)
+
+
+@pytest.mark.parametrize(("phantom", "verdict"), [(None, "right"), (b"a", "wrong"), (UNCOUNTED_KEY, "wrong")])
+def test_the_marker_does_not_join_the_keys_read_with_it(phantom: bytes | None, verdict: str) -> None:
+    engine = Records({phantom: pack_record((2, 0, b"never written"))})
+    reads = [("get_many", 0, (key, UNCOUNTED_KEY)) for key in (b"a", b"b")]
+    report = check(
+        without_marker(Event(f"c{number}", 1, call, 1, 2, "ok", tuple(engine.execute(*call))))
+        for number, call in enumerate(reads)
+    )
+    assert (report.verdict, report.parts) == (verdict, 1 if phantom == UNCOUNTED_KEY else 2)
 
 
 def test_a_missing_write_is_noticed() -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.protocol.addresses import parse_location
+from django_keyspace.store.tag_records import UNCOUNTED_KEY
 from django_keyspace.testing.cluster import await_found
 from tests.sim.checker import Report, check
 from tests.sim.history import Event, History, now_us
@@ -45,9 +47,20 @@ def check_all(place: Place, history: History) -> Report:
     finally:
         engine.close()
     check_equal(place)
-    report = check(history)
+    report = check([without_marker(event) for event in history.events])
     report.require()
     return report
+
+
+def without_marker(event: Event) -> Event:
+    """Remove the key that keeps a read out of the hit ratio, provided that the read found no record under it.
+
+    That key is never written, but it would join all groups of keys into one search, which can take too long.
+    """
+    match event.call, event.result:
+        case ("get_many", database, (*keys, last)), (*records, None) if keys and last == UNCOUNTED_KEY:
+            return replace(event, call=("get_many", database, tuple(keys)), result=tuple(records))
+    return event
 
 
 def check_once(engine: Any, events: Iterable[Event]) -> None:
