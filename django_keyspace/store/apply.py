@@ -57,7 +57,7 @@ from django_keyspace.store.record import (
     unpack_header,
 )
 from django_keyspace.store.replies import apply_block, dropped_reply
-from django_keyspace.store.retention import expiry, expiry_by_name
+from django_keyspace.store.retention import expiry, expiry_by_name, shared_table
 from django_keyspace.store.retention.expiry import BUCKET_SHIFT
 from django_keyspace.store.retention.page_density import repack_pages
 
@@ -432,17 +432,10 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
     kept = store.kept_records(txn, database) + context.kept.get(database, 0)
     context.changed = True
     if everything or not kept:
+        shared_table.forget_database(context, database)
         txn.drop(handle, delete=False)
         if kept:
             context.count_kept(database, -kept)
-        if any(txn.stat(each)["entries"] for each in store.databases.values()) or pages.has_others(
-            txn, store, database
-        ):
-            store.read_ahead(store.database_bytes(txn, database))
-            pages.free(context, database)
-            expiry.forget_database(context, database)
-        else:
-            txn.drop(store.deadlines, delete=False)
     else:
         store.read_ahead(store.database_bytes(txn, database))
         records = _clear_evictable(context, database)

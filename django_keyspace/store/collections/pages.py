@@ -105,18 +105,6 @@ def has_any(txn: Any, store: Environment, database: int) -> bool:
     return bool(cursor.set_range(prefix) and cursor.key().startswith(prefix))
 
 
-def has_others(txn: Any, store: Environment, database: int) -> bool:
-    """Return whether any other database has pages."""
-    cursor = txn.cursor(store.pages)
-    return any(
-        cursor.set_range(start)
-        and (row := cursor.key()).startswith(kind)
-        and not row.startswith(kind + _DATABASE.pack(database))
-        for kind in (OWNERS, PAGES)
-        for start in (kind, kind + _DATABASE.pack(database + 1))
-    )
-
-
 def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_id: bytes) -> bool:
     """Return whether a key owns the pages of an id, although its record does not name them."""
     if txn.get(OWNERS + address_of(database, collection_id), None, store.pages) != key:

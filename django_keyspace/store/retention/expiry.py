@@ -91,12 +91,15 @@ def forget_many(context: WriteContext, database: int, entries: list[tuple[int, b
 
 
 def forget_database(context: WriteContext, database: int) -> None:
-    """Delete the entries of a database that was emptied."""
+    """Delete the entries of a database that is being emptied."""
     cursor = context.txn.cursor(db=context.environment.deadlines)
     found = cursor.first()
     while found and cursor.key() < OWNERS:
-        is_its = _ENTRY.unpack_from(cursor.key())[1] == database
-        found = cursor.delete() and cursor.key() != b"" if is_its else cursor.next()
+        bucket, owner = _ENTRY.unpack_from(cursor.key())
+        if owner == database:
+            found = cursor.delete() and cursor.key() != b""
+        else:
+            found = cursor.set_range(_ENTRY.pack(bucket, owner + 1))
 
 
 def due_entries(context: WriteContext, before_bucket: int) -> Iterator[tuple[bytes, int, int, bytes]]:

@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import NoSpace
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
+from django_keyspace.store.collections.pages import OWNERS
 from django_keyspace.store.record import Flag
-from django_keyspace.store.retention import clearing
-from tests.store.helpers import got, small_options
+from django_keyspace.store.retention import clearing, shared_table
+from tests.store.helpers import got, small_options, val
 
 CACHED, KEPT = (1, int(Flag.EVICTABLE), b"v"), (1, 0, b"v")
 
@@ -91,3 +93,29 @@ def test_clear_runs_in_slices_on_a_full_disk(store: Store, monkeypatch: pytest.M
     monkeypatch.setattr(store, "write", refuse)
     assert clearing.clear_evictable(store, 0, 1) == 94
     assert got(store, b"001") is None and got(store, b"000") == b"v"
+
+
+@pytest.mark.parametrize("rewrite_bytes", [0, 2**30])
+@pytest.mark.parametrize("in_block", [False, True])
+def test_clear_leaves_exactly_the_other_databases_deadlines_pieces_and_pages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rewrite_bytes: int, in_block: bool
+) -> None:
+    def rows() -> list[tuple[bytes, bytes]]:
+        return store.read_transaction("test", lambda txn, environment: list(txn.cursor(environment.pages)))
+
+    def add(database: int, count: int) -> None:
+        for number in range(count):
+            store.write("set", database, b"%d" % number, val(bytes(20_000)), (1 + number % 4) * 10**6, "always")
+        store.write(*collection_call(database, "sadd", (b"set", *(b"%030d" % n for n in range(1_000)))))
+
+    monkeypatch.setattr(shared_table, "REWRITE_BYTES_MAX", rewrite_bytes)
+    store = Store(str(tmp_path), small_options(databases=3))
+    add(0, 3)
+    add(2, 3)
+    before = rows()
+    assert {key < OWNERS for key, _ in before} == {False, True}
+    add(1, 40)
+    call = ("clear", 1, True)
+    store.write(*(("atomic", (), (call,)) if in_block else call))
+    assert rows() == before
+    store.shutdown()
