@@ -11,7 +11,7 @@ import sys
 import time
 from array import array
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +32,7 @@ _HAS_FILE_FLAGS: Final = _IS_LINUX and os.uname().machine in (
     "x86_64",
     "aarch64",
 )  # the numbers depend on the processor
+_SYNC_FILE_RANGE_WRITE_AND_WAIT: Final = 7
 _FS_IOC_GETFLAGS: Final = 0x80086601
 _FS_IOC_SETFLAGS: Final = 0x40086602
 _FS_NOCOW_FL: Final = 0x00800000
@@ -48,6 +49,31 @@ def sync_data(descriptor: int) -> None:
     os.fdatasync(descriptor)
 
 
+def write_back_range(descriptor: int, offset: int, size_bytes: int) -> bool:
+    """Send the dirty pages in a part of a file to the disk, and wait for them.
+
+    Returns False if the system cannot do that. Raises OSError.
+    """
+    call = _sync_file_range()
+    code = errno.ENOSYS if call is None else call(descriptor, offset, size_bytes)
+    if code not in (0, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM):
+        raise OSError(code, os.strerror(code))
+    return not code
+
+
+@cache
+def _sync_file_range() -> Callable[[int, int, int], int] | None:
+    """Return that system call as a function whose result is the error number. The module ``os`` lacks it."""
+    try:
+        import ctypes
+
+        call = ctypes.CDLL(None, use_errno=True).sync_file_range
+    except (ImportError, OSError, AttributeError):
+        return None
+    call.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
+    return lambda *arguments: ctypes.get_errno() if call(*arguments, _SYNC_FILE_RANGE_WRITE_AND_WAIT) else 0
+
+
 def preallocate(descriptor: int, size_bytes: int) -> bool:
     """Give a file all blocks up to a size. Returns False if the file system cannot; raises OSError if the disk is full."""
     try:
@@ -61,12 +87,12 @@ def preallocate(descriptor: int, size_bytes: int) -> bool:
     return True
 
 
-def read_ahead(path: str) -> None:
-    """Ask the system to read a whole file into the page cache. Raises OSError."""
+def read_ahead(path: str, offset: int, size_bytes: int) -> None:
+    """Ask the system to read a part of a file into the page cache. Raises OSError."""
     if not _IS_LINUX:
         return
     with open(path, "rb", buffering=0) as file:
-        for start in range(0, os.fstat(file.fileno()).st_size, _READ_AHEAD_BYTES):
+        for start in range(offset, min(offset + size_bytes, os.fstat(file.fileno()).st_size), _READ_AHEAD_BYTES):
             os.posix_fadvise(file.fileno(), start, _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
 
 

@@ -49,7 +49,11 @@ def sync_folder(path: str) -> None:
         os.close(descriptor)
 
 
-def read_ahead(path: str) -> None:
+def write_back_range(descriptor: int, offset: int, size_bytes: int) -> bool:
+    return False
+
+
+def read_ahead(path: str, offset: int, size_bytes: int) -> None:
     pass
 
 

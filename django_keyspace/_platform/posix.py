@@ -126,6 +126,8 @@ class Channel:
 
     def __init__(self) -> None:
         self._receiving, self._sending = socket.socketpair()
+        for end in (self._receiving, self._sending):
+            end.setblocking(True)  # the site may have called socket.setdefaulttimeout()
         self.descriptor = self._sending.fileno()
 
     def receive(self, size_bytes: int) -> bytes:

@@ -29,13 +29,18 @@ class DaemonThread(threading.Thread):
         call_with_signals_blocked(super().start)
 
 
+def threads_are_greenlets() -> bool:
+    """Return whether gevent or eventlet has replaced threads. One that blocks in C code then blocks them all."""
+    return not isinstance(_thread.start_new_thread, BuiltinFunctionType)
+
+
 def call_uninterrupted(work: Callable[[], _T]) -> _T:
     """Call a function so that it finishes even if the handler of a shutdown signal sleeps.
 
     The main thread passes the function to another thread. Blocking signals would not be enough: any thread of the host may
     receive one, and Python then runs the handler in the main thread.
     """
-    if not isinstance(_thread.start_new_thread, BuiltinFunctionType):
+    if threads_are_greenlets():
         return _call_in_greenlet(work)
     if threading.current_thread() is not threading.main_thread():
         return work()

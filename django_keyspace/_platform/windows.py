@@ -147,7 +147,11 @@ def sync_folder(path: str) -> None:
     """Do nothing: Windows has no documented way to sync a folder."""
 
 
-def read_ahead(path: str) -> None:
+def write_back_range(descriptor: int, offset: int, size_bytes: int) -> bool:
+    return False
+
+
+def read_ahead(path: str, offset: int, size_bytes: int) -> None:
     pass
 
 

@@ -64,6 +64,7 @@ _CHECKS_MAX: Final = 100
 """How often a reader tries to get a consistent view of the file while other processes write."""
 _READ_AHEAD_SHARE: Final = 16
 """Reading a whole file in order is quicker than reading one page in this many at random."""
+_READ_AHEAD_STEP_BYTES: Final = 16 * 2**20
 _AS_THE_FILE_IS: Any = None  # lmdb documents None; its stub says int
 
 _KEPT_KEYS: Final = (b"\0kept", b"\0kept-models")
@@ -526,9 +527,17 @@ class Environment:
 
     def read_ahead(self, size_bytes: int) -> None:
         """Prepare for a pass over this many bytes of pages. In a cold file, each page would be a disk read of its own."""
+        for _ in self.read_ahead_in_steps(size_bytes):
+            pass
+
+    def read_ahead_in_steps(self, size_bytes: int) -> Iterator[None]:
+        """Like :meth:`read_ahead`, but yield after each part of the file. Needs no transaction."""
         with ignore_os_errors():
-            if size_bytes * _READ_AHEAD_SHARE >= self.file_size():
-                read_ahead(self.folder.file(DATA_FILE))
+            path = self.folder.file(DATA_FILE)
+            if size_bytes * _READ_AHEAD_SHARE >= (file_bytes := os.path.getsize(path)):
+                for offset in range(0, file_bytes, _READ_AHEAD_STEP_BYTES):
+                    read_ahead(path, offset, _READ_AHEAD_STEP_BYTES)
+                    yield
 
     def is_mostly_free(self) -> bool:
         """Return whether a copy of the data would take much less room than the file does."""

@@ -10,6 +10,7 @@ missed, and continues a recovery.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -45,12 +46,14 @@ class Maintenance(BackgroundThread):
 
     Attributes:
         is_running: whether the thread is running; every write checks this.
+        write_back: called in each tick, for a store that is never synced while it runs.
         readers: the watcher of long-lived read transactions.
     """
 
     def __init__(self, store: Store) -> None:
         super().__init__("keyspace-maintenance")
         self._store = store
+        self.write_back: Callable[[], None] = lambda: None
         self._seen_commits = self._seen_revision = 0
         self._is_clean = True
         self._is_recovering = False
@@ -116,6 +119,7 @@ class Maintenance(BackgroundThread):
             if monotonic() >= self._next_sessions_check:
                 self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
                 self.expire_sessions()
+        self.write_back()
         if monotonic() >= self._next_touch:
             self._next_touch = monotonic() + _TOUCH_S
             store.folder.touch()

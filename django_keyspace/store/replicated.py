@@ -28,7 +28,9 @@ from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.costs import has_large_range
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
-from django_keyspace.store.errors import DAMAGE, explain
+from django_keyspace.store.errors import DAMAGE, OUT_OF_FILES, explain
+from django_keyspace.store.files import pacing
+from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.large_entries import Failures, PartialCommits, is_too_large
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
@@ -92,7 +94,7 @@ class ReplicatedStore(Store):
 
     Attributes:
         now_ms: the log time for reads that specify none (scripts, operators). Never less than that of the last entry.
-        dirtied_bytes: about how many bytes of pages this process has written, for pacing during a copy.
+        dirtied_bytes: about how many bytes of pages this process has written, for pacing.
         limit_bytes: the data size that :meth:`plan` enforces: ``max_bytes``, or less after :meth:`limit_to`.
     """
 
@@ -109,7 +111,7 @@ class ReplicatedStore(Store):
             raise StorageError("The store of a replicated node is opened with replicated=True and durability='none'.")
         self.boot = boot
         self.now_ms: Callable[[], int] = lambda: 0
-        self.dirtied_bytes = 0
+        self.dirtied_bytes = self._written_back_bytes = 0
         self._upkeep = upkeep
         self._boot_ms = boot_ms
         self._ended = ""  # why the store must not be reopened
@@ -122,6 +124,7 @@ class ReplicatedStore(Store):
         self._has_pieces = False
         self._sessions_due_ms = 0
         self._lost_pages = LostPages()
+        self._maintenance.write_back = self._write_back
 
     @property
     def applied_index(self) -> int:
@@ -227,6 +230,18 @@ class ReplicatedStore(Store):
             # Flush after each entry, so that an entry's outcome does not depend on which entries share its transaction.
             deduplication.flush(context)
         return results
+
+    def _write_back(self) -> None:
+        """Keep dirty pages from piling up. The kernel would write them in one burst, which delays the journal's syncs."""
+        if self.dirtied_bytes - self._written_back_bytes < pacing.STEP_BYTES:
+            return
+        self._written_back_bytes = self.dirtied_bytes
+        try:
+            pacing.write_back(self.folder.file(DATA_FILE))
+        except OSError as error:
+            if error.errno not in OUT_OF_FILES:
+                self.folder.note_failed_sync()
+            raise StorageError(f"The data could not be written to the disk: {error.strerror}.") from error
 
     # --- reading
 

@@ -25,11 +25,11 @@ from django_keyspace._platform import (
     preallocate,
     pwrite,
     remove_file,
-    sync_data,
     sync_folder,
 )
 from django_keyspace.exceptions import DiskFailed, NoSpace
 from django_keyspace.store.files.file_ownership import create_file, make_folders
+from django_keyspace.store.files.pacing import PacedWriter
 
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _ZEROS: Final = bytes(1 << 20)
@@ -153,29 +153,27 @@ class HostFile:
 
     def __init__(self, path: str, descriptor: int) -> None:
         self._path = path
-        self._descriptor = descriptor
+        self._writer = PacedWriter(descriptor)
 
     @property
     def size(self) -> int:
         """See :attr:`DiskFile.size`."""
         with _explained("inspect", self._path):
-            return os.fstat(self._descriptor).st_size
+            return os.fstat(self._writer.descriptor).st_size
 
     def write_at(self, offset: int, data: bytes) -> None:
         """See :meth:`DiskFile.write_at`."""
         try:
-            written = pwrite(self._descriptor, data, offset)
-            while written < len(data):  # a short write: interrupted by a signal, or the disk is almost full
-                written += pwrite(self._descriptor, data[written:], offset + written)
+            self._writer.write_at(offset, data)
         except OSError as error:  # Fast path: a context manager would add five calls per entry
             raise _explain(error, "write", self._path) from error
 
     def read_at(self, offset: int, size: int) -> bytes:
         """See :meth:`DiskFile.read_at`."""
         with _explained("read", self._path):
-            data = pread(self._descriptor, size, offset)
+            data = pread(self._writer.descriptor, size, offset)
             while 0 < len(data) < size:
-                more = pread(self._descriptor, size - len(data), offset + len(data))
+                more = pread(self._writer.descriptor, size - len(data), offset + len(data))
                 if not more:
                     break
                 data += more
@@ -184,15 +182,15 @@ class HostFile:
     def sync(self) -> None:
         """See :meth:`DiskFile.sync`."""
         try:
-            sync_data(self._descriptor)
+            self._writer.sync()
         except OSError as error:
             raise _explain(error, "sync", self._path) from error
 
     def close(self) -> None:
         """See :meth:`DiskFile.close`."""
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        if self._writer.descriptor >= 0:
+            os.close(self._writer.descriptor)
+            self._writer.descriptor = -1
 
 
 class HostDisk:

@@ -49,6 +49,7 @@ class StoreCopy:
         self._error: KeyspaceError | None = None
         self._channel = Channel()
         self._cancelled = False
+        self._reading_ahead: Iterator[None] = iter(())
         self._thread = DaemonThread(target=self._run, name="keyspace-copy")
 
     def __enter__(self) -> StoreCopy:
@@ -69,6 +70,8 @@ class StoreCopy:
     def __iter__(self) -> Iterator[bytes]:
         while piece := self._channel.receive(PIECE_BYTES):
             yield piece
+            # Reading all of a large, cold file first would keep a backup's client waiting beyond its timeout.
+            next(self._reading_ahead, None)
         self._thread.join()
         if self._cancelled:
             raise StorageError(
@@ -96,7 +99,8 @@ class StoreCopy:
             try:
                 with environment.begin_checked() as transaction:
                     self._begun.put(self._read(transaction))
-                    environment.read_ahead(environment.data_bytes(transaction))
+                    self._reading_ahead = environment.read_ahead_in_steps(environment.data_bytes(transaction))
+                    next(self._reading_ahead, None)
                     environment.lmdb.copyfd(self._channel.descriptor, compact=True, txn=transaction)
             finally:
                 store.gate.leave()

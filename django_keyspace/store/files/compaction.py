@@ -16,12 +16,22 @@ import os
 
 import lmdb
 
-from django_keyspace._platform import REPLACES_OPEN_FILES, free_disk_bytes, replace_file, sync_file, sync_folder
+from django_keyspace._platform import (
+    REPLACES_OPEN_FILES,
+    Channel,
+    free_disk_bytes,
+    replace_file,
+    sync_file,
+    sync_folder,
+)
+from django_keyspace._platform.threads import DaemonThread, threads_are_greenlets
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.environment import READERS_BYTES, Environment
+from django_keyspace.store.files.backup import PIECE_BYTES
 from django_keyspace.store.files.disk_space import create_with_room
 from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
 from django_keyspace.store.files.folder import DATA_FILE, NEW_SUFFIX, READERS_FILE
+from django_keyspace.store.files.pacing import PacedWriter, write_back
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -101,11 +111,45 @@ def copy_data(environment: Environment, path: str) -> bool:
     descriptor = create_file(path)
     try:
         environment.read_ahead(data_bytes)
-        environment.lmdb.copyfd(descriptor, compact=True)
+        if threads_are_greenlets() or not _copy_in_steps(environment, PacedWriter(descriptor)):
+            environment.lmdb.copyfd(descriptor, compact=True)
+            write_back(path)
         sync_file(descriptor)
     except BaseException:
         os.remove(path)
         raise
     finally:
         os.close(descriptor)
+    return True
+
+
+def _copy_in_steps(environment: Environment, writer: PacedWriter) -> bool:
+    """Pass LMDB's copy through a writer. That takes a second thread; returns False if none can be started."""
+    channel, errors = Channel(), list[Exception]()
+
+    def copy() -> None:
+        try:
+            environment.lmdb.copyfd(channel.descriptor, compact=True)
+        except Exception as error:
+            errors.append(error)
+        finally:
+            channel.finish()
+
+    thread = DaemonThread(target=copy, name="keyspace-copy")
+    with contextlib.closing(channel):
+        try:
+            thread.start()
+        except RuntimeError:
+            channel.finish()
+            return False
+        try:
+            offset = 0
+            while piece := channel.receive(PIECE_BYTES):
+                writer.write_at(offset, piece)
+                offset += len(piece)
+        finally:
+            channel.cancel()
+            thread.join()
+    if errors:
+        raise errors.pop()
     return True

@@ -10,7 +10,8 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from django_keyspace._platform import data_ranges, open_file, pread, pwrite, sync_file
+from django_keyspace._platform import data_ranges, open_file, pread, sync_file
+from django_keyspace.store.files.pacing import PacedWriter
 
 _PIECE_BYTES: Final = 1024 * 1024
 
@@ -22,10 +23,12 @@ def write_anew(path: str) -> None:
         OSError: the disk has failed again.
     """
     descriptor = open_file(path, os.O_RDWR)
+    writer = PacedWriter(descriptor)
     try:
         for position, end in data_ranges(descriptor):
             while position < end and (data := pread(descriptor, min(_PIECE_BYTES, end - position), position)):
-                position += pwrite(descriptor, data, position)
+                writer.write_at(position, data)
+                position += len(data)
         sync_file(descriptor)
     finally:
         os.close(descriptor)

@@ -132,7 +132,7 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
 
 def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
     """Open a data file, and sync the writes of a killed process. Also compact it if no other process has it open."""
-    large_bytes = 2**63 if options.replicated else options.max_bytes * 5 // 4 + GROWTH_LEAST
+    large_bytes = options.max_bytes * 5 // 4 + GROWTH_LEAST
     is_alone = not folder.is_in_use()
     if is_alone:
         for name in (READERS_FILE, USAGE_FILE):  # an earlier release or a copy may have made them

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
+import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -19,7 +22,8 @@ from django_keyspace.node.state.entries import LoggedCalls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store, registry
-from django_keyspace.store.files.folder import boot_id
+from django_keyspace.store.files import compaction, pacing
+from django_keyspace.store.files.folder import DATA_FILE, boot_id
 from tests.node.journal.helpers import MEMBERS
 from tests.store.helpers import MIB, small_options, val
 from tests.waiting import await_condition
@@ -449,3 +453,79 @@ def test_writes_to_a_full_store_keep_pace_with_a_copy(host: Host, max_bytes: int
         assert verdicts[0] is waits and not verdicts[-1]
         write(machine, set_call(b"new", bytes(4 * MIB)))
         assert not machine.outruns_copy(), "the copy's transaction has ended"
+
+
+# --- The size of the file, and its way to the disk
+
+
+def inflated(host: Host) -> tuple[Machine, Path]:
+    """Return a machine whose data file is far larger than its data, and that file."""
+    machine = host.begun()
+    write(machine, *[set_call(b"%d" % number, bytes(100_000)) for number in range(120)])
+    write(machine, ("delete_many", 0, [b"%d" % number for number in range(10, 120)]))
+    return machine, Path(machine.store.path, DATA_FILE)
+
+
+@pytest.mark.parametrize("clean", [True, False])
+def test_an_oversized_file_shrinks_at_a_restart(host: Host, clean: bool) -> None:
+    machine, data = inflated(host)
+    before = machine.digest_at()
+    machine.close(clean=clean)
+    machine = host.open()
+    assert data.stat().st_size < 2 * MIB and machine.digest_at() == before
+    write(machine, set_call(b"not synced"))
+    machine.close(clean=False)
+    assert not host.open(boot="boot-2").is_trustworthy
+
+
+@pytest.mark.parametrize("clean", [True, False])
+def test_a_power_cut_while_the_file_shrinks_leaves_a_whole_store_or_an_untrusted_one(
+    host: Host, monkeypatch: pytest.MonkeyPatch, clean: bool
+) -> None:
+    machine, data = inflated(host)
+    before = machine.digest_at()
+    machine.close(clean=clean)
+    synced, cuts = {data.stat().st_ino} if clean else set(), []
+
+    def cut() -> None:
+        cuts.append(name := f"cut{len(cuts)}")
+        shutil.copytree(host.disk().root, host.disk(name).root, dirs_exist_ok=True)
+        for file in data.parent.glob(f"{DATA_FILE}*"):
+            if file.stat().st_ino not in synced:
+                Path(host.disk(name).root, data.parent.name, file.name).write_bytes(b"\xde\xad" * 4_096)
+
+    def with_cuts(step: Callable[..., object]) -> Callable[..., object]:
+        return lambda *arguments: (cut(), step(*arguments), cut())
+
+    with monkeypatch.context() as patch:
+        patch.setattr(compaction, "sync_file", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+        for name in ("sync_file", "replace_file"):
+            patch.setattr(compaction, name, with_cuts(getattr(compaction, name)))
+        host.open()
+    assert len(cuts) == 4
+    for name in cuts:
+        rebooted = host.open(name, "boot-2")
+        assert rebooted.is_trustworthy is clean
+        if clean:
+            assert rebooted.digest_at() == before and not Path(rebooted.store.path, f"{DATA_FILE}.new").exists()
+
+
+def test_dirty_pages_are_written_back_in_steps_after_enough_writes(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    ranges = []
+    monkeypatch.setattr(pacing, "write_back_range", lambda _, *where: not ranges.append(where))
+    machine, data = inflated(host)
+    machine.store._maintenance.tick()
+    write(machine, set_call(b"too little for another round"))
+    machine.store._maintenance.tick()
+    assert ranges == [(offset, 4 * MIB) for offset in range(0, data.stat().st_size, 4 * MIB)]
+
+
+def test_a_failed_write_back_counts_as_a_failed_sync(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: int) -> bool:
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(pacing, "write_back_range", fail)
+    machine, _ = inflated(host)
+    with pytest.raises(StorageError, match="Input/output error"):
+        machine.store._maintenance.tick()
+    assert machine.store.folder.has_failed_sync()

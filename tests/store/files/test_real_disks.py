@@ -83,6 +83,32 @@ def test_passes_over_a_cold_file_read_ahead(on_disk: Path) -> None:
     store.shutdown()
 
 
+def bytes_read(call: Callable[..., object], *arguments: object) -> int:
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_inblock
+    call(*arguments)
+    return 512 * (resource.getrusage(resource.RUSAGE_SELF).ru_inblock - before)
+
+
+@pytest.mark.parametrize("cleared", [0, 1])
+def test_clear_does_not_read_the_larger_of_two_databases(on_disk: Path, cleared: int) -> None:
+    store = full_store(on_disk, 50_000)
+    store.write("set_many", 1, [(b"%d" % size, val(bytes(size))) for size in range(0, 20_000, 1_000)], 10**6)
+    cool_down(store)
+    assert bytes_read(store.write, "clear", cleared, False) < 4 * MIB
+    store.shutdown()
+
+
+def test_a_copy_of_a_cold_file_begins_before_all_of_it_is_read(on_disk: Path) -> None:
+    def begin() -> None:
+        with store.copy() as chunks:
+            next(iter(chunks))
+
+    store = full_store(on_disk, 50_000)
+    cool_down(store)
+    assert bytes_read(begin) < 24 * MIB
+    store.shutdown()
+
+
 def test_compaction_of_a_cold_file_reads_ahead(on_disk: Path) -> None:
     store = full_store(on_disk, 50_000)
     for first in range(128):
