@@ -13,7 +13,12 @@ from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.etcd.address import EtcdAddress
 from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.raft import Config, InvalidConfig
-from django_keyspace.node.runtime_settings import ELECTION_TIMEOUT_MS, TICKS_PER_ELECTION, RuntimeSettings
+from django_keyspace.node.runtime_settings import (
+    ELECTION_TIMEOUT_MS,
+    STUCK_DISK_MS,
+    TICKS_PER_ELECTION,
+    RuntimeSettings,
+)
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
 from django_keyspace.protocol.addresses import PORT_DEFAULT, parse_listen
 from django_keyspace.protocol.frames import frame_bytes_max_for
@@ -214,13 +219,15 @@ class NodeConfig:
             "The election timeout", self.election_timeout_ms, ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX
         )
         _check_number("The number of entries between snapshots", self.snapshot_entries, 100, 10**9)
+        tick_ms = self.election_timeout_ms // TICKS_PER_ELECTION
+        stuck_ticks = max(STUCK_DISK_MS // tick_ms, TICKS_PER_ELECTION)
         try:
-            raft = Config(election_ticks=TICKS_PER_ELECTION, lease_drift_max=self.lease_drift_max)
+            raft = Config(
+                election_ticks=TICKS_PER_ELECTION, stuck_ticks=stuck_ticks, lease_drift_max=self.lease_drift_max
+            )
         except InvalidConfig as error:
             raise ConfigurationError(str(error)) from error
-        return RuntimeSettings(
-            tick_ms=self.election_timeout_ms // TICKS_PER_ELECTION, raft=raft, snapshot_entries=self.snapshot_entries
-        )
+        return RuntimeSettings(tick_ms=tick_ms, raft=raft, snapshot_entries=self.snapshot_entries)
 
     def store_options(self) -> StoreOptions:
         """Return the options of the node's store. Raises :class:`ConfigurationError` if they are invalid."""

@@ -10,6 +10,8 @@ from django_keyspace.node.write_queue import BYTES_MAX, CALLS_MAX, GROUP_BYTES_M
 
 ELECTION_TIMEOUT_MS: Final = 400
 TICKS_PER_ELECTION: Final = 10
+STUCK_DISK_MS: Final = 2_000
+"""A leader waits this long for its disk. That leaves time for an election within a client's default timeout."""
 _MIB: Final = 1024 * 1024
 
 

@@ -106,6 +106,31 @@ def test_promote_waits_until_the_learner_has_caught_up(cluster: FakeCluster) -> 
     assert next(lags, None) is None
 
 
+@pytest.mark.parametrize("counter", ["snapshot_bytes_sent", "match"])
+@pytest.mark.parametrize(("flags", "step", "is_promoted"), [((), 1, True), ((), 0, False), (("--wait=600",), 1, False)])
+def test_promote_waits_by_default_while_the_learner_makes_progress(
+    cluster: FakeCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    counter: str,
+    flags: tuple[str, ...],
+    step: int,
+    is_promoted: bool,
+) -> None:
+    join(cluster, lag=50_000, flow="snapshot")
+    minutes = []
+
+    def wait_a_minute(_: float) -> None:
+        minutes.append(1)
+        cluster.members()[-1][counter] = step * len(minutes) * 1_000
+        if len(minutes) == 30:
+            cluster.members()[-1].update(lag=0, flow="replicate")
+
+    monkeypatch.setattr(keyspace_members, "sleep", wait_a_minute)
+    monkeypatch.setattr(keyspace_members, "monotonic", lambda: 60 * len(minutes))
+    out, _, _ = run("promote", "n4", *flags)
+    assert ("n4 is a voter now." in out) is is_promoted
+
+
 def test_promote_times_out_and_reports_progress(cluster: FakeCluster) -> None:
     join(cluster, lag=50_000, is_connected=False)
     _, _, error = run("promote", "n4", "--wait", "0")

@@ -97,6 +97,7 @@ class Node:
         self.sent: list[tuple[str, tuple[Any, ...]]] = []
         self.thread_us: dict[str, int] = {}
         self.write_us = MS
+        self.pass_ms = 0
 
     runtime: RaftDriver
     machine: Machine
@@ -119,6 +120,7 @@ class Node:
         life = Life(name, lambda: self.end(power_cut=True))
         random = world.random(f"runtime/{name}/{self.lives}")
         scheduler = SimScheduler(world, life, self.clock, lambda thread: self.thread_us.get(thread, 2 * MS))
+        scheduler.slow_down_passes(self.disk, self.pass_ms)
         self.machine = Machine.open(
             self.store_disk,
             self.options,

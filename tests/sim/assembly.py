@@ -94,6 +94,7 @@ def settings_of(plan: Plan) -> RuntimeSettings:
             append_entries_max=plan.append_entries,
             inflight_messages_max=plan.inflight,
             snapshot_ticks=30,
+            stuck_ticks=15,
         ),
         apply_here_bytes_max=plan.apply_here_bytes,
         upkeep_ms=500,

@@ -30,6 +30,7 @@ from tests.sim.world import Violated, World
 
 DEFERRED_MAX = 3_000
 """So many frames wait for a stopped process; then the sender's buffers are full, and the rest is lost."""
+HEAL_PASSES = 8
 HEAL_MS = 40_000
 """After everything is healed, so much time passes at most until the cluster is whole."""
 AGE_SLACK_US = 3_000_000
@@ -151,7 +152,7 @@ class SimCluster:
         for node in self.nodes.values():
             if not node.is_up and not node.is_removed:
                 self.start_later(node)
-        deadline_us = world.now_us + HEAL_MS * 1000
+        deadline_us = world.now_us + (HEAL_MS + HEAL_PASSES * self.plan.profile.pass_ms) * 1000
         world.run_until(world.now_us + 2_000_000)
         for client in self.clients:
             client.is_stopping = True

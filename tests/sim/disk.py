@@ -122,6 +122,7 @@ class SimFile:
 
     def read_at(self, offset: int, size: int) -> bytes:
         self._check("read")
+        self._disk.passes += offset + size > len(self._file.live)
         return bytes(self._file.live[offset : offset + size])
 
     def sync(self) -> None:
@@ -166,6 +167,7 @@ class SimDisk:
         self.capacity_bytes = capacity_bytes
         self.foreign_bytes = 0
         self.counts: Counter[str] = Counter()
+        self.passes = 0  # reads beyond the end of a file, with which each pass over a snapshot ends
         self.delay_us = 0
         self.life = 0
         self.operations = 0

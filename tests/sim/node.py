@@ -214,6 +214,7 @@ class SimNode:
         self.started_us = self.world.now_us
         life = self.life = Life(self.host, lambda: self.power_cut("in the middle of an operation"))
         self.scheduler = SimScheduler(self.world, life, self.clock, self._thread_delay_us)
+        self.scheduler.slow_down_passes(self.disk, self.cluster.plan.profile.pass_ms)
         try:
             self.cluster.open_node(self)
         except PowerCut:

@@ -34,6 +34,12 @@ class SimScheduler:
         self._delay_us = delay_us
         self._free_at_us: dict[str, int] = {}
         self._random = world.random(f"scheduler/{life.name}")
+        self._passes_us: Callable[[], int] = lambda: 0
+        self._held: dict[str, list[tuple[Any, Any]]] = {}
+
+    def slow_down_passes(self, disk: SimDisk, pass_ms: int) -> None:
+        """Let each pass over a snapshot occupy its thread for this long, as if the file were large."""
+        self._passes_us = lambda: disk.passes * pass_ms * 1000
 
     def call_soon(self, function: Callable[..., None], *arguments: Any) -> None:
         self._world.at(TURN_US, self._life, function, *arguments)
@@ -49,14 +55,27 @@ class SimScheduler:
         begin_us = max(self._world.now_us, self._free_at_us.get(name, 0))
         end_us = begin_us + self._delay_us(name)
         self._free_at_us[name] = end_us
-        self._world.at(end_us - self._world.now_us, self._life, self._work, work, done)
+        self._world.at(end_us - self._world.now_us, self._life, self._work, name, work, done)
 
-    def _work(self, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
+    def _work(self, name: str, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        if name in self._held:
+            self._held[name].append((work, done))
+            return
+        before_us = self._passes_us()
         try:
             result = work()
         except Exception as error:
             result = error
-        self._world.at(HANDOVER_US, self._life, done, result)
+        slow_us = self._passes_us() - before_us
+        self._world.at(slow_us + HANDOVER_US, self._life, done, result)
+        if slow_us:
+            self._world.counts["slow_pass"] += 1
+            self._held[name] = []
+            self._world.at(slow_us, self._life, self._release, name)
+
+    def _release(self, name: str) -> None:
+        for work, done in self._held.pop(name):
+            self._work(name, work, done)
 
 
 class SimWriter(JournalWriter):

@@ -23,6 +23,7 @@ class Profile:
         lose_requests: share of clients' requests, and of the answers, that get lost.
         disk_bytes: size of each node's disk. A small one is filled again and again, and the store on it, too.
         keeps_leader: the faults are no reason for an election, so a second leader is a failure.
+        pass_ms: how long it takes to make, verify or install a snapshot, also after the faults have ended.
     """
 
     name: str
@@ -32,6 +33,7 @@ class Profile:
     lose_requests: float = 0.0
     disk_bytes: int = 2**40
     keeps_leader: bool = False
+    pass_ms: int = 0
 
 
 NETWORK = {"partition": 3.0, "one_way": 2.0, "partial": 2.0, "isolate_leader": 3.0, "slow_link": 1.0, "break_link": 2.0}
@@ -43,6 +45,12 @@ MEMBERS = {"transfer": 3.0, "stop_leading": 1.0, "grow": 2.0, "shrink": 2.0, "wi
 OVERLAPS = {"slow_apply": 1.0}
 STALLS = {"stall": 2.0, "long_stall": 2.0}
 BUSY = Profile("busy", faults={"stall": 1.0}, fault_every_ms=700, keeps_leader=True)
+SLOW_PASSES = Profile(
+    "slow passes",
+    faults={"wipe": 2.0, "grow": 1.0, "kill": 1.0, "shutdown": 1.0, "power_cut": 1.0},
+    fault_every_ms=8_000,
+    pass_ms=12_000,
+)
 PLACES = {"copy": 8.0, "twin": 2.0, "move": 2.0}
 SMALL = {"less_disk": 2.0}
 SMALL_DISK_BYTES = 4 * 2**20
@@ -73,6 +81,7 @@ PROFILES = (
     (1.0, Profile("places", Weather(loss=0.01), {**PLACES, "kill": 1.0, "transfer": 1.0, "partition": 1.0}, 700)),
     (1.0, Profile("small disks", faults={"kill": 1.0, "transfer": 1.0, **SMALL}, disk_bytes=SMALL_DISK_BYTES)),
     (0.5, BUSY),
+    (0.5, SLOW_PASSES),
     (1.0, Profile("stalls", Weather(loss=0.02, reorder=0.2, spike=0.01), {**STALLS, **NETWORK, "transfer": 2.0}, 500)),
 )
 """Weights and mixes."""
@@ -134,9 +143,9 @@ def draw(random: Random, name: str | None = None, mixes: Sequence[tuple[float, P
     return Plan(
         profile=profile,
         nodes=random.choices((1, 2, 3, 4, 5), (1, 0.5, 10, 0.5, 4))[0],
-        trouble_ms=random.randint(5_000, 11_000),
+        trouble_ms=random.randint(5_000, 11_000) + 4 * profile.pass_ms,
         clients=random.randint(2, 5),
-        think_ms=random.choice((60, 150, 300)),
+        think_ms=random.choice((60, 150, 300)) + profile.pass_ms // 30,
         leases=leases,
         drift_max=0.04 if leases else random.choice((0.0, 0.2, 0.35)),
         snapshot_entries=random.choice((15, 40, 100, 100_000)),

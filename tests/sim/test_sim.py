@@ -36,6 +36,13 @@ def test_busy_nodes_cause_no_election(log: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("log", ["bundled", "etcd"])
+def test_members_catch_up_despite_slow_passes_over_snapshots(log: str) -> None:
+    counts = run_many(range(4), profile="slow passes", log=log, tell=complain).counts
+    assert counts["slow_pass"] and counts["install"]
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.exhaustive
 def test_every_kind_of_fault_happens() -> None:

@@ -40,10 +40,16 @@ from django_keyspace.node.suggested_commands import adding_command, joining_comm
 CHANGE_TIMEOUT_MS: Final = 15_000
 CREATE_TIMEOUT_MS: Final = 3_600_000
 """Copying a large store takes a long time."""
-WAIT_S: Final = 600
 POLL_INTERVAL_S: Final = 0.2
 REFUSALS_S: Final = 10.0
 """How long to wait for a leader, and to retry while it is new or another change is in progress."""
+
+
+class _DefaultWait(int):
+    """The default of ``--wait``. Unlike a time that the operator gives, it starts again whenever the learner makes progress."""
+
+
+WAIT_S: Final = _DefaultWait(600)
 
 
 class Command(KeyspaceCommand):
@@ -85,7 +91,7 @@ class Command(KeyspaceCommand):
                     type=int,
                     metavar="S",
                     default=WAIT_S,
-                    help=f"Maximum time to wait, in seconds (default: {WAIT_S}).",
+                    help=f"Maximum time to wait, in seconds (default: until the node has made no progress for {WAIT_S}).",
                 )
             if name == "add":
                 action.add_argument("--learner", action="store_true", help="Do not promote the node to voter.")
@@ -234,6 +240,7 @@ class Command(KeyspaceCommand):
     def _wait_until_caught_up(self, nodes: NodeGroup, options: Options, give_up_s: float, lag: int) -> None:
         name = options["member"]
         quiet = options["verbosity"] < 1
+        furthest = (0, 0)
         with Progress(self.stderr, "Sent", f"entries to {name}", total=lag or None, quiet=quiet) as progress:
             while True:
                 known = _leader_status(nodes, options)
@@ -243,6 +250,9 @@ class Command(KeyspaceCommand):
                 progress.advance(max(lag - member["lag"] - progress.done, 0))
                 if member["flow"] == "replicate" and member["lag"] <= known["promote_lag_max"]:
                     return
+                reached = member["match"], member.get("snapshot_bytes_sent", 0)  # leaders before 0.7.0 do not tell
+                if reached > furthest and isinstance(options["wait"], _DefaultWait):
+                    furthest, give_up_s = reached, monotonic() + options["wait"]
                 if monotonic() >= give_up_s:
                     raise CommandError(
                         f"{name} is {member['lag']:,} entries behind after {options['wait']} s, and was not promoted. "

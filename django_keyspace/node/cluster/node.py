@@ -454,7 +454,7 @@ class RaftMember(ServedMember):
         self.runtime.stop()
         self._standby.stop()
         await self.peers.stop()
-        self._scheduler.stop()
+        self._stop_threads(self._scheduler)
         self.writer.stop()
         self.journal.close()
         self.machine.close(clean=True)

@@ -44,7 +44,7 @@ from django_keyspace.node.raft import AppendRequest, BadMessage, Membership
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.replication.member_room import ROOM
 from django_keyspace.node.replication.peer_messages import RAFT
-from django_keyspace.node.replication.snapshots import CHUNK
+from django_keyspace.node.replication.snapshot_sending import CHUNK
 
 logger = logging.getLogger("django_keyspace.node")
 

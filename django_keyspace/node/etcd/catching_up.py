@@ -16,12 +16,11 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import DiskFailed, KeyspaceError, NoConnection, NoSpace, ProtocolError
 from django_keyspace.node.etcd.nodes import Directory
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
-from django_keyspace.node.etcd.snapshots import THREAD
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import make_membership
 from django_keyspace.node.replication.applier import THREAD as APPLIER
 from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore, SnapshotWriter
+from django_keyspace.node.state.snapshot_files import THREAD, Snapshot, SnapshotStore, SnapshotWriter
 from django_keyspace.operations import Call
 
 logger = logging.getLogger("django_keyspace.node")

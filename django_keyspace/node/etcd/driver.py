@@ -154,7 +154,7 @@ class EtcdDriver(LogDriver):
             return
         error = NoConnection(f"Node {self.name} has stopped.")
         self.kill()
-        self.leadership.release(lambda _: self.registration.stop(left))
+        self.leadership.release("it is stopping", lambda _: self.registration.stop(left))
         self._refuse_writes(error)
         self.reads.refuse_all(error)
         self._report_answered()
@@ -232,7 +232,7 @@ class EtcdDriver(LogDriver):
         """See :class:`~django_keyspace.node.etcd.nodes.Listener`."""
         self._heard_leader_ms = self._clock.monotonic_ms()
         if self.leadership.term and self.directory.leader not in (None, self.node):
-            self.leadership.release()
+            self.leadership.release("another node has taken the lead")
         self._tick_now()
         self._campaign_if_needed()
 
@@ -259,7 +259,7 @@ class EtcdDriver(LogDriver):
         if won is None or self.history.last.index < won.head.index:
             return
         if self.history.last.index > won.head.index:  # a later leader has written already
-            self.leadership.release()
+            self.leadership.release("a later leader has written to the log")
             return
         self._taking_over = None
         self._follower.stop()
@@ -279,7 +279,7 @@ class EtcdDriver(LogDriver):
         logger.info("Node %s leads in term %d", self.node, won.term)
         self.flush_soon()
 
-    def _lost(self) -> None:
+    def _lost(self, reason: str) -> None:
         """Step down, and follow the log from the last entry that is known to be committed."""
         self._taking_over = None
         self._is_handing_over = False
@@ -288,7 +288,7 @@ class EtcdDriver(LogDriver):
             return
         appender.end()
         self._note_room("quota", is_full=False)  # this node can no longer tell; the next leader will find out
-        logger.info("Node %s is no longer the leader (term %d)", self.node, appender.term)
+        logger.info("Node %s is no longer the leader (term %d): %s", self.node, appender.term, reason)
         self._refuse_writes(self.not_leader())
         if not self.is_over:
             self._follower.follow()
@@ -298,7 +298,7 @@ class EtcdDriver(LogDriver):
     def overtaken(self) -> None:
         """See :class:`~django_keyspace.node.etcd.appending.Leader`."""
         self.history.invalidate()
-        self.leadership.release()
+        self.leadership.release("the log in etcd has changed under it")
 
     @fail_stop
     def refused(self, entries: Sequence[Entry], error: EtcdError) -> None:
@@ -309,7 +309,7 @@ class EtcdDriver(LogDriver):
         for entry in entries:
             self._proposals.reject(entry.index, StorageError(f"etcd refused the write. Nothing was changed. {error}"))
         self.answered(pending - self.pending_calls)
-        self.leadership.release()
+        self.leadership.release("etcd did not accept a write")
 
     def transfer(self, done: ChangeDone) -> None:
         """Hand over to another node once the pending entries are committed."""
@@ -326,7 +326,7 @@ class EtcdDriver(LogDriver):
         if self._appender is not appender:
             done(None)  # another node has already taken over
         elif appender.is_idle and not self._proposals.entries:
-            self.leadership.release(done, STAND_BACK_MS)
+            self.leadership.release("it has handed over", done, STAND_BACK_MS)
         elif self._clock.monotonic_ms() > deadline_ms:
             self._is_handing_over = False
             done(DeadlineExceeded("Pending writes did not finish in time. The node is still the leader."))
@@ -461,7 +461,7 @@ class EtcdDriver(LogDriver):
             logger.error("The disk of node %s is full. Committed entries wait until there is room.", self.node)
         self._note_room("disk", is_full=is_full)
         if is_full and len(self.directory.nodes) > 1:
-            self.leadership.release()
+            self.leadership.release("its disk is full")
 
     def _limit_store(self, room: Room) -> None:
         """Limit the store to this node's disk, unless other files are filling it and another node could take over."""
@@ -498,7 +498,7 @@ class EtcdDriver(LogDriver):
     def lacks(self, index: int) -> None:
         """See :class:`~django_keyspace.node.etcd.following.Reader`."""
         if self.leadership.term:
-            self.leadership.release()
+            self.leadership.release("it lacks entries of the log")
         self._is_replayed = False
         self._catch_up.begin(index)
 
@@ -583,6 +583,7 @@ class EtcdDriver(LogDriver):
                     "match": None,
                     "lag": None,
                     "flow": None,
+                    "snapshot_bytes_sent": 0,
                     "heard_ms_ago": None,
                 }
                 for name, facts in sorted(directory.nodes.items())

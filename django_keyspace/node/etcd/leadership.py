@@ -79,7 +79,7 @@ class Leadership:
         scheduler: Scheduler,
         random: Random,
         won: Callable[[Election], None],
-        lost: Callable[[], None],
+        lost: Callable[[str], None],
     ) -> None:
         self._node = node
         self._etcd = etcd
@@ -172,7 +172,7 @@ class Leadership:
             self._ends_ms = max(self._ends_ms, ends_ms)
         if now_ms >= self._ends_ms:
             logger.warning("This node's leader lease in etcd was not renewed in time")
-            self.release()
+            self.release("its lease has expired")
         elif now_ms >= self._renew_at_ms:
             self._renew_at_ms = now_ms + LEASE_S * 1_000 // RENEWALS
             self._etcd.keep_alive(self._lease, partial(self._renewed, self._lease, now_ms))
@@ -181,7 +181,7 @@ class Leadership:
         if lease != self._lease:
             return
         if isinstance(answer, EtcdLeaseLost):
-            self.release()
+            self.release("etcd has ended its lease")
         elif not isinstance(answer, EtcdError):
             self._ends_ms = max(self._ends_ms, asked_ms + answer * 1_000)
 
@@ -200,13 +200,15 @@ class Leadership:
         if lease == self._lease and not isinstance(answer, EtcdError):  # the main loop deals with errors
             self._standby_ends = lease, asked_ms + answer * 1_000
 
-    def release(self, done: Callable[[EtcdError | None], None] = lambda error: None, pause_ms: int = RETRY_MS) -> None:
+    def release(
+        self, reason: str, done: Callable[[EtcdError | None], None] = lambda error: None, pause_ms: int = RETRY_MS
+    ) -> None:
         """Step down, and do not campaign for ``pause_ms``. Calls ``done`` once the lease is revoked."""
         lease, self._lease = self._lease, 0
         self._try_at_ms = self._clock.monotonic_ms() + pause_ms
         if self.term:
             self.term = 0
-            self._lost()
+            self._lost(reason)
         if lease:
             self._etcd.revoke(lease, done)
         else:

@@ -332,7 +332,7 @@ class EtcdMember(ServedMember):
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await left.wait()
         self._etcd.close()
-        self._scheduler.stop()
+        self._stop_threads(self._scheduler)
         self.machine.close(clean=True)
 
     async def abandon(self) -> None:

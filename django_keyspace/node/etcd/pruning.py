@@ -50,6 +50,7 @@ class Pruner:
         self._shared = shared
         self._shared_index = 0
         self._is_sharing = False
+        self._has_run_before = parts.machine.applied_index > 0
         self._tail_entries = parts.settings.tail_entries
         self._next_ms = parts.clock.monotonic_ms() + EVERY_MS
         self._log = RateLimitedLog(logger, 600)
@@ -142,9 +143,18 @@ class Pruner:
 
     def _compact(self, revision: int) -> None:
         """Compact up to the revision of the previous round, so that lagging watches can continue."""
-        if self._bytes - self._compacted_bytes < COMPACT_BYTES and revision - self._revision < COMPACT_REVISIONS:
-            return
-        self._compacted_bytes = self._bytes
-        before, self._revision = self._revision, revision
-        if 0 < before <= revision:  # a restore can lower the revision
-            self._etcd.compact(before, lambda error: None)
+        if not self._revision:
+            self._begin_compacting(revision)
+        elif self._bytes - self._compacted_bytes >= COMPACT_BYTES or revision - self._revision >= COMPACT_REVISIONS:
+            self._compacted_bytes = self._bytes
+            before, self._revision = self._revision, revision
+            if before <= revision:  # a restore can lower the revision
+                self._etcd.compact(before, lambda error: None)
+
+    def _begin_compacting(self, revision: int) -> None:
+        """Make up for earlier processes, each of which may have stopped before a compaction was due."""
+        self._revision = revision
+        if self._pruned_index:  # deleted entries take up the quota, so compact in the next round
+            self._compacted_bytes = self._bytes - COMPACT_BYTES
+        elif revision > COMPACT_REVISIONS and self._has_run_before:
+            self._etcd.compact(revision - COMPACT_REVISIONS, lambda error: None)

@@ -10,11 +10,10 @@ from django_keyspace.exceptions import DiskFailed, KeyspaceError
 from django_keyspace.node.raft import make_membership
 from django_keyspace.node.replication.disk_space import Room, StoreSpace
 from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.node.state.snapshot_files import Snapshot
+from django_keyspace.node.state.snapshot_files import THREAD, Snapshot
 
 logger = logging.getLogger("django_keyspace.node")
 
-THREAD: Final = "snapshot"
 JITTER: Final = 0.25
 """The fraction by which the snapshot interval varies between nodes."""
 
@@ -52,6 +51,7 @@ class SnapshotMaker:
         self._is_making = self._is_measuring = False
         self.is_installing = False
         # Take the first snapshot early, so that nodes started together spread their snapshots over the interval.
+        # On average, the head start also makes up for the bytes that were applied before a restart.
         self.applied_bytes = int(parts.settings.snapshot_bytes * (1 - jitter))
 
     def snapshot_if_due(self) -> None:

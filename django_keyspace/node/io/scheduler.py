@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from queue import SimpleQueue
-from threading import Thread
+from threading import Event, Thread
 from typing import Any, TypeVar
 
 from django_keyspace.node.io.interfaces import Handle
@@ -52,6 +52,12 @@ class LoopScheduler:
             self._threads[name] = known
             known[1].start()
         known[0].put((work, done))
+
+    def wait_for(self, name: str, timeout_s: float) -> bool:
+        """Block until a thread has finished the jobs that it has now. Returns False if that takes too long."""
+        finished = Event()
+        self.in_thread(name, finished.set, lambda _: None)
+        return finished.wait(timeout_s)
 
     def stop(self) -> None:
         """Wait until all threads have finished their jobs and exited."""

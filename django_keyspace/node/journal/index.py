@@ -66,6 +66,10 @@ class LogIndex:
         position = self._positions[at]
         return RecordPosition(position >> _OFFSET_BITS, position & (1 << _OFFSET_BITS) - 1, self._body_bytes[at])
 
+    def bytes_between(self, low: int, high: int) -> int:
+        """Return the size of the entries that are kept after index ``low``, up to and including ``high``."""
+        return sum(self._body_bytes[max(low + 1 - self.start, 0) : max(high + 1 - self.start, 0)])
+
     def put(self, index: int, term: int, kind: int, position: RecordPosition) -> None:
         """Add an entry, replacing the log from its index on."""
         if index <= self.last:

@@ -186,6 +186,10 @@ class Journal:
         """The term of an index from ``first_index() - 1`` to ``last_index()``."""
         return self._log.term(index)
 
+    def bytes_between(self, low: int, high: int) -> int:
+        """Return the size of the entries that are kept after index ``low``, up to and including ``high``."""
+        return self._log.bytes_between(low, high)
+
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         """Return the entries from ``low`` to ``high``, inclusive.
 

@@ -57,6 +57,11 @@ class StoredLog:
         with self._lock:
             return [change for change in self.index.changes if change > index]
 
+    def bytes_between(self, low: int, high: int) -> int:
+        """See :meth:`LogIndex.bytes_between`."""
+        with self._lock:
+            return self.index.bytes_between(low, high)
+
     def term(self, index: int) -> int:
         """The term of an entry, or of the base."""
         with self._lock:

@@ -26,7 +26,7 @@ from .messages import (
 )
 from .output import Ready, Status, describe, status_of
 from .progress import Flow
-from .state import Role, State, Unpersisted
+from .state import Role, State
 from .storage import HardState, LogStorage
 
 HANDLERS: Final[dict[type[Any], Callable[[State, Any], None]]] = {
@@ -162,7 +162,7 @@ class Raft:
         with self._guard() as state:
             state.may_lead = may_lead
             if not may_lead and state.role is not Role.FOLLOWER:
-                state.become_follower(state.term, None)
+                state.step_down("its disk is full")
 
     def set_sends_commits_at_once(self, at_once: bool) -> None:
         """Set whether peers learn of commits at once, or only with the next message or :meth:`send_commits`."""
@@ -255,7 +255,9 @@ class Raft:
             state.reads.done = []
             state.reads.refused = []
             if must_sync:
-                state.unpersisted.append(Unpersisted(number, state.ticks))
+                if not state.unpersisted:
+                    state.disk_tick = state.ticks
+                state.unpersisted.append(number)
             elif not state.unpersisted:
                 state.persisted_number = number
             self._is_settled = not state.log.can_take_committed(state.config.apply_bytes_max)
@@ -275,9 +277,7 @@ class Raft:
     def disk_moves(self) -> None:
         """Report progress of a large write, so that the disk does not count as stuck (rule 47)."""
         with self._guard() as state:
-            # Writes that are queued behind it are not overdue either.
-            for position, waiting in enumerate(state.unpersisted):
-                state.unpersisted[position] = waiting._replace(tick=state.ticks)
+            state.disk_tick = state.ticks
 
     def was_away(self, ticks: int) -> None:
         """Report that this process was paused during the next ``ticks`` ticks, so replies may be waiting unread.
@@ -288,8 +288,7 @@ class Raft:
             for progress in state.peers.values():
                 progress.heard_tick += ticks
                 progress.sign_tick += ticks
-            for position, waiting in enumerate(state.unpersisted):
-                state.unpersisted[position] = waiting._replace(tick=waiting.tick + ticks)
+            state.disk_tick += ticks
 
     def persisted(self, number: int) -> None:
         """Report that the writes of this `Ready` and all earlier ones are durable.
@@ -301,10 +300,11 @@ class Raft:
         """
         with self._guard() as state:
             waiting = state.unpersisted
-            if all(number != one.number for one in waiting):
+            if number not in waiting:
                 raise BrokenInvariant(f"Ready {number} was reported as persisted, but it was not waiting for a sync.")
-            while waiting and waiting[0].number <= number:
+            while waiting and waiting[0] <= number:
                 waiting.popleft()
+            state.disk_tick = state.ticks
             state.persisted_number = number if waiting else state.handed_number
             state.log.persisted(number)
             for message in state.take_released():
@@ -416,6 +416,11 @@ class Raft:
         return self._state.has_committed_in_term and log.applied == log.last_index
 
     @property
+    def step_down_reason(self) -> str:
+        """Why this node last stopped leading, for the log."""
+        return self._state.step_down_reason
+
+    @property
     def is_handing_over(self) -> bool:
         """Whether this leader is about to step down, by a transfer or its own removal. Writes should wait for its successor."""
         state = self._state
@@ -459,6 +464,12 @@ class Raft:
             return True  # A pre-vote never changes the term.
         if isinstance(message, VoteRequest) and (state.started_recently or (state.hears_leader and not message.forced)):
             return False
+        if state.is_leader:
+            state.step_down_reason = (
+                f"it has handed over to {state.transferee}"
+                if state.transferee
+                else f"{message.sender} is in a later term"
+            )
         leader = message.sender if isinstance(message, FROM_LEADERS) else None
         state.become_follower(message.term, leader)
         return True

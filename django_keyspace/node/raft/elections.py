@@ -20,7 +20,8 @@ def may_campaign(state: State) -> bool:
     voters = state.membership.voters
     if state.history.latest_index > state.log.commit:
         voters += state.history.previous.voters
-    return state.node in voters and state.may_lead and state.log.pending_snapshot is None and not state.disk_is_stuck
+    is_waiting = state.log.pending_snapshot is not None or state.disk_wait_ticks >= state.config.election_ticks
+    return state.node in voters and state.may_lead and not is_waiting
 
 
 def tick(state: State) -> None:

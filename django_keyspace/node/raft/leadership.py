@@ -5,6 +5,8 @@ How a node becomes the leader is in ``elections.py``, and how the others learn o
 
 from __future__ import annotations
 
+from typing import Final
+
 from . import reads, replication
 from .errors import ChangeRefused, EntryTooLarge, Overloaded, TransferRefused
 from .membership import PROMOTE, REMOVE, Change, Membership
@@ -13,11 +15,17 @@ from .progress import Flow, Progress
 from .quorum import majority
 from .state import State
 
+STUCK_TOGETHER: Final = 5
+"""A leader waits this many times longer for its disk if no other voter's disk is doing better."""
+
 
 def tick(state: State) -> None:
     """Handle a tick on a leader: step down if necessary, time out transfers, and send heartbeats."""
-    if must_step_down(state):
-        state.become_follower(state.term, None)
+    if lost_quorum(state):
+        state.step_down("no majority has answered within an election timeout")
+        return
+    if disk_is_stuck(state):
+        state.step_down("its disk has stopped finishing writes")
         return
     if state.log.applied < state.log.commit:
         state.transfer_tick = state.ticks  # a transfer waits for this node's own store, however large the entry
@@ -31,13 +39,17 @@ def tick(state: State) -> None:
         replication.hand_over(state)
 
 
-def must_step_down(state: State) -> bool:
-    """Return whether this leader has lost its majority (rule 6), or its disk is stuck (rule 47)."""
-    return lost_quorum(state) or state.disk_is_stuck
+def disk_is_stuck(state: State) -> bool:
+    """Return whether this leader's disk hangs (rule 47). If all disks are slow, an election would only add to the delay."""
+    if state.disk_wait_ticks < state.config.stuck_ticks:
+        return False
+    voters = state.membership.voters
+    is_overtaken = any(peer in voters and progress.match > state.log.stable for peer, progress in state.peers.items())
+    return is_overtaken or state.disk_wait_ticks >= STUCK_TOGETHER * state.config.stuck_ticks
 
 
 def lost_quorum(state: State) -> bool:
-    """Return whether no majority answered, or gave a sign of life, within an election timeout."""
+    """Return whether no majority answered, or gave a sign of life, within an election timeout (rule 6)."""
     return state.config.check_quorum and not can_decide(state, state.membership)
 
 

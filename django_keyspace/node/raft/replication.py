@@ -167,7 +167,7 @@ def retire(state: State) -> None:
     successor = best_successor(state)
     if successor is not None:
         send_timeout_now(state, successor)
-    state.become_follower(state.term, None)
+    state.step_down("it was removed from the cluster")
 
 
 def best_successor(state: State, avoid: Container[str] = ()) -> str | None:

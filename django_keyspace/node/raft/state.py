@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final
 
 from .config import Config
 from .errors import NotLeader, require
@@ -54,13 +54,6 @@ TRANSITIONS: Final = frozenset(
     }
 )
 """The allowed role changes. A change to the same role restarts the timer."""
-
-
-class Unpersisted(NamedTuple):
-    """A `Ready` whose writes are not yet reported as persisted: its number, and the tick when it was handed out."""
-
-    number: int
-    tick: int
 
 
 def replaces(new: Message, held: Message) -> bool:
@@ -127,6 +120,7 @@ class State:
         self.sends_commits_at_once = True
         self.transfer_tick = 0
         self.lease_given_up = False
+        self.step_down_reason = ""
 
         # Pending output, and the writes that it waits for.
         self.handed_number = 0
@@ -136,7 +130,10 @@ class State:
         self.entries_number = 0
         """The number of the `Ready` that holds the latest change to the log."""
         self.handed_hard = HardState(hard.term, hard.vote, hard.commit)
-        self.unpersisted: deque[Unpersisted] = deque()
+        self.unpersisted: deque[int] = deque()
+        """The number of each `Ready` whose writes are not yet reported as persisted."""
+        self.disk_tick = 0
+        """When the disk last made progress, or was given work while it had none."""
         self.outbox: list[Message] = []
         self.held: list[tuple[int, Message]] = []
         self.snapshot_to_install: SnapshotMeta | None = None
@@ -182,9 +179,9 @@ class State:
         )
 
     @property
-    def disk_is_stuck(self) -> bool:
-        """Whether a write has been waiting to become durable for an election timeout (rule 47)."""
-        return bool(self.unpersisted) and self.ticks - self.unpersisted[0].tick >= self.config.election_ticks
+    def disk_wait_ticks(self) -> int:
+        """How long writes have been waiting without any progress of the disk (rule 47)."""
+        return self.ticks - self.disk_tick if self.unpersisted else 0
 
     def require_leader(self) -> None:
         """Raise :class:`NotLeader` unless this node is the leader."""
@@ -233,6 +230,11 @@ class State:
         if term > self.term:
             self.set_term(term, "")
         self.change_role(Role.FOLLOWER, leader)
+
+    def step_down(self, reason: str) -> None:
+        """Stop leading or campaigning in this term. The driver logs the reason."""
+        self.step_down_reason = reason
+        self.become_follower(self.term, None)
 
     def set_term(self, term: int, vote: str) -> None:
         """Set the term and vote. Messages that depend on them are held until they are durable (rule 1)."""

@@ -113,6 +113,7 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
                 "match": core.stable if is_self else peer.match if peer else None,
                 "lag": 0 if is_self else core.last_index - peer.match if peer else None,
                 "flow": peer.flow if peer else None,
+                "snapshot_bytes_sent": runtime.snapshot_bytes_sent(member),
                 "heard_ms_ago": 0 if is_self else peer.heard_ticks_ago * tick_ms if peer else None,
             }
         )

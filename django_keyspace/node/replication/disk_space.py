@@ -160,7 +160,7 @@ class DiskSpace(StoreSpace):
 
     Attributes:
         snapshot_bytes: the number of applied bytes between snapshots.
-        journal_bytes_max: the journal size above which the leader pauses writes while a snapshot is being made.
+        journal_bytes_max: the journal's share of the disk.
     """
 
     def __init__(self, parts: Parts) -> None:
@@ -169,6 +169,7 @@ class DiskSpace(StoreSpace):
         snapshot_bytes = max(self._max_bytes // SNAPSHOT_SHARE, SNAPSHOT_BYTES_LEAST)
         self.snapshot_bytes = min(parts.settings.snapshot_bytes, snapshot_bytes)
         self.journal_bytes_max = (SNAPSHOT_SHARE - 1) * self.snapshot_bytes
+        self._backlog_bytes_max = max(self._max_bytes, SNAPSHOT_SHARE * parts.settings.snapshot_bytes)
         segment_bytes = max(self.snapshot_bytes // SEGMENTS_PER_SNAPSHOT, SEGMENT_BYTES_LEAST)
         parts.journal.segment_bytes = min(parts.journal.segment_bytes, segment_bytes)
 
@@ -192,5 +193,15 @@ class DiskSpace(StoreSpace):
 
     @property
     def is_journal_full(self) -> bool:
-        """Return whether the journal has outgrown its share of the disk."""
-        return self._journal_bytes() > self.journal_bytes_max
+        """Whether the journal has outgrown its share of the disk, and the disk has little more to give."""
+        return self._journal_bytes() > self.journal_bytes_max and not self._has_free(self.snapshot_bytes)
+
+    @property
+    def may_keep_backlog(self) -> bool:
+        """Whether the journal may keep old entries for a peer. This ends well before writes would have to wait."""
+        is_bounded = self._journal_bytes() <= self.journal_bytes_max + self._backlog_bytes_max
+        return is_bounded and self._has_free(2 * self.snapshot_bytes)
+
+    def _has_free(self, size_bytes: int) -> bool:
+        """Return whether this much is free beside the space that is reserved."""
+        return self._snapshots.disk.free_bytes() >= self._journal.keep_free_bytes + self._spare_bytes() + size_bytes

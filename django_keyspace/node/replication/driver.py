@@ -75,6 +75,7 @@ class RaftDriver(LogDriver):
         self.read = self.reads.read
         self._room = MemberRoom(self, parts)
         self._keeper = SnapshotKeeper(cluster, self, parts, self._room)
+        self.snapshot_bytes_sent = self._keeper.sending.sent_bytes
         self._upkeep = Upkeep(self, machine, self._keeper, parts.clock, self._log_clock, settings.upkeep_ms)
         self._ticks = Ticks(parts.clock, settings)
         self._stalls = StallDetector(parts.clock, settings)
@@ -357,7 +358,7 @@ class RaftDriver(LogDriver):
             self.on_ready(ready)
         for message in ready.messages:
             if isinstance(message, SnapshotRequest):
-                self._keeper.send(message)
+                self._keeper.sending.send(message)
             else:
                 self.parts.links.send(message.to, (RAFT, *to_wire(message)))
         self._persistence.take(ready)
@@ -377,7 +378,9 @@ class RaftDriver(LogDriver):
         led, self._was = self._was[0] is Role.LEADER, now
         self._keeper.report_room()  # before a new leader accepts its first writes
         if led:
-            logger.info("Node %s is no longer the leader (term %d)", self.node, self.raft.term)
+            logger.info(
+                "Node %s is no longer the leader (term %d): %s", self.node, self.raft.term, self.raft.step_down_reason
+            )
             self._lead_no_more(self.not_leader())
         if now[0] is Role.LEADER:
             logger.info("Node %s leads in term %d", self.node, now[1])
@@ -386,7 +389,7 @@ class RaftDriver(LogDriver):
             self.flush_soon()
 
     def _lead_no_more(self, refusal: KeyspaceError) -> None:
-        self._keeper.stop_sending()
+        self._keeper.sending.stop()
         self._refuse_writes(refusal)
         if self.is_running:
             self.reads.confirmations_ended(refusal)

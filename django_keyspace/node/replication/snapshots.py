@@ -1,6 +1,6 @@
-"""Decides when to make a snapshot and compact the log, and sends snapshots to peers that are far behind.
+"""Decides when to make a snapshot and compact the log, and receives the leader's snapshots.
 
-All access to snapshot files runs on one background thread. A transfer carries the core's request along, and the
+Snapshot files are written on one background thread. A transfer carries the core's request along, and the
 receiver steps it once the whole file is durable (step 13 of the driver's contract in ``raft/__init__.py``).
 """
 
@@ -10,22 +10,19 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.exceptions import DiskFailed, KeyspaceError, StorageError
-from django_keyspace.node.io.interfaces import Handle
-from django_keyspace.node.raft import BadMessage, Refused, SnapshotRequest, from_wire, to_wire
+from django_keyspace.exceptions import DiskFailed, KeyspaceError
+from django_keyspace.node.raft import BadMessage, Refused, SnapshotRequest, from_wire
 from django_keyspace.node.replication.disk_space import DiskSpace, Room
 from django_keyspace.node.replication.member_room import ROOM, MemberRoom, Report
 from django_keyspace.node.replication.parts import Parts
-from django_keyspace.node.state.snapshot_files import Snapshot
+from django_keyspace.node.replication.snapshot_sending import BEGIN, CHUNK, SnapshotSending
+from django_keyspace.node.state.snapshot_files import THREAD, Snapshot
 from django_keyspace.node.state.snapshot_transfer import (
     DONE,
-    MORE,
-    REFUSED,
     SnapshotAck,
     SnapshotBegin,
     SnapshotChunk,
     SnapshotReceiver,
-    SnapshotSender,
 )
 
 if TYPE_CHECKING:
@@ -33,29 +30,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("django_keyspace.node")
 
-THREAD: Final = "snapshot"
 JITTER: Final = 0.25
 """The fraction by which the snapshot interval varies between nodes."""
-BEGIN: Final = "begin"
-CHUNK: Final = "chunk"
 ACK: Final = "ack"
 KINDS: Final = frozenset({BEGIN, CHUNK, ACK, ROOM})
 """The tags of the frames that keepers exchange."""
-
-
-class _Sending:
-    """One transfer to a peer."""
-
-    def __init__(self, request: SnapshotRequest, number: int) -> None:
-        self.request = request
-        self.number = number
-        self.sender: SnapshotSender | None = None
-        self.acknowledged = 0
-        self.is_heard = False
+QUEUED_FRAMES_MAX: Final = 32
+"""While the thread is busy with a file, the leader keeps resending. Frames beyond this number are dropped."""
 
 
 class SnapshotKeeper:
-    """Creates, sends and receives snapshots, and compacts the journal.
+    """Creates and receives snapshots, and compacts the journal.
 
     Arguments:
         cluster: the cluster's id.
@@ -65,7 +50,8 @@ class SnapshotKeeper:
 
     Attributes:
         is_installing: whether the store is being replaced. No snapshot is made or received meanwhile.
-        applied_bytes: bytes applied since the last snapshot.
+        applied_bytes: bytes applied since the last snapshot, including those before this process started.
+        sending: the transfers to peers.
     """
 
     def __init__(
@@ -96,14 +82,18 @@ class SnapshotKeeper:
         self._settings = settings
         self._receiver = SnapshotReceiver(parts.snapshots, cluster)
         self._requests: dict[int, SnapshotRequest] = {}
-        self._sendings: dict[str, _Sending] = {}
-        self._counter = 0
-        self._timer: Handle | None = None
+        self._queued_frames = 0
+        self.sending = SnapshotSending(core, parts, self._not_possible)
         self._is_making = self._is_measuring = self._drops_history = False
         self._was_short = False
         self._has_received = False  # limits a member with a full disk to one installation per check
         self.is_installing = False
-        self.applied_bytes = 0
+        self.applied_bytes = parts.journal.bytes_between(self._latest_index, parts.machine.applied_index)
+
+    @property
+    def _latest_index(self) -> int:
+        latest = self._snapshots.latest
+        return latest.last_index if latest is not None else 0
 
     @property
     def is_short_of_room(self) -> bool:
@@ -114,8 +104,8 @@ class SnapshotKeeper:
 
     def snapshot_if_due(self) -> None:
         """Make a snapshot if enough has happened since the last one."""
-        latest, self._has_received = self._snapshots.latest, False
-        entries = self._machine.applied_index - (latest.last_index if latest is not None else 0)
+        self._has_received = False
+        entries = self._machine.applied_index - self._latest_index
         store_bytes = self._room.store_bytes
         if (
             4 * store_bytes < 3 * self._peak_bytes
@@ -141,6 +131,8 @@ class SnapshotKeeper:
 
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
+        if self._core.is_over:
+            return
         if isinstance(room, Exception):
             self._not_possible("Could not check the free disk space", room)
             return
@@ -148,8 +140,8 @@ class SnapshotKeeper:
         self._journal.keep_free_bytes = room.keep_free_bytes
         self._space.warn_if_small(room)
         self.report_room()
-        if self._is_making or room.is_short or self._drops_history:
-            self._compact()
+        self._note_latest()
+        self._compact()
 
     def report_room(self) -> None:
         """Tell the voters how much room this member has, and limit the store to the room of the cluster."""
@@ -166,7 +158,7 @@ class SnapshotKeeper:
 
     @property
     def is_behind(self) -> bool:
-        """Whether writes must wait for the snapshot in progress, because the journal has outgrown its share."""
+        """Whether writes must wait for the snapshot in progress, because the disk has no room for a longer journal."""
         return self._is_making and self._space.is_journal_full
 
     def holds_back_entries(self, is_applying: bool) -> bool:
@@ -189,7 +181,7 @@ class SnapshotKeeper:
         may_copy = not isinstance(room, Exception) and not (
             self._core.is_full and room.keep_free_bytes < room.store_bytes
         )
-        self._is_making = may_copy and not self.is_installing and self._copy()
+        self._is_making = may_copy and not self.is_installing and not self._core.is_over and self._copy()
 
     def _copy(self) -> bool:
         """Start copying the store into a file. Returns False if that is not possible at the moment."""
@@ -219,10 +211,10 @@ class SnapshotKeeper:
                 self._snapshots.keep_newest()
             return self._space.measure()
 
-        self._scheduler.in_thread(THREAD, write, lambda result: self._made(snapshot, result))
+        self._scheduler.in_thread(THREAD, write, self._made)
         return True
 
-    def _made(self, snapshot: Snapshot, room: Room | Exception) -> None:
+    def _made(self, room: Room | Exception) -> None:
         self._is_making = False
         if isinstance(room, Exception):
             self._not_possible("Could not create a snapshot", room)
@@ -231,14 +223,21 @@ class SnapshotKeeper:
         if self._drops_history and self._core.may_log:
             # Compaction needs a durable commit index, and only an entry makes it durable.
             self._core.propose_held([("sweep", 0)], 0, lambda results: None)
-        journal, meta = self._journal, snapshot.meta
+
+    def _note_latest(self) -> None:
+        """Record the newest snapshot in the journal. An earlier process may have stopped before it could."""
+        journal, latest = self._journal, self._snapshots.latest
+        if self.is_installing or latest is None:
+            return
+        meta = latest.meta
 
         def note() -> None:
             # A snapshot from the leader may have replaced the whole log meanwhile.
             if journal.first_index() - 1 <= meta.index and journal.snapshot().index < meta.index:
                 journal.note_snapshot(meta)
 
-        self._write(note, self._compact)
+        if journal.snapshot().index < meta.index <= self._machine.applied_index:
+            self._write(note, self._compact)
 
     def _compact(self) -> None:
         """Compact the log up to the older of the two snapshots, keeping a tail for slow followers."""
@@ -248,6 +247,8 @@ class SnapshotKeeper:
         if not self._room.is_short and not self._drops_history:
             tail = self._machine.applied_index - self._settings.tail_entries
             index = min(index, max(tail, journal.tail_index(self._space.snapshot_bytes)))
+            if (needed := self.sending.limit_compaction(index)) < index and self._space.may_keep_backlog:
+                index = needed
         if index >= journal.first_index() and index <= min(journal.hard_state().commit, journal.snapshot().index):
             journal.forget(index)
             self._write(journal.compact, lambda: None)
@@ -270,105 +271,12 @@ class SnapshotKeeper:
 
     def _not_possible(self, what: str, error: Exception) -> None:
         """Log a temporary error, such as a full disk or a cancelled copy. Stop the node on any other."""
+        if self._core.is_over:
+            return
         if isinstance(error, KeyspaceError) and not isinstance(error, DiskFailed):
             logger.warning("%s: %s Retrying.", what, error)
         else:
             self._core.fail(error)
-
-    # --- Sending ------------------------------------------------------------------------------------------------------
-
-    def send(self, request: SnapshotRequest) -> None:
-        """Send a snapshot together with the request, unless a transfer is already in progress."""
-        in_flight = self._sendings.get(request.to)
-        if in_flight is not None and in_flight.request.term == request.term:
-            return
-        if in_flight is not None:
-            self._end(request.to, arrived=None)
-        snapshot = self._snapshots.latest
-        if snapshot is None or snapshot.last_index < request.snapshot.index:
-            self._core.report_snapshot(request.to, arrived=False)
-            return
-        self._counter += 1
-        request = request._replace(snapshot=snapshot.meta)
-        sending = _Sending(request, request.term << 32 | self._counter & 0xFFFFFFFF)
-        self._sendings[request.to] = sending
-        logger.info("Sending the snapshot of entry %d to %s", snapshot.last_index, request.to)
-
-        def begin() -> list[SnapshotBegin | SnapshotChunk]:
-            if snapshot not in self._snapshots.kept:
-                raise StorageError(f"The snapshot of entry {snapshot.last_index} was replaced by a newer one.")
-            sending.sender = SnapshotSender(self._snapshots, snapshot, sending.number)
-            return sending.sender.messages()
-
-        self._scheduler.in_thread(THREAD, begin, lambda found: self._send_messages(sending, found))
-        if self._timer is None:
-            self._timer = self._scheduler.call_later(self._settings.transfer_retry_ms, self._check_transfers)
-
-    def _send_messages(self, sending: _Sending, found: list[SnapshotBegin | SnapshotChunk] | Exception) -> None:
-        peer = sending.request.to
-        if isinstance(found, Exception):
-            self._end(peer, arrived=False)
-            self._not_possible(f"Could not send a snapshot to {peer}", found)
-            return
-        if self._sendings.get(peer) is not sending or sending.sender is None:
-            return
-        for message in found:
-            if isinstance(message, SnapshotBegin):
-                self._links.send(peer, (BEGIN, to_wire(sending.request), *message))
-            else:
-                self._links.send(peer, (CHUNK, *message))
-        sender = sending.sender
-        if sender.state == DONE:
-            self._end(peer, arrived=True)
-        elif sender.state == MORE and sender.acknowledged > sending.acknowledged:
-            sending.acknowledged = sender.acknowledged
-            self._core.report_snapshot(peer, arrived=None)
-
-    def _on_ack(self, peer: str, ack: SnapshotAck) -> None:
-        sending = self._sendings.get(peer)
-        if sending is None or sending.sender is None or ack.transfer != sending.number:
-            return
-        sending.is_heard = True
-        self._next(sending, lambda sender: sender.step(ack))
-
-    def _next(self, sending: _Sending, change: Callable[[SnapshotSender], None]) -> None:
-        def work() -> list[SnapshotBegin | SnapshotChunk]:
-            if sending.sender is None:
-                return []
-            change(sending.sender)
-            return sending.sender.messages()
-
-        self._scheduler.in_thread(THREAD, work, lambda found: self._send_messages(sending, found))
-
-    def _check_transfers(self) -> None:
-        for peer, sending in list(self._sendings.items()):
-            sender = sending.sender
-            if sender is not None and sender.state == REFUSED:
-                # Report the refusal only now, or a peer without room would get the start of a snapshot again and again.
-                logger.warning("The snapshot for %s did not arrive: %s", peer, sender.reason)
-                self._end(peer, arrived=False)
-            elif sender is not None and not sending.is_heard:
-                self._next(sending, SnapshotSender.retry)
-            sending.is_heard = False
-        self._timer = None
-        if self._sendings:
-            self._timer = self._scheduler.call_later(self._settings.transfer_retry_ms, self._check_transfers)
-
-    def stop_sending(self) -> None:
-        """Cancel all transfers, because this node no longer leads."""
-        for peer in list(self._sendings):
-            self._end(peer, arrived=None)
-
-    def _end(self, peer: str, *, arrived: bool | None) -> None:
-        """End a transfer, and report it to the core unless `arrived` is None."""
-        sending = self._sendings.pop(peer, None)
-        if sending is None:
-            return
-        sender = sending.sender
-        if sender is not None:
-            self._scheduler.in_thread(THREAD, sender.cancel, lambda result: None)
-        if arrived is not None:
-            self._core.report_snapshot(peer, arrived=arrived)
 
     # --- Receiving ----------------------------------------------------------------------------------------------------
 
@@ -376,7 +284,7 @@ class SnapshotKeeper:
         """Process a frame from another node's keeper. Raises :class:`BadMessage` if it is invalid."""
         kind, fields = frame[0], frame[1:]
         if kind == ACK:
-            self._on_ack(peer, SnapshotAck(*_checked(fields, (int, int, str, str))))
+            self.sending.take_ack(peer, SnapshotAck(*_checked(fields, (int, int, str, str))))
             return
         if kind == ROOM:
             self._members.receive(peer, Report(*_checked(fields, (int, bool, bool)[: max(len(fields), 2)])))
@@ -390,25 +298,32 @@ class SnapshotKeeper:
             message = SnapshotBegin(*_checked(fields[1:], (int, int, int, str, int)))
             if (message.last_index, message.term) != (request.snapshot.index, request.snapshot.term):
                 raise BadMessage(f"A snapshot from {peer} does not match its request.")
-            self._requests = {message.transfer: request}
+            self._requests[message.transfer] = request  # an earlier transfer may still be verified, and succeed
         else:
             message = SnapshotChunk(*_checked(fields, (int, int, bytes, int)))
-        if self.is_installing or (self._core.is_full and self._has_received):
+        if (
+            self.is_installing
+            or self._queued_frames >= QUEUED_FRAMES_MAX
+            or (self._core.is_full and self._has_received)
+        ):
             return  # drop it; the sender retries
         receiver, applied = self._receiver, self._machine.applied_index
 
         def done(ack: SnapshotAck | Exception | None) -> None:
+            self._queued_frames -= 1
             if isinstance(ack, Exception):
                 self._core.fail(ack)
             elif ack is not None:
                 self._received(peer, ack)
 
+        self._queued_frames += 1
         self._scheduler.in_thread(THREAD, lambda: receiver.step(message, applied), done)
 
     def _received(self, peer: str, ack: SnapshotAck) -> None:
         was_short, self._was_short = self._was_short, self.is_short_of_room
         if self._was_short and not was_short:
             logger.error("%s This node refuses entries until disk space is available.", ack.reason)
+        self._requests = {number: request for number, request in self._requests.items() if number >= ack.transfer}
         request = self._requests.get(ack.transfer)
         if ack.state == DONE and request is not None and not self.is_installing:
             del self._requests[ack.transfer]

@@ -10,8 +10,6 @@ from django_keyspace.node.raft import Raft, Role
 from django_keyspace.node.runtime_settings import RuntimeSettings
 
 AT_ONCE_MAX: Final = 3
-PATIENCE_ELECTIONS: Final = 3
-"""The number of election timeouts that one step of a large journal write may take before the disk counts as stuck."""
 
 
 class Ticks:
@@ -30,9 +28,7 @@ class Ticks:
         self._clock = clock
         self._tick_ms = settings.tick_ms
         self._missed_max = 2 * settings.raft.election_ticks
-        # Raft adds one more election timeout
-        self._patience_ticks = (PATIENCE_ELECTIONS - 1) * settings.raft.election_ticks
-        self._last_ms = self._moves = self._patience = 0
+        self._last_ms = self._moves = 0
 
     def begin(self) -> None:
         """Start counting from now."""
@@ -43,15 +39,13 @@ class Ticks:
         leads = raft.role is Role.LEADER
         due = self.take(all_at_once=leads)
         if journal.moves != self._moves:
-            self._moves, self._patience = journal.moves, self._patience_ticks
+            self._moves = journal.moves
+            raft.disk_moves()
         if leads and due > AT_ONCE_MAX:
             raft.was_away(due - 1)  # one tick counts, so an isolated leader that is always late still steps down
         for _ in range(due):
             if leads:
                 raft.raise_log_time(log_clock.now_ms())
-            if self._patience:
-                self._patience -= 1
-                raft.disk_moves()
             raft.tick()
 
     def take(self, *, all_at_once: bool) -> int:

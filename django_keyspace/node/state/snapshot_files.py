@@ -28,6 +28,8 @@ from django_keyspace.node.raft.messages import SnapshotMeta
 logger = logging.getLogger("django_keyspace.node")
 
 FOLDER: Final = "snapshots"
+THREAD: Final = "snapshot"
+"""The thread on which a running node creates, opens and removes its snapshots."""
 KEPT: Final = 2
 CHUNK_BYTES: Final = 256 * 1024
 DAMAGED_SUFFIX: Final = ".damaged"

@@ -132,9 +132,10 @@ class SnapshotSender:
             return
         self._end(DONE if ack.state == DONE else REFUSED, ack.reason)
 
-    def retry(self) -> None:
-        """Resend the unacknowledged data after a silence."""
-        self._retries += 1
+    def retry(self, *, is_busy: bool = False) -> None:
+        """Resend the unacknowledged data after a silence. If the peer is known to be busy, the attempt does not count."""
+        if not is_busy:
+            self._retries += 1
         if self._retries > self._retries_max:
             self._end(REFUSED, f"the peer accepted no data in {self._retries_max} attempts")
         self._sent = -1

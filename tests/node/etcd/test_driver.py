@@ -286,6 +286,23 @@ def test_etcd_history_is_compacted_after_many_writes(make: Make, monkeypatch: py
     assert fleet.etcd.model.compacted
 
 
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_frequent_restarts_do_not_prevent_compaction(
+    make: Make, monkeypatch: pytest.MonkeyPatch, is_pruned: bool
+) -> None:
+    if not is_pruned:
+        monkeypatch.setattr(pruning, "COMPACT_REVISIONS", 500)
+    fleet = make(count=2, snapshot_entries=10 if is_pruned else 1_000, tail_entries=2)
+    for _ in range(4):
+        leader = fleet.start()
+        for _ in range(15):
+            leader.write(put(b"k"))
+        fleet.run(3 * pruning.EVERY_MS)
+        for node in fleet:
+            node.end()
+    assert fleet.etcd.model.compacted
+
+
 def test_idle_leaders_clock_updates_are_compacted(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pruning, "COMPACT_REVISIONS", 500)
     fleet = make(count=1)

@@ -20,9 +20,10 @@ from django_keyspace.node.raft import (
     SnapshotRequest,
     from_wire,
 )
-from django_keyspace.node.replication import snapshots as snapshot_keeper
+from django_keyspace.node.replication import snapshot_sending
 from django_keyspace.node.replication.disk_space import Room
 from django_keyspace.node.replication.snapshots import ACK, BEGIN, CHUNK
+from django_keyspace.node.state.snapshot_files import Snapshot
 from django_keyspace.node.state.snapshot_transfer import SnapshotSender
 from tests.node.replicas import ELECTION_MS, Cluster, Node, incr, once, put, session_of
 
@@ -34,8 +35,7 @@ SMALL = {"snapshot_entries": 20, "tail_entries": 5, "transfer_retry_ms": 500}
 def small(make_cluster: Make, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """Three nodes that make snapshots often and send them in many chunks."""
     sender = partial(SnapshotSender, chunk_bytes=8_192, window_bytes=32_768)
-    monkeypatch.setattr(snapshot_keeper, "SnapshotSender", sender)
-    monkeypatch.setattr(sender, "retry", SnapshotSender.retry, raising=False)
+    monkeypatch.setattr(snapshot_sending, "SnapshotSender", sender)
     cluster = make_cluster(segment_bytes=8_192, **SMALL)
     cluster.start()
     return cluster
@@ -132,9 +132,8 @@ def test_snapshot_older_than_the_log_is_not_recorded(small: Cluster, monkeypatch
     monkeypatch.setattr(journal, "note_snapshot", noted.append)
     monkeypatch.setattr(journal, "first_index", lambda: 10**6)
     place = leader.machine.applied_index
-    leader.runtime._keeper._made(
-        snapshot_keeper.Snapshot(place, 1, leader.runtime.raft.membership), Room(False, 0, 2**40, 0, 2**40)
-    )
+    leader.runtime.parts.snapshots.build(Snapshot(place, 1, leader.runtime.raft.membership), [b"store"])
+    leader.runtime._keeper._made(Room(False, 0, 2**40, 0, 2**40))
     small.run(100)
     assert noted == []
 
@@ -142,9 +141,9 @@ def test_snapshot_older_than_the_log_is_not_recorded(small: Cluster, monkeypatch
 def test_events_for_finished_transfers_are_ignored(small: Cluster) -> None:
     leader = small.leader()
     keeper = leader.runtime._keeper
-    keeper._end("nobody", arrived=True)
+    keeper.sending._end("nobody", arrived=True)
     request = SnapshotRequest("n9.1", leader.id, 1, SnapshotMeta(1, 1, leader.runtime.raft.membership))
-    keeper._next(snapshot_keeper._Sending(request, 1), SnapshotSender.retry)
+    keeper.sending._next(snapshot_sending._Sending(request, 1), SnapshotSender.retry)
     small.run(100)
     assert leader.is_up and sent(leader, BEGIN) == []
 
@@ -288,7 +287,7 @@ def test_rule_36_dead_receiver_blocks_nothing_and_catches_up_later(small: Cluste
     for _ in range(4):
         write_many(leader, 25)
         small.run(2 * ELECTION_MS)
-    assert leader.runtime.parts.journal.first_index() > first, "the log goes on being compacted"
+    small.until(lambda: leader.runtime.parts.journal.first_index() > first + 50)
     small.cut()
     follower.start()
     small.settle()
@@ -303,7 +302,7 @@ def test_a_transfer_ends_with_the_leadership_that_began_it(small: Cluster) -> No
     told: list[Any] = []
     leader.runtime.transfer(other.id, told.append)
     small.until(lambda: other.leads)
-    assert not leader.runtime._keeper._sendings
+    assert not leader.runtime._keeper.sending._sendings
     small.cut()
     small.settle()
 
@@ -469,7 +468,7 @@ def test_rule_42_a_disk_that_fails_under_a_transfer_ends_the_node(
     broken_one = leader if where == "sender" else follower
     with monkeypatch.context() as trouble:
         if where == "sender":
-            trouble.setattr(snapshot_keeper, "SnapshotSender", broken)
+            trouble.setattr(snapshot_sending, "SnapshotSender", broken)
         else:
             trouble.setattr(follower.runtime._keeper._receiver, "step", broken)
         small.cut()
@@ -485,7 +484,7 @@ def test_failure_to_send_or_build_is_reported_to_the_core(small: Cluster, monkey
     told: list[Any] = []
     monkeypatch.setattr(leader.runtime, "report_snapshot", lambda peer, arrived: told.append((peer, arrived)))
     request = SnapshotRequest(follower.id, leader.id, term, SnapshotMeta(5, term, leader.runtime.raft.membership))
-    keeper.send(request)
+    keeper.sending.send(request)
     assert told == [(follower.id, False)], "there is no snapshot yet"
 
     def newer(index: int) -> Any:
@@ -497,16 +496,16 @@ def test_failure_to_send_or_build_is_reported_to_the_core(small: Cluster, monkey
         small.run(2_000)
         assert places(leader) == ()
     has_snapshots(small, leader)
-    keeper.send(request)
-    keeper.send(request)
-    assert len(keeper._sendings) == 1
-    first = keeper._sendings[follower.id]
-    keeper.send(request._replace(term=term + 1))
-    assert keeper._sendings[follower.id] is not first, "that of another term takes its place"
-    keeper.stop_sending()
-    keeper.stop_sending()
+    keeper.sending.send(request)
+    keeper.sending.send(request)
+    assert len(keeper.sending._sendings) == 1
+    first = keeper.sending._sendings[follower.id]
+    keeper.sending.send(request._replace(term=term + 1))
+    assert keeper.sending._sendings[follower.id] is not first, "that of another term takes its place"
+    keeper.sending.stop()
+    keeper.sending.stop()
     small.run(1_000)
-    assert not keeper._sendings
+    assert not keeper.sending._sendings
 
 
 # --- Frames -----------------------------------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.profiles import BUSY, CLEAR, CLOCK, STALLS, Profile
+from tests.sim.profiles import BUSY, CLEAR, CLOCK, SLOW_PASSES, STALLS, Profile
 
 PROCESS = {"kill": 3.0, "pause": 3.0, "pause_leader": 3.0, "all_down": 0.5, "shutdown": 1.0, "transfer": 1.0}
 POWER = {"power_cut": 2.0, "power_cut_somewhere": 1.0, "all_power_cut": 0.5}
@@ -21,6 +21,7 @@ MIXES = (
     (1.0, Profile("nodes", faults={**NODES, "kill": 1.0, "compact": 1.0}, fault_every_ms=600)),
     (2.0, Profile("restore", faults=RESTORES, fault_every_ms=400)),
     (0.5, BUSY),
+    (0.5, SLOW_PASSES),
     (
         4.0,
         Profile(
