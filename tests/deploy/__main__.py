@@ -34,7 +34,8 @@ def main() -> int:
     with running_node(durability=options.durability) as node:
         fill(node.location, options.fill_mib)
         report = restart_under_traffic(node, options.server, options.restarts, TIMEOUT_MS_DEFAULT, options.kill)
-    summary = f"{report.pages:,} pages, {len(report.problems):,} problems, longest wait {report.longest_wait_s:.2f} s"
+    summary = f"{report.pages:,} pages from {report.workers} workers, {len(report.problems):,} problems"
+    summary += f", longest wait {report.longest_wait_s:.2f} s"
     print(*report.problems[:10], summary, sep="\n")
     return bool(report.problems)
 

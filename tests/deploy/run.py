@@ -1,10 +1,14 @@
-"""Serves ``shop.py`` to logged-in visitors, and restarts its node."""
+"""Serves ``shop.py`` to logged-in visitors, and restarts its node.
+
+gunicorn recycles its workers all the time, and is reloaded during every other restart.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -12,6 +16,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
@@ -20,7 +25,8 @@ from tests.doc_pages import ROOT
 from tests.waiting import WAIT_S, await_condition
 
 SERVERS = {
-    "gunicorn": "--preload --workers 2 --threads 4 --no-control-socket --bind fd://{} tests.deploy.shop:wsgi()",
+    "gunicorn": "--workers 2 --max-requests 25 --timeout 120 --graceful-timeout 120 "
+    "--no-control-socket --bind fd://{} tests.deploy.shop:wsgi()",
     "uvicorn": "--lifespan off --fd {} --factory tests.deploy.shop:asgi",
 }
 VISITORS = 8
@@ -28,6 +34,7 @@ VISITORS = 8
 
 class Report(NamedTuple):
     pages: int
+    workers: int
     longest_wait_s: float
     problems: list[str]
 
@@ -37,6 +44,7 @@ class Visitor:
         self._url, self._user, self._page = url, f"user{number}", "async" if number % 2 else "sync"
         self._browser = build_opener(HTTPCookieProcessor(), ProxyHandler({}))
         self.views: list[int] = []
+        self.workers: set[int] = set()
         self.waits_s: list[float] = []
         self.problems: list[str] = []
         self.get(f"login/{self._user}")
@@ -54,16 +62,19 @@ class Visitor:
                 self.problems.append(f"A page failed: {error}")
             else:
                 self.views.append(page.pop("views"))
+                self.workers.add(page.pop("worker"))
                 if page != {"user": self._user, "pages": len(self.views), "menu": "tea"}:
                     self.problems.append(f"Page {len(self.views)} of {self._user} was {page}")
             self.waits_s.append(time.monotonic() - began_s)
 
 
 @contextlib.contextmanager
-def _serving(server: str, node: RunningNode, timeout_ms: int) -> Iterator[str]:
+def _serving(
+    server: str, node: RunningNode, timeout_ms: int, marks: str
+) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        environment = os.environ | {"SHOP_NODE": node.address, "SHOP_TIMEOUT_MS": str(timeout_ms)}
+        environment = os.environ | {"SHOP_NODE": node.address, "SHOP_TIMEOUT_MS": str(timeout_ms), "SHOP_MARKS": marks}
         environment.pop("DJANGO_SETTINGS_MODULE", None)
         command = [
             sys.executable,
@@ -76,7 +87,7 @@ def _serving(server: str, node: RunningNode, timeout_ms: int) -> Iterator[str]:
         process = subprocess.Popen(command, cwd=ROOT, env=environment, pass_fds=[listener.fileno()])
     with process:
         try:
-            yield url
+            yield url, process
         finally:
             process.terminate()
 
@@ -86,17 +97,30 @@ def _await_pages(visitors: list[Visitor]) -> None:
     await_condition(lambda: all(len(visitor.waits_s) >= count for visitor, count in wanted.items()))
 
 
+def _reload(process: subprocess.Popen[bytes], marks: str) -> None:
+    """Replace gunicorn's workers, and wait until a new one has begun a request."""
+    before = set(os.listdir(marks))
+    process.send_signal(signal.SIGHUP)
+    await_condition(lambda: set(os.listdir(marks)) - before)
+
+
 def restart_under_traffic(
     node: RunningNode, server: str, restarts: int, timeout_ms: int, kills: bool = False
 ) -> Report:
     done = threading.Event()
-    with _serving(server, node, timeout_ms) as url, ThreadPoolExecutor(VISITORS) as threads:
+    with (
+        TemporaryDirectory() as marks,
+        _serving(server, node, timeout_ms, marks) as (url, process),
+        ThreadPoolExecutor(VISITORS) as threads,
+    ):
         visitors = [Visitor(url, number) for number in range(VISITORS)]
         browsing = [threads.submit(visitor.browse, done) for visitor in visitors]
         try:
-            for _ in range(restarts):
+            for number in range(restarts):
                 _await_pages(visitors)
                 node.kill() if kills else node.stop()
+                if server == "gunicorn" and number % 2 == 0:
+                    _reload(process, marks)
                 node.start()
             _await_pages(visitors)
         finally:
@@ -108,4 +132,5 @@ def restart_under_traffic(
     problems = [problem for visitor in visitors for problem in visitor.problems]
     if views != list(range(1, visits + 1)):
         problems.append(f"{len(views)} pages counted {views[-1:]} views and created {visits} objects")
-    return Report(len(views), max(max(visitor.waits_s) for visitor in visitors), problems)
+    workers = {worker for visitor in visitors for worker in visitor.workers}
+    return Report(len(views), len(workers), max(max(visitor.waits_s) for visitor in visitors), problems)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 import django
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.cache import cache
+from django.core.signals import request_started
 from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
@@ -26,6 +28,10 @@ def _alias(database: int, **options: object) -> dict[str, object]:
     }
 
 
+def _mark_worker(**details: object) -> None:
+    Path(os.environ["SHOP_MARKS"], str(os.getpid())).touch()
+
+
 def _set_up() -> None:
     settings.configure(
         SECRET_KEY="k" * 50,
@@ -38,7 +44,7 @@ def _set_up() -> None:
         DEBUG_PROPAGATE_EXCEPTIONS=True,
     )
     django.setup()
-    cache.set("menu", "tea")  # a worker waits only for a node that it has reached
+    request_started.connect(_mark_worker)
 
     class Visit(kv.Model):
         class Meta:
@@ -46,6 +52,7 @@ def _set_up() -> None:
 
     def log_in(request: HttpRequest, user: str) -> JsonResponse:
         request.session["user"] = user
+        cache.set("menu", "tea")
         return JsonResponse({})
 
     def page(request: HttpRequest) -> JsonResponse:
@@ -55,7 +62,7 @@ def _set_up() -> None:
         with cache.lock(str(user), timeout=300):
             views = cache.incr("views", default=0)
         Visit.objects.create()
-        return JsonResponse({"user": user, "pages": pages, "menu": menu, "views": views})
+        return JsonResponse({"user": user, "pages": pages, "menu": menu, "views": views, "worker": os.getpid()})
 
     async def async_page(request: HttpRequest) -> JsonResponse:
         user = await request.session.aget("user")
@@ -64,7 +71,7 @@ def _set_up() -> None:
         async with cache.lock(str(user), timeout=300):
             views = await cache.aincr("views", default=0)
         await Visit.objects.acreate()
-        return JsonResponse({"user": user, "pages": pages, "menu": menu, "views": views})
+        return JsonResponse({"user": user, "pages": pages, "menu": menu, "views": views, "worker": os.getpid()})
 
     def visits(request: HttpRequest) -> JsonResponse:
         return JsonResponse({"visits": Visit.objects.count()})

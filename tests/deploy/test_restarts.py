@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlparse
 
 import pytest
+from django.core.signals import request_finished, request_started
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import NoConnection, NoLeader
-from django_keyspace.testing import running_cluster, running_node
+from django_keyspace.testing import RunningCluster, running_cluster, running_node
 from tests.deploy.run import restart_under_traffic
 
 pytestmark = [pytest.mark.slow, pytest.mark.node]
@@ -25,7 +29,36 @@ PATIENT = {"timeout_ms": 600_000}
 @pytest.mark.skipif(find_spec("gunicorn") is None, reason="gunicorn is not installed")
 def test_visitors_do_not_notice_a_restart() -> None:
     with running_node() as node:
-        assert restart_under_traffic(node, "gunicorn", restarts=2, timeout_ms=50_000).problems == []
+        report = restart_under_traffic(node, "gunicorn", restarts=2, timeout_ms=50_000)
+    assert report.problems == []
+    assert report.workers > 4, "a reload alone makes four"
+
+
+@pytest.mark.parametrize(("server", "view"), [("wsgi", "sync"), ("wsgi", "async"), ("asgi", "sync"), ("none", "sync")])
+def test_a_request_that_imports_the_backend_counts(server: str, view: str) -> None:
+    program = Path(__file__).with_name("first_request.py")
+    printed = subprocess.check_output([sys.executable, "-P", program, server, view], text=True)
+    assert printed.strip() == str(server != "none")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no clusters")
+@pytest.mark.parametrize("size", [1, 2])
+def test_only_a_process_that_serves_waits_for_an_unknown_node(
+    size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("django_keyspace.client.outages._outages", {})  # an earlier test may have had these ports
+    with closing(RunningCluster(tmp_path, size, None, [])) as cluster, ThreadPoolExecutor() as threads:
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": PATIENT})
+        for _ in range(6):  # opens the circuit breaker
+            with pytest.raises(NoConnection):
+                cache.get("k")
+        request_started.send_robust(None)
+        request_finished.send_robust(None)
+        with pytest.raises(NoConnection):
+            cache.status()
+        waiting = threads.submit(cache.incr, "k", default=0)
+        cluster.start()
+        assert waiting.result() == 1
 
 
 def test_which_calls_wait() -> None:

@@ -1,0 +1,33 @@
+"""Tells the client when this process begins to serve requests, so that a new worker waits for a node that restarts."""
+
+from __future__ import annotations
+
+import sys
+from traceback import walk_stack
+
+from asgiref.sync import SyncToAsync
+from django.core.signals import request_started
+
+from django_keyspace.client.outages import Outage
+
+
+def watch() -> None:
+    """Notice the first request. Without the app in ``INSTALLED_APPS``, it may be the one that imports the backend."""
+    request_started.connect(_note_request)
+    if _is_request_running():
+        _note_request()
+
+
+def _note_request(**details: object) -> None:
+    Outage.serves_requests = True
+
+
+def _is_request_running() -> bool:
+    if "django.core.handlers.asgi" in sys.modules and SyncToAsync.thread_sensitive_context.get(None) is not None:
+        return True
+    # Under WSGI, an async view runs in another thread than its handler.
+    return any(
+        frame.f_code.co_qualname == "BaseHandler.get_response"
+        for innermost in sys._current_frames().values()
+        for frame, _ in walk_stack(innermost)
+    )
