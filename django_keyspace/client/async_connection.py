@@ -13,10 +13,11 @@ import math
 import socket
 import weakref
 from collections.abc import AsyncGenerator, Callable, Sequence
-from time import monotonic
 from typing import Any, cast
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.features import require_unix_sockets
+from django_keyspace.client import timers
 from django_keyspace.client.errors import closed_before_hello, connection_broke, time_is_over
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import patience_s, prepare_socket
@@ -59,10 +60,10 @@ class LoopConnection(asyncio.Protocol):
         self._output: list[bytes] = []
         self._sent_id = 0
         self._flush_scheduled = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: timers.Timer | None = None
         self._timer_at_s = math.inf  # uvloop's handle of a timer that is already due does not tell its time
         self._patience_s = patience_s(timeout_ms) / 2  # halved, because the check may run right after a reply
-        self._listener: asyncio.TimerHandle | None = None
+        self._listener: timers.Timer | None = None
         self._has_heard = self._has_answered = self._is_asked = False
         self._unsent_bytes = 0
         self._silent_s = 0.0
@@ -131,7 +132,7 @@ class LoopConnection(asyncio.Protocol):
         Arguments:
             name: the operation.
             arguments: its arguments.
-            deadline_at_s: the call's deadline, on the monotonic clock.
+            deadline_at_s: the call's deadline, on the steady clock.
         Returns:
             A future with the reply, or with a :class:`Failure`.
         Raises:
@@ -146,7 +147,7 @@ class LoopConnection(asyncio.Protocol):
             self.loop.call_soon(self._flush)
             self._flush_scheduled = True
         if self._listener is None:
-            self._listener = self.loop.call_later(self._patience_s, self._listen)
+            self._listener = timers.call_later(self.loop, self._patience_s, self._listen)
         if deadline_at_s < self._timer_at_s:
             self._set_timer(deadline_at_s)
         return future
@@ -155,7 +156,7 @@ class LoopConnection(asyncio.Protocol):
         """Wait while the node accepts no more requests. Raises DeadlineExceeded."""
         while self._writable is not None and self.usable:
             try:
-                async with asyncio.timeout(deadline_at_s - monotonic()):
+                async with timers.timeout(deadline_at_s - steady_s()):
                     await self._writable.wait()
             except TimeoutError:
                 raise time_is_over(self.link.endpoint, self._timeout_ms) from None
@@ -195,7 +196,7 @@ class LoopConnection(asyncio.Protocol):
             self._is_asked = True
             self._output.append(self.link.request("members", ()))
             self._flush()
-        self._listener = self.loop.call_later(self._patience_s, self._listen)
+        self._listener = timers.call_later(self.loop, self._patience_s, self._listen)
 
     def replaced_by(self, other: LoopConnection) -> LoopConnection:
         """Choose between this connection and its replacement, and close the one that is not chosen."""
@@ -212,12 +213,12 @@ class LoopConnection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at_s = at_s
-        self._timer = self.loop.call_later(at_s - monotonic(), self._end_overdue) if at_s < math.inf else None
+        self._timer = timers.call_later(self.loop, at_s - steady_s(), self._end_overdue) if at_s < math.inf else None
 
     def _end_overdue(self) -> None:
         """Fail the calls that have timed out. Late replies to them are ignored."""
         # A timer may run a clock tick early.
-        now_s = monotonic() + 0.001
+        now_s = steady_s() + 0.001
         overdue = [request_id for request_id, call in self._waiting.items() if call[1] <= now_s]
         error = time_is_over(self.link.endpoint, self._timeout_ms)
         for request_id in overdue:

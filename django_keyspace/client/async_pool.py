@@ -11,10 +11,10 @@ import asyncio
 import contextlib
 import weakref
 from collections.abc import Awaitable, Callable
-from time import monotonic
 from typing import Any
 
-from django_keyspace._utils.sleeping import asleep
+from django_keyspace._platform import steady_s
+from django_keyspace.client import timers
 from django_keyspace.client.async_connection import LoopConnection, connected_socket
 from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.errors import connection_broke, socket_errors, time_is_over
@@ -31,11 +31,11 @@ async def acarry_out(steps: Steps, ask: Callable[[Ask], Awaitable[Answer | Failu
         intent = next(steps)
         while True:
             if isinstance(intent, Pause):
-                await asleep(intent.seconds)
+                await timers.asleep(intent.seconds)
                 outcome = None
             else:
                 outcome = await ask(intent)
-            intent = steps.send((outcome, monotonic()))
+            intent = steps.send((outcome, steady_s()))
     except StopIteration as stop:
         return stop.value
 
@@ -108,7 +108,7 @@ class LoopConnections:
             return connection
         task = self._begin(loop)
         # Not awaited directly: if this caller is cancelled, the others still want the connection.
-        await asyncio.wait((task,), timeout=max(deadline_at_s - monotonic(), 0.001))
+        await timers.wait(task, max(deadline_at_s - steady_s(), 0.001))
         if not task.done():
             raise time_is_over(self._endpoint, self._timeout_ms)
         if task.cancelled():
@@ -138,7 +138,7 @@ class LoopConnections:
         connection: LoopConnection | None = None
         try:
             with socket_errors(endpoint, self._timeout_ms, is_connected=False):
-                async with asyncio.timeout(self._timeout_s):
+                async with timers.timeout(self._timeout_s):
                     raw_socket = await connected_socket(loop, endpoint)
                     connection = made = LoopConnection(
                         self._make_link(endpoint), loop, raw_socket, self._timeout_ms, self._begin

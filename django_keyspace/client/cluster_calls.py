@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from time import monotonic
 from typing import Any, Generic, Protocol, TypeVar
 
+from django_keyspace._platform import steady_s
 from django_keyspace.client.async_pool import LoopConnections, acarry_out
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import Ask, Route
@@ -66,7 +66,7 @@ class _Driver(Generic[C]):
         return Route(
             self._cluster,
             request,
-            monotonic(),
+            steady_s(),
             self._timeout_ms,
             self._leader_timeout_ms,
             prefers_leader=prefers_leader,
@@ -95,7 +95,7 @@ class BlockingCluster(_Driver[BlockingPool]):
         try:
             ask = route.first()
             if ask is not None and (
-                done := route.took(ask, self._ask(ask, check_connection=name in CHANGES), monotonic())
+                done := route.took(ask, self._ask(ask, check_connection=name in CHANGES), steady_s())
             ):
                 return done[0]
             return carry_out(route.steps(), self._ask)
@@ -115,7 +115,7 @@ class LoopCluster(_Driver[LoopConnections]):
         route = self._route(request, prefers_leader)
         try:
             ask = route.first()
-            if ask is not None and (done := route.took(ask, await self._ask(ask), monotonic())):
+            if ask is not None and (done := route.took(ask, await self._ask(ask), steady_s())):
                 return done[0]
             return await acarry_out(route.steps(), self._ask)
         finally:

@@ -17,10 +17,10 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
-from time import monotonic
 from typing import Any, Final
 from weakref import ref
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
 from django_keyspace.client.retry_limits import Failure
 from django_keyspace.exceptions import (
@@ -66,7 +66,7 @@ class ClientSession:
         self.id = birth_ms.to_bytes(8, "big") + secrets.token_bytes(16)
         # Looking up a new key atomically takes the next sequence and inserts it, so the dict stays in sequence order.
         self.out: defaultdict[RequestRef, int] = defaultdict(count(1).__next__)
-        self.began_s = self.used_s = monotonic()
+        self.began_s = self.used_s = steady_s()
 
     def lowest(self) -> int | None:
         """Return the lowest outstanding sequence, or None if there is none."""
@@ -110,7 +110,7 @@ class Sessions:
         if log_ms is None:
             self._clock = self._current = None
         else:
-            self._clock = log_ms, monotonic()
+            self._clock = log_ms, steady_s()
 
     def take(self, holder: RequestRef | None = None) -> tuple[ClientSession, int, int] | None:
         """Take the next sequence.
@@ -125,7 +125,7 @@ class Sessions:
             self.forget()
         holder = holder or partial(bool)
         while True:
-            session, now_s = self._current, monotonic()
+            session, now_s = self._current, steady_s()
             if session is None or (now_s - session.used_s >= IDLE_S_MAX and not session.out):
                 clock = self._clock
                 if clock is None:
@@ -154,7 +154,7 @@ class Sessions:
         """
         if self._current is session:
             self._current = None
-            if monotonic() - session.began_s < FRESH_S:
+            if steady_s() - session.began_s < FRESH_S:
                 self._clock = None
                 return True
         return False

@@ -17,10 +17,10 @@ import random
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from time import monotonic, time_ns
+from time import time_ns
 from typing import Any, Final
 
-from django_keyspace._platform import process_space, register_at_fork
+from django_keyspace._platform import process_space, register_at_fork, steady_s
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
@@ -303,7 +303,7 @@ class Replica:
 
     def seek(self) -> None:
         """Look for the node in the background, unless a search is running or has just ended."""
-        now_s = monotonic()
+        now_s = steady_s()
         if now_s < self._seek_at_s or self._seeking.locked() or self.copy is not None:
             return
         self._seek_at_s = now_s + SEEK_S_LEAST  # so that other calls do not start a thread too
@@ -355,7 +355,7 @@ class Replica:
         except Exception as error:
             self._log(error)
             # Add jitter, so that many processes do not search at the same moment.
-            self._seek_at_s = monotonic() + self._delay_s * (0.5 + random.random())
+            self._seek_at_s = steady_s() + self._delay_s * (0.5 + random.random())
             self._delay_s = min(2 * self._delay_s, SEEK_S_MOST)
         finally:
             seeking.release()

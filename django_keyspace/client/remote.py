@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from time import monotonic
 from typing import Any
 
-from django_keyspace._platform import register_at_fork
+from django_keyspace._platform import register_at_fork, steady_s
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.client import own_writes
 from django_keyspace.client.async_pool import LoopConnections
@@ -47,7 +46,7 @@ class RemoteEngine(Steppable):
             length.
         security: the credentials to present to nodes, and to require of them.
         waits_for_restart: whether calls wait during the first ``timeout_ms`` of an outage, if this process has reached the
-            location before. It has no effect with a ``leader_timeout_ms``.
+            location before or serves requests. It has no effect with a ``leader_timeout_ms``.
     Raises:
         ConfigurationError: there is no endpoint, or a timeout is invalid.
     """
@@ -108,7 +107,7 @@ class RemoteEngine(Steppable):
         attempt_ms = int(attempt_s(timeout_ms) * 1000)
 
         def meet(endpoint: Endpoint, node: NodeHello) -> None:
-            cluster.met(endpoint, node, monotonic())
+            cluster.met(endpoint, node, steady_s())
             self._hello = node
 
         def make_link(endpoint: Endpoint) -> Link:
@@ -224,7 +223,7 @@ def meet_node(endpoint: Endpoint, *, timeout_ms: int, security: Security | None 
     connection = BlockingConnection(
         Link(endpoint, secret=security.secret),
         security=security,
-        deadline_at_s=monotonic() + timeout_ms / 1000,
+        deadline_at_s=steady_s() + timeout_ms / 1000,
         timeout_ms=timeout_ms,
     )
     connection.close()
@@ -247,7 +246,7 @@ def ask_node(endpoint: Endpoint, security: Security, name: str, *arguments: Any,
     Raises:
         KeyspaceError: the node could not be reached, or returned this error.
     """
-    deadline_at_s = monotonic() + timeout_ms / 1000
+    deadline_at_s = steady_s() + timeout_ms / 1000
     # Accept any node at this address, whether it is a cluster member or a single node.
     link = Link(endpoint, secret=security.secret)
     connection = BlockingConnection(link, security=security, deadline_at_s=deadline_at_s, timeout_ms=timeout_ms)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from time import monotonic
 from typing import Any, cast
 
+from django_keyspace._platform import steady_s
 from django_keyspace.client.async_pool import LoopConnections, acarry_out
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.retries import SingleNode
@@ -39,7 +39,7 @@ class BlockingSingleNode(BlockingPool):
 
     def execute(self, name: str, arguments: Sequence[Any]) -> Any:
         """Run an operation and return its result. Raises KeyspaceError."""
-        now_s = monotonic()
+        now_s = steady_s()
         deadline_at_s = now_s + self._timeout_s
         is_change = name in CHANGES
         # After a failure, calls take the slow path, which checks the circuit breaker.
@@ -66,7 +66,7 @@ class BlockingSingleNode(BlockingPool):
                         return shape_result(name, arguments, answer[2]) if name in SHAPES else answer[2]
             request = request or Request(self._sessions, name, arguments)
             failure = failure if answer is None else request.refused(*answer[1:])
-            return carry_out(self._retries.steps(request, failure, monotonic(), deadline_at_s), self.ask)
+            return carry_out(self._retries.steps(request, failure, steady_s(), deadline_at_s), self.ask)
         finally:
             if request is not None:
                 request.end()
@@ -93,7 +93,7 @@ class LoopSingleNode(LoopConnections):
     async def execute(self, name: str, arguments: Sequence[Any]) -> Any:
         """Run an operation and return its result. Raises KeyspaceError."""
         loop = asyncio.get_running_loop()
-        deadline_at_s = monotonic() + self._timeout_s
+        deadline_at_s = steady_s() + self._timeout_s
         connection = self._recent
         if connection is None or connection.loop is not loop:
             connection = self._recent = self._connections.get(loop)
@@ -110,7 +110,7 @@ class LoopSingleNode(LoopConnections):
                     return shape_result(name, arguments, answer[2])
             request = request or Request(self._sessions, name, arguments)
             failure = request.refused(answer[1], answer[2]) if type(answer) is tuple else cast("Failure | None", answer)
-            return await acarry_out(self._retries.steps(request, failure, monotonic(), deadline_at_s), self.ask)
+            return await acarry_out(self._retries.steps(request, failure, steady_s(), deadline_at_s), self.ask)
         finally:
             if request is not None:
                 request.end()

@@ -10,10 +10,10 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable, Sequence
-from time import monotonic
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.features import require_unix_sockets
 from django_keyspace._platform.file_identity import identity_of_socket
 from django_keyspace._platform.process_id import process_id
@@ -62,7 +62,7 @@ class BlockingConnection:
     Arguments:
         link: the connection's protocol state.
         security: the credentials to present to the node, and to require of it.
-        deadline_at_s: the deadline for connecting, on the monotonic clock.
+        deadline_at_s: the deadline for connecting, on the steady clock.
         timeout_ms: how long a call may wait for the node.
     Raises:
         KeyspaceError: the connection could not be established.
@@ -97,7 +97,7 @@ class BlockingConnection:
         self.pid = process_id()
         self.sent = self.is_silent = self.is_hurried = False
         self.usable = True
-        self.used_at_s = monotonic()
+        self.used_at_s = steady_s()
         self._patience_s = patience_s(timeout_ms)
         self._socket = self._connect(deadline_at_s, security.context())
         self._identity = identity_of_socket(self._socket)
@@ -115,7 +115,7 @@ class BlockingConnection:
 
     def _connect(self, deadline_at_s: float, tls: ssl.SSLContext | None) -> socket.socket:
         endpoint = self.link.endpoint
-        remaining_s = max(deadline_at_s - monotonic(), 0.001)
+        remaining_s = max(deadline_at_s - steady_s(), 0.001)
         with socket_errors(endpoint, self.timeout_ms, is_connected=False):
             if endpoint.path:
                 return _connect_path(endpoint.path, remaining_s)
@@ -131,7 +131,7 @@ class BlockingConnection:
         try:
             self._socket.sendall(self.link.hello())
             while self.link.node is None:
-                self._socket.settimeout(max(deadline_at_s - monotonic(), 0.001))
+                self._socket.settimeout(max(deadline_at_s - steady_s(), 0.001))
                 data = self._socket.recv(RECEIVE_BYTES)
                 if not data:
                     raise ConnectionResetError
@@ -171,7 +171,7 @@ class BlockingConnection:
             size = self._socket.recv_into(self._buffer)
         except (BlockingIOError, TimeoutError) as error:
             reraise_interrupt(error)
-            return self._receive_rest(b"", deadline_at_s, probe_from_s=monotonic() + work_s((name, arguments)))
+            return self._receive_rest(b"", deadline_at_s, probe_from_s=steady_s() + work_s((name, arguments)))
         if size == HEADER_BYTES + length_at(self._buffer)[0]:
             message = link.decode(self._buffer[HEADER_BYTES:size])
             if type(message) is tuple and len(message) == 3 and message[0] == link.last_id and message[1] == OK:
@@ -187,7 +187,7 @@ class BlockingConnection:
 
     def exchange_within(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> Answer:
         """Like :meth:`exchange`, for a call that has used up a part of its time."""
-        left_s = deadline_at_s - monotonic()
+        left_s = deadline_at_s - steady_s()
         if left_s >= self._patience_s:
             return self.exchange(name, arguments, deadline_at_s)
         self.is_hurried = True
@@ -205,13 +205,13 @@ class BlockingConnection:
         """Send a frame that may not fit into the system's buffers at once."""
         rest = memoryview(frame)
         while rest:
-            if monotonic() >= deadline_at_s:
+            if steady_s() >= deadline_at_s:
                 raise TimeoutError
             try:
                 sent_bytes = self._socket.send(rest[:SEND_BYTES])
             except (BlockingIOError, TimeoutError) as error:
                 reraise_interrupt(error)
-                if monotonic() >= deadline_at_s:
+                if steady_s() >= deadline_at_s:
                     raise
                 raise self._forgotten() from None
             rest = rest[sent_bytes:]
@@ -238,7 +238,7 @@ class BlockingConnection:
                     questions -= 1
             if found is not None or link.ended_by is not None:
                 break
-            left_s = deadline_at_s - monotonic()
+            left_s = deadline_at_s - steady_s()
             if left_s <= 0:
                 raise TimeoutError
             self._socket.settimeout(min(left_s, self._patience_s))
@@ -248,7 +248,7 @@ class BlockingConnection:
                 reraise_interrupt(error)
                 if is_asked:
                     raise self._forgotten() from None
-                if may_be_silent and left_s > self._patience_s and monotonic() >= probe_from_s:
+                if may_be_silent and left_s > self._patience_s and steady_s() >= probe_from_s:
                     self._socket.sendall(link.request("members", ()))
                     questions, is_asked = questions + 1, True
                 data = b""

@@ -11,9 +11,10 @@ import contextlib
 import weakref
 from collections import deque
 from collections.abc import Callable
-from time import monotonic, sleep
+from time import sleep
 from typing import Any, Final
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.deduplication import Sessions
@@ -49,7 +50,7 @@ def carry_out(steps: Steps, ask: Callable[[Ask], Answer | Failure]) -> Any:
                 outcome = None
             else:
                 outcome = ask(intent)
-            intent = steps.send((outcome, monotonic()))
+            intent = steps.send((outcome, steady_s()))
     except StopIteration as stop:
         return stop.value
 
@@ -129,7 +130,7 @@ class BlockingPool:
             LocalError: the arguments cannot be sent.
         """
         _, name, arguments, until_s, connect_by_s, is_new, request = ask
-        now_s = monotonic()
+        now_s = steady_s()
         if is_new:
             self.close()
         try:
@@ -167,7 +168,7 @@ class BlockingPool:
         if not connection.usable or len(self._idle) >= IDLE_CONNECTIONS_MAX:
             connection.close()
         else:
-            connection.used_at_s = monotonic()
+            connection.used_at_s = steady_s()
             self._idle.append(connection)
 
     def close(self) -> int:

@@ -17,9 +17,9 @@ import threading
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
-from time import monotonic
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.exceptions import KeyspaceError
@@ -113,7 +113,7 @@ class _Monitor(DaemonThread):
                     return
 
     def _start_again(self) -> bool:
-        now_s = monotonic()
+        now_s = steady_s()
         self._started_at_s = [at_s for at_s in self._started_at_s if now_s - at_s < _RESTARTS_WITHIN_S]
         if len(self._started_at_s) >= _RESTARTS_MAX:
             logger.error("The embedded server exited %d times within a minute and stays down", _RESTARTS_MAX)

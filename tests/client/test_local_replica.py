@@ -567,7 +567,7 @@ def test_reads_do_not_wait_for_replica_discovery(site: Site, monkeypatch: pytest
 def test_failed_discovery_backs_off(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.changes = {"boot_id": "another"}
     now_s = 1_000.0
-    monkeypatch.setattr(module, "monotonic", lambda: now_s)
+    monkeypatch.setattr(module, "steady_s", lambda: now_s)
     pauses = []
     for _ in range(10):
         site.replica._seek()
