@@ -17,6 +17,11 @@ from tests.kv.samples import Note, Person
 from tests.management.conftest import KINDS, Ran, alias_at, run
 
 pytestmark = pytest.mark.node
+HEADINGS = {
+    1: "",
+    2: ', "format": 2, "last_id": 10',
+    3: ', "format": 3, "alias": "default", "model_prefix": "", "last_id": 10',
+}
 
 
 @pytest.fixture(params=KINDS)
@@ -86,14 +91,40 @@ def test_deleting_objects_with_automatic_ids_is_no_loss(lose_store: Callable[[],
     assert dump(file).code == 0 and lines(file) == {"": 1}
 
 
-@pytest.mark.parametrize("lacking", ["", ', "format": 2, "last_id": 10'], ids=["format 2", "format 1"])
-def test_a_dump_that_was_fetched_after_the_loss(lacking: str, lose_store: Callable[[], None], tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", HEADINGS)
+def test_a_dump_that_was_fetched_after_the_loss(version: int, lose_store: Callable[[], None], tmp_path: Path) -> None:
     file = tmp_path / "dump"
     Note.objects.bulk_create(Note() for _ in range(10))
     dump(file)
     lose_store()
     Note.objects.create()
-    file.write_text(file.read_text().replace(lacking, ""))
+    assert HEADINGS[3] in file.read_text()
+    file.write_text(file.read_text().replace(HEADINGS[3], HEADINGS[version]))
     assert dump(file).code == 1 and lines(file) == {"": 10, ".new": 1}
     file.with_suffix(".new").replace(file)
     assert dump(file).code == 0 and lines(file) == {"": 1}
+
+
+@pytest.mark.parametrize("version", HEADINGS)
+def test_each_format_loads(version: int, tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "store", model_prefix="west")}
+    file = tmp_path / "dump"
+    file.write_text('{"model": "samples.note", "pk": 7, "fields": {"text": "old"}' + HEADINGS[version] + "}\n")
+    assert run("keyspace_load_models", file).code == 0 and Note.objects.get(pk=7).text == "old"
+
+
+@pytest.mark.parametrize("objects", [0, 1])
+@pytest.mark.parametrize(
+    ("alias", "prefix", "is_guarded"), [("west", None, False), ("default", "west", False), ("default", "", True)]
+)
+def test_only_the_same_origin_is_guarded(
+    alias: str, prefix: str | None, is_guarded: bool, objects: int, tmp_path: Path, settings: Any
+) -> None:
+    file = tmp_path / "dump"
+    settings.CACHES = {"default": alias_at(tmp_path / "first")}
+    Note.objects.bulk_create(Note() for _ in range(10))
+    dump(file)
+    settings.CACHES = settings.CACHES | {alias: alias_at(tmp_path / "second", model_prefix=prefix)}
+    Note.objects.using(alias).bulk_create(Note() for _ in range(objects))
+    assert run("keyspace_dump_models", "samples.Note", "--alias", alias, "-o", file).code == is_guarded
+    assert lines(file)[""] == 10 if is_guarded else lines(file) == {"": objects}

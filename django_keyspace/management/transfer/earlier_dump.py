@@ -1,6 +1,7 @@
 """Finds the objects of an earlier dump that came from another store than the present one.
 
-Unlike a backup, a dump does not name its store, so that equal objects give equal files. A store is another one if it
+Objects of another alias or ``model_prefix`` say nothing about the present store, and are ignored. Unlike a backup, a
+dump has no id of its store, so that it stays the same after a restore or a move. A store is another one if it
 is younger than the file, has never held the model, or has handed out fewer automatic ids. Without such ids, a
 store that has far fewer objects may be another one too.
 """
@@ -13,9 +14,10 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.kv.dump import origin_of
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.targets import target_from
@@ -44,8 +46,8 @@ class NewStore:
 
 def new_stores(path: str, storages: Sequence[Storage]) -> tuple[list[NewStore], list[str]]:
     """Return the stores of these models that a dump was not made from, and the labels of models where that is in doubt."""
-    counts, last_ids = _contents(path)
-    storages = [storage for storage in storages if counts[storage.meta.label_lower]]
+    counts, last_ids, first_lines = _contents(path)
+    storages = [storage for storage in storages if _may_be_from(storage, first_lines.get(storage.meta.label_lower))]
     stores = {alias: _name_and_creation(alias) for alias in {storage.alias for storage in storages}}
     found: dict[str, NewStore] = {}
     doubtful = []
@@ -64,19 +66,26 @@ def new_stores(path: str, storages: Sequence[Storage]) -> tuple[list[NewStore], 
     return list(found.values()), doubtful
 
 
-def _contents(path: str) -> tuple[Counter[str], Counter[str]]:
-    """Return each model's number of objects and last automatic id, as far as the file is a dump."""
+def _may_be_from(storage: Storage, line: dict[str, Any] | None) -> bool:
+    """Return whether a model has a first line, and that line names no other origin. Before format 3, it names none."""
+    return line is not None and all(line.get(name, ours) == ours for name, ours in origin_of(storage).items())
+
+
+def _contents(path: str) -> tuple[Counter[str], Counter[str], dict[str, dict[str, Any]]]:
+    """Return each model's number of objects, last automatic id and first line, as far as the file is a dump."""
+    first_lines: dict[str, dict[str, Any]] = {}
     counts, last_ids, last_keys = Counter[str](), dict[str, int](), dict[str, int]()
     with open(path, "rb") as stream, contextlib.suppress(KeyspaceError):
         for _, _, content in entries_of(stream):
             with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
                 parts = json.loads(content) if isinstance(content, bytes) else content
                 counts[parts["model"]] += 1
+                first_lines.setdefault(parts["model"], parts)
                 if "last_id" in parts:
                     last_ids[parts["model"]] = int(parts["last_id"])
                 if isinstance(parts["pk"], int):  # format 1 has no last_id
                     last_keys[parts["model"]] = parts["pk"]
-    return counts, Counter(last_keys | last_ids)
+    return counts, Counter(last_keys | last_ids), first_lines
 
 
 def _name_and_creation(alias: str) -> tuple[str, int]:
