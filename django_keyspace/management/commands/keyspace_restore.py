@@ -61,7 +61,8 @@ class Command(KeyspaceCommand):
         "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and "
         "--advertise, it creates the first member of a new cluster. --alias, --location and --all merge the records "
         "into stores in use, or with --replace return them to the state of the backup. A merge first unpacks the file "
-        "in TMPDIR. It chooses databases and merges objects as keyspace_copy does, but leaves out the backup's locks."
+        "in TMPDIR (default: /tmp, or /var/tmp if /tmp is in memory). It chooses databases and merges objects as "
+        "keyspace_copy does, but leaves out the backup's locks."
     )
     example = "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace"
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from heapq import merge
 from itertools import groupby, islice
 from operator import itemgetter
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from django_keyspace._platform import free_disk_bytes
@@ -35,6 +34,7 @@ from django_keyspace.management.transfer.record_pages import (
     write_all,
 )
 from django_keyspace.management.transfer.restore import create_store
+from django_keyspace.management.transfer.scratch import needing_room, scratch_folder
 from django_keyspace.operations import MODELS_BASE, PAGE_ROWS_MAX, Call
 from django_keyspace.store import StoreOptions, forget_store, open_store
 from django_keyspace.store.options import MAP_BYTES_LEAST
@@ -235,18 +235,16 @@ def _fits(replacements: list[Replacement], limit: int) -> bool:
     """Rehearse on a temporary copy of the target. No estimate tells how full LMDB's pages will be."""
     target = replacements[0].target
     options = StoreOptions("none", len(target.record_counts()), max(limit, MAP_BYTES_LEAST // 2), value_bytes_max=2**31)
-    with TemporaryDirectory(prefix="keyspace-restore-") as folder:
+    with scratch_folder() as folder, needing_room(folder, f"try the restore on a copy of {target.name}"):
         with source_of(target).copy() as (facts, pieces):
             create_store(folder, pieces, facts["log_ms"], _ignore)
         store = open_store(folder, options)
         trial = Target(folder, EmbeddedEngine(store), store=store)
         try:
             carry_out([replace(one, target=trial, advance=_ignore, warnings=[]) for one in replacements])
-        except NoSpace as error:
-            if "max_bytes" not in str(error):
-                raise NoSpace(
-                    f"{folder} has no room to try the restore in. Nothing was changed. Set TMPDIR."
-                ) from error
+        except NoSpace:
+            if store.capacity_bytes() < options.max_bytes:  # the temporary folder's disk was the limit
+                raise
             return False
         finally:
             forget_store(store)

@@ -6,7 +6,6 @@ import contextlib
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 from django_keyspace._platform.features import require_cluster_members
@@ -18,6 +17,7 @@ from django_keyspace.management.transfer.backup import FolderSource
 from django_keyspace.management.transfer.backup_file import Description, open_backup, verify
 from django_keyspace.management.transfer.object_copy import SEQUENCE
 from django_keyspace.management.transfer.record_pages import Advance, Database
+from django_keyspace.management.transfer.scratch import needing_room, scratch_folder
 from django_keyspace.node.identity import Identity, member_info, new_cluster_id, write_identity
 from django_keyspace.node.io.disk import NEW_SUFFIX, HostDisk
 from django_keyspace.node.journal import Batch, Journal
@@ -231,14 +231,15 @@ def restore_member(path: str, data: str, node: str, address: str, advance: Advan
 def unpacked(
     path: str, advance: Advance, skip_ids: int = 0, parent: str | None = None, databases_min: int = 1
 ) -> Iterator[Store]:
-    """Unpack a backup into a temporary store, below ``parent`` or ``TMPDIR``.
+    """Unpack a backup into a temporary store, below ``parent`` if that is given.
 
     Raises:
         KeyspaceError: the backup is damaged, or the disk is full.
     """
-    with TemporaryDirectory(prefix="keyspace-restore-", dir=parent) as folder:
-        restore_folder(path, folder, advance, skip_ids)
-        store = open_folder(folder, databases_min)
+    with scratch_folder(parent) as folder:
+        with contextlib.nullcontext() if parent else needing_room(folder, f"unpack {path}"):
+            restore_folder(path, folder, advance, skip_ids)
+            store = open_folder(folder, databases_min)
         try:
             yield store
         finally:

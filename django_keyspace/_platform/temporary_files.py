@@ -1,0 +1,32 @@
+"""Chooses a folder for temporary files that may be as large as a store."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import tempfile
+from typing import Final
+
+_ON_DISK: Final = "/var/tmp"
+
+
+def folder_for_large_files() -> str:
+    """Return ``TMPDIR`` or else the usual temporary folder, but avoid one that the system keeps in memory."""
+    if _is_writable(chosen := os.environ.get("TMPDIR", "")):
+        return os.path.abspath(chosen)
+    usual = tempfile.gettempdir()
+    return _ON_DISK if _is_in_memory(usual) and _is_writable(_ON_DISK) and not _is_in_memory(_ON_DISK) else usual
+
+
+def _is_writable(folder: str) -> bool:
+    return os.path.isdir(folder) and os.access(folder, os.W_OK | os.X_OK)
+
+
+def _is_in_memory(folder: str) -> bool:
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError), open("/proc/self/mountinfo", encoding="latin-1") as mounts:
+            device = os.stat(folder).st_dev
+            number = f" {os.major(device)}:{os.minor(device)} "
+            return any(number in mount and " - tmpfs " in mount for mount in mounts)
+    return False
