@@ -18,10 +18,13 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_keyspace._platform import free_disk_bytes, steady_s
 from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.targets import target_from
-from django_keyspace.node.server.monitoring.metrics import store_families
+from django_keyspace.node.server.monitoring.metrics import GAUGES, MORE_GAUGES, Family, store_families
+from django_keyspace.store.concurrency.long_readers import ReaderWatch
+from django_keyspace.store.stats import incidents
 from django_keyspace.store.stats.headroom import headroom
 
 
@@ -43,6 +46,7 @@ class StoreCollector:
             ) from error
         self._core: Any = core
         self._aliases = aliases
+        self._readers: dict[str, ReaderWatch] = {}
 
     def describe(self) -> list[Any]:
         """Return nothing: the store may not exist yet when the collector is registered."""
@@ -54,13 +58,12 @@ class StoreCollector:
         found: dict[str, Any] = {}
         for alias in self._aliases if self._aliases is not None else keyspace_aliases():
             try:
-                target = target_from({"using": alias}, may_be_new=True)
-                figures = target.status() | (headroom(target.store) if target.store else {})
-            except (KeyspaceError, CommandError):
+                families = list(self._families(alias))
+            except (KeyspaceError, CommandError, OSError):
                 up.add_metric([alias], 0)
                 continue
             up.add_metric([alias], 1)
-            for name, kind, help_text, samples in store_families(figures):
+            for name, kind, help_text, samples in families:
                 family = found.get(name)
                 if family is None:
                     make = self._core.CounterMetricFamily if kind == "counter" else self._core.GaugeMetricFamily
@@ -70,3 +73,18 @@ class StoreCollector:
                     family.add_metric([alias, *labelled.values()], value)
         yield up
         yield from found.values()
+
+    def _families(self, alias: str) -> Iterator[Family]:
+        target = target_from({"using": alias}, may_be_new=True)
+        figures, store = target.status(), target.store
+        if store is None:
+            yield from store_families(figures)
+            return
+        yield from store_families(figures | headroom(store), incidents.watch(store.path))
+        # The store's own watch runs only in a process that writes.
+        readers = self._readers.setdefault(store.path, ReaderWatch(store.path))
+        store.check_readers()
+        readers.check(*store.reader_table(), steady_s())
+        gauges = {"disk_free_bytes": free_disk_bytes(store.path), "oldest_reader_seconds": readers.oldest_s}
+        for name, value in gauges.items():
+            yield Family(name, "gauge", (GAUGES | MORE_GAUGES)[name], [({}, value)])

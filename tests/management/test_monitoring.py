@@ -1,4 +1,4 @@
-"""The alert rules and the dashboard load, and use only metrics that nodes export."""
+"""The alert rules and the dashboard load, and use only metrics that exist where the manual says."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ import shutil
 import subprocess
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from django_keyspace.node.server.monitoring.metrics import MORE_GAUGES
+from django_keyspace.prometheus import StoreCollector
 from django_keyspace.testing import RunningCluster, RunningNode, running_node
+from django_keyspace.testing.cluster import ask_node
 from tests.certificates import Certificates
-from tests.management.conftest import CLUSTER, place_of, run
+from tests.doc_pages import codes, read, table_rows
+from tests.management.conftest import CLUSTER, alias_at, place_of, run
 
 NAME = re.compile(r"\b(?:keyspace|process)_[a-z_]+\b")
 SUFFIX = re.compile(r"_(?:bucket|sum|count)$")
@@ -44,9 +48,41 @@ def test_only_known_metrics_are_queried(kind: str, least: int, three_nodes: Runn
     text = page(three_nodes.leader())
     known = {line.split()[2] for line in text.splitlines() if line.startswith("# TYPE ")}
     known |= {f"keyspace_{name}" for name in MORE_GAUGES}
+    known |= {"keyspace_store_up"} if kind == "alerts" else set()
     found = expressions(kind)
     asked = {SUFFIX.sub("", name) for expression in found for name in NAME.findall(expression)}
     assert len(found) >= least and asked and asked <= known
+
+
+@pytest.mark.node
+def test_each_rule_has_its_metrics_where_the_manual_says(
+    one_node: RunningNode, three_nodes: RunningCluster, tmp_path: Path, settings: Any
+) -> None:
+    pytest.importorskip("prometheus_client")
+    settings.CACHES = {"default": alias_at(tmp_path / "store")}
+
+    def sampled(node: RunningNode) -> set[str]:
+        return set(re.findall(r"^\w+", page(node), re.MULTILINE))
+
+    for node in (one_node, three_nodes.leader()):
+        ask_node(node, "exists", 0, b"durations appear with the first call")
+    collected = {sample.name for family in StoreCollector().collect() for sample in family.samples}
+    of_nodes = sampled(one_node) & sampled(three_nodes.leader())
+    exported = {
+        "The collector": collected,
+        "Folders and nodes": collected & of_nodes,
+        "Nodes": of_nodes,
+        "Clusters": sampled(three_nodes.leader()),
+        # Other tests start such nodes, and read these.
+        "Nodes with TLS": {"keyspace_certificate_expiry_timestamp_seconds"},
+        "Clusters with etcd": {"keyspace_cluster_etcd_writable"},
+    }
+    names = re.findall(r"alert: (\w+)", run("keyspace_monitoring", "alerts").out)
+    rules = dict(zip(names, expressions("alerts"), strict=True))
+    for source, alerts in table_rows(read("docs/operating.md"), "Metrics from"):
+        for name in codes(alerts):
+            assert set(NAME.findall(rules.pop(name))) <= exported[source], name
+    assert not rules, "the manual lists every rule"
 
 
 def test_dashboard_has_a_valid_layout() -> None:

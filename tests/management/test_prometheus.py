@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+from typing import Any
 
 import pytest
 from django.core.cache import caches
 from django.test import override_settings
 
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.prometheus import StoreCollector
+from django_keyspace.store import forget_store, open_store
+from tests.management.conftest import alias_at
+
 prometheus_client = pytest.importorskip("prometheus_client")
 
 
 def test_metrics_of_all_stores(tmp_path: Path) -> None:
-    from django_keyspace.prometheus import StoreCollector
-
     entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(tmp_path / "shop")}
     gone = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": "keyspace://127.0.0.1:1/0"}
     other = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}
@@ -34,3 +39,30 @@ def test_metrics_of_all_stores(tmp_path: Path) -> None:
         assert registry.get_sample_value("keyspace_store_up", {"alias": "gone"}) == 0 and value("store_up") == 1
         text = prometheus_client.generate_latest(registry).decode()
     assert 'alias="other"' not in text and "# TYPE keyspace_store_hits_total counter" in text
+
+
+def scrape() -> dict[str, float]:
+    return {sample.name: sample.value for family in StoreCollector().collect() for sample in family.samples}
+
+
+def test_incidents_outlast_the_process_that_met_them(tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path, evictable=True, max_bytes=2**20)}
+
+    def counts() -> tuple[float, float]:
+        found = scrape()
+        return found["keyspace_store_no_space_total"], found["keyspace_store_damaged_total"]
+
+    assert counts() == (0, 0)
+    with pytest.raises(NoSpace):
+        caches["default"].set("large", os.urandom(2**21))
+    forget_store(open_store(tmp_path))  # and its counters
+    (tmp_path / "data.mdb").write_bytes(b"damage" * 9000)
+    assert counts() == (1, 1)
+    (tmp_path / "keyspace.incidents").write_bytes(bytes.fromhex("0100000000000000 0500000000000000 0200000000000000"))
+    assert counts() == (5, 2)
+
+
+def test_a_folder_that_cannot_be_opened(tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path)}
+    (tmp_path / "keyspace.json").write_text("damage")
+    assert scrape() == {"keyspace_store_up": 0}

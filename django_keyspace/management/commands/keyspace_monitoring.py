@@ -14,7 +14,7 @@ FILES: Final = {"alerts": "alerts.yml", "dashboard": "dashboard.json"}
 class Command(KeyspaceCommand):
     """Prints one of the files that come with the package."""
 
-    help = "Print Prometheus alert rules or a Grafana dashboard for the nodes' /metrics."
+    help = "Print Prometheus alert rules for folders and nodes, or a Grafana dashboard for the nodes' /metrics."
     example = "keyspace_monitoring alerts > /etc/prometheus/rules/keyspace.yml"
     json_help = None
 

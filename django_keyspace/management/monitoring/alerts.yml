@@ -1,5 +1,6 @@
 # Alert rules for Prometheus. They expect the nodes in a scrape job named "keyspace"; nodes of several clusters need jobs of
-# their own, with names that start with "keyspace".
+# their own, with names that start with "keyspace". The metrics of a site's StoreCollector have the label "alias", and
+# may come from any job.
 groups:
   - name: keyspace
     rules:
@@ -59,14 +60,23 @@ groups:
           summary: "{{ $labels.member }} is {{ $value }} entries behind"
           description: "Check its disk and the network. Until it has caught up it cannot take over."
 
+      - alert: KeyspaceStoreDown
+        expr: keyspace_store_up == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot read the store of the alias {{ $labels.alias }}"
+          description: "keyspace_status --alias {{ $labels.alias }} gives the reason. Run it as the site's user."
+
       - alert: KeyspaceDiskNearlyFull
-        expr: keyspace_disk_free_bytes < 268435456 or keyspace_disk_free_bytes < keyspace_store_used_bytes
+        expr: keyspace_disk_free_bytes < 268435456 or keyspace_disk_free_bytes{alias=""} < keyspace_store_used_bytes
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of disk space left"
-          description: "A snapshot needs as much room as the store. A full disk stops the node's writes."
+          summary: "{{ $labels.instance }}{{ with $labels.alias }} (alias {{ . }}){{ end }} has only {{ $value | humanize1024 }}B of disk space left"
+          description: "A full disk stops writes. A node's snapshot also needs as much room as its store."
 
       - alert: KeyspaceStoreNearlyFull
         expr: keyspace_store_kept_bytes / keyspace_store_limit_bytes >= 0.8
@@ -74,7 +84,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Non-evictable data fills {{ $value | humanizePercentage }} of a store on {{ $labels.instance }}"
+          summary: "Non-evictable data fills {{ $value | humanizePercentage }} of a store on {{ $labels.instance }}{{ with $labels.alias }} (alias {{ . }}){{ end }}"
           description: "Writes fail once it is full. keyspace_status --check names the limit to raise."
 
       - alert: KeyspaceWritesRefused
@@ -82,16 +92,16 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} refuses writes, because its store is full"
-          description: "Its records are not evictable. Raise --max-bytes, or delete some."
+          summary: "{{ $labels.instance }}{{ with $labels.alias }} (alias {{ . }}){{ end }} refuses writes, because its store is full"
+          description: "Its records are not evictable. Delete some, or raise the limit that keyspace_status --check names."
 
       - alert: KeyspaceStoreDamaged
         expr: increase(keyspace_store_damaged_total[1h]) > 0
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has found its data file damaged"
-          description: "Check the disk and the node's log."
+          summary: "{{ $labels.instance }}{{ with $labels.alias }} (alias {{ . }}){{ end }} has found its data file damaged"
+          description: "Check the disk and the log."
 
       - alert: KeyspaceSlow
         expr: |
@@ -110,7 +120,7 @@ groups:
           severity: warning
         annotations:
           summary: "A read transaction has been open for {{ $value | humanizeDuration }}"
-          description: "The data file of {{ $labels.instance }} grows meanwhile. The node's log names the process."
+          description: "The data file of {{ $labels.instance }}{{ with $labels.alias }} (alias {{ . }}){{ end }} grows meanwhile. The log names the process."
 
       - alert: KeyspaceCertificateEnds
         expr: keyspace_certificate_expiry_timestamp_seconds - time() < 14 * 86400
