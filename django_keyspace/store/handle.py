@@ -19,7 +19,7 @@ from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.concurrency.signal_safe_thread import run_in_thread
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.environment import Environment
-from django_keyspace.store.files.open_elsewhere import Presence
+from django_keyspace.store.files.open_elsewhere import Presence, is_present
 
 if TYPE_CHECKING:
     from django_keyspace.store.files.backup import StoreCopy
@@ -140,6 +140,16 @@ class StoreHandle:
             self.gate.open()
             self._on_close()
         return lock
+
+    def leave(self) -> bool:
+        """Give up this process's presence ahead of :meth:`close`. Return True if no other process is present.
+
+        Each process leaves before it looks, so one of several that close together finds itself the last.
+        """
+        if self._presence is None:
+            return False
+        self._presence.close()
+        return not is_present(self._path)
 
     def close_if_replaced(self) -> bool:
         """Close the files if one was replaced or deleted, or its descriptor closed. Return True if so."""

@@ -73,6 +73,7 @@ from django_keyspace.store.replies import drop_excess
 from django_keyspace.store.retention import expiry
 from django_keyspace.store.retention.capacity import COMMIT_FIRST, Admission, grows, written_keys
 from django_keyspace.store.retention.clearing import SLICE_RECORDS
+from django_keyspace.store.stats import incidents
 from django_keyspace.store.stats.call_counts import Reads, count_writes, reads_for
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.write_transaction import WriteContext
@@ -283,7 +284,10 @@ class Store:
                 self._close(close_lock=False)
         elif not (isinstance(error, lmdb.ReadersFullError) and self.check_readers()):
             trouble = explain(error, self.path)
-            if lock is None or not isinstance(trouble, NoSpace) or not self._make_room():
+            if lock is None or not isinstance(trouble, NoSpace):
+                raise trouble from error
+            if not self._make_room():
+                incidents.count(self.path, "no_space")
                 raise trouble from error
 
     def _grow_map(self, environment: Environment) -> None:
@@ -1184,7 +1188,17 @@ class Store:
         self._writer.stop()
         self._maintenance.stop()
         self._sync_finally()
+        self._sync_for_others()
         self._close()
+
+    def _sync_for_others(self) -> None:
+        """Mark the store clean if this is its last process. Its writers may have ended without ``atexit``, as uvicorn does."""
+        if self.counters.commits or self._lock is None:
+            return
+        with contextlib.suppress(KeyspaceError, OSError):
+            if self.folder.has_unsynced_writes() and not self.handle.close_if_replaced() and self.handle.leave():
+                self._sync_ahead()
+                self.mark_clean()
 
     def _sync_finally(self, wait_s: float | None = None) -> None:
         """Mark the store clean if this process has written. Otherwise, or without the writer lock, take a checkpoint."""

@@ -49,6 +49,7 @@ from django_keyspace.store.files.file_ownership import (
 from django_keyspace.store.files.open_elsewhere import READERS_FILE as READERS_FILE
 from django_keyspace.store.files.open_elsewhere import is_in_use, is_present
 from django_keyspace.store.files.page_check import LmdbFile, write_roots
+from django_keyspace.store.stats import incidents
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -233,6 +234,11 @@ class Folder:
         self.state = state
         return True
 
+    def has_unsynced_writes(self) -> bool:
+        """Return whether writes of this boot may be unsynced. Those of another boot may be torn, which no sync repairs."""
+        state = self.refresh()
+        return not state.clean and state.boot_id == self._boot_now()
+
     def _has_outlived_its_writes(self, then: str, now: str) -> bool:
         """Return whether the machine seems to have stayed up since the last write, although the boot ids differ.
 
@@ -378,6 +384,7 @@ class Folder:
         Raises:
             DamagedStore: the store holds records that must not be dropped, or Windows keeps its file in place.
         """
+        incidents.count(self.path, "damaged")
         if self.holds_kept_records():
             raise self._damaged(reason)
         if not REPLACES_OPEN_FILES and self.is_in_use():
