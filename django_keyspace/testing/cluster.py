@@ -11,6 +11,7 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS, require_cluster_members
 from django_keyspace._platform.processes import KILL_SIGNAL
 from django_keyspace.client import remote
@@ -42,12 +43,12 @@ class RunningCluster:
         self._folder = folder
         self._secret = secret
         self._flags = flags
-        self.options: dict[str, Any] = {"secret": secret} if secret else {}
         self.addresses = dict(zip(names, self._find_addresses(names), strict=True))
         self.nodes: dict[str, RunningNode] = {}
         has_log_elsewhere = any(flag.startswith("--log=") for flag in flags)
         for name in names:
             self.nodes[name] = self._node(name, [] if has_log_elsewhere else peer_flags(name, self.addresses))
+        self.options: dict[str, Any] = dict(self.nodes["n1"].options)
 
     def _find_addresses(self, names: list[str]) -> list[str]:
         """Choose the addresses of the nodes."""
@@ -188,8 +189,8 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
 
 def await_found(find_leader: Callable[[], T | None], timeout_s: float = WAIT_TIMEOUT_S) -> T | None:
     """Call ``find_leader`` until it returns a value, and return that; None if it does not in time."""
-    deadline_at_s = time.monotonic() + timeout_s
-    while (found := find_leader()) is None and time.monotonic() < deadline_at_s:
+    deadline_at_s = steady_s() + timeout_s
+    while (found := find_leader()) is None and steady_s() < deadline_at_s:
         time.sleep(_POLL_INTERVAL_S)
     return found
 
@@ -203,7 +204,7 @@ def running_cluster(
     Arguments:
         size: the number of nodes; they are called n1, n2 and so on.
         data: the parent of their data folders; by default a temporary one, which is removed afterwards.
-        secret: the shared secret of nodes and clients.
+        secret: the shared secret of nodes and clients; the default is as for :func:`running_node`.
         **options: other flags of all nodes, such as ``election_timeout_ms=1000``, or ``log="etcd://127.0.0.1:2379/test"``.
     Returns:
         A context manager that yields the :class:`RunningCluster` once all nodes are ready and there is a leader.

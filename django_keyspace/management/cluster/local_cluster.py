@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from django_keyspace.node.process import (
     STOP_TIMEOUT_S,
     NodeProcess,
     free_ports,
+    is_free,
     node_command,
     node_environment,
     peer_flags,
@@ -78,6 +80,8 @@ def make_plan(folder: Path, nodes: int | None, port: int | None) -> ClusterLayou
     if not 1 <= count <= 9:
         raise ConfigurationError(f"A cluster for development has 1 to 9 nodes, not {count}.")
     ports = free_ports(count) if port == 0 else [(port or 7080) + number for number in range(count)]
+    if ports[0] < 0:
+        raise ConfigurationError(f"There is no port {port}. Pass a --port from 0 to 65535.")
     if ports[-1] > 65_535:
         raise ConfigurationError(f"There is no port {ports[-1]}. Pass a lower --port.")
     return ClusterLayout(folder, {f"n{number}": f"{HOST}:{one}" for number, one in enumerate(ports, 1)}, is_new=True)
@@ -152,6 +156,19 @@ class LocalCluster:
         """``LOCATION`` of its first database."""
         return f"keyspace://{','.join(self.plan.addresses.values())}/0"
 
+    def require_free_ports(self) -> None:
+        """Raise :class:`ConfigurationError` if a node could not listen on its address."""
+        taken = ", ".join(str(one) for one in self.group.endpoints if not is_free(one.host, one.port))
+        if not taken:
+            return
+        remedy = (
+            "Choose another first port with --port (0 picks free ports)."
+            if self.plan.is_new
+            else f"The cluster in {self.plan.folder} cannot change its ports, and may be running already. Stop the "
+            "program that has them, or start a new cluster with --data and --port."
+        )
+        raise ConfigurationError(f"Cannot listen on {taken}: in use, or not allowed for this user. {remedy}")
+
     def start(self) -> None:
         """Save the plan, and start all nodes."""
         folder = self.plan.folder
@@ -194,10 +211,13 @@ class LocalCluster:
                 raise CommandError(f"Node {node.name} exited with code {node.exit_code}. {words}")
 
     def stop(self) -> None:
-        """Shut all nodes down and wait for them."""
+        """Shut all nodes down and wait for them. Drop a new plan if no node has started, so that it binds no later run."""
         for node in self.nodes:
             node.ask_to_stop()
         by_s = monotonic() + STOP_TIMEOUT_S
         for node in self.nodes:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 node.end(by_s)
+        if self.plan.is_new and not any(os.path.exists(node.data) for node in self.nodes):
+            with contextlib.suppress(OSError):
+                (self.plan.folder / PLAN_FILE).unlink()

@@ -58,6 +58,7 @@ class Command(KeyspaceCommand):
         """Start the nodes, show their status, and stop them."""
         plan = make_plan(Path(options["data"]).absolute(), options["nodes"], options["port"])
         cluster = LocalCluster(plan, options["flags"])
+        cluster.require_free_ports()
         with _ended_by_signals(), contextlib.suppress(KeyboardInterrupt):
             try:
                 cluster.start()
