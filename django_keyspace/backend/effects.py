@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 
-from django_keyspace._utils.sleeping import asleep
+from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations import Value
 from django_keyspace.operations.steps import Steppable, Steps

@@ -11,6 +11,7 @@ from typing import Any, Final
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from django_keyspace.backend import serving
 from django_keyspace.backend.conf import OPTIONS
 from django_keyspace.backend.foreign_options import restore_case
 from django_keyspace.protocol.addresses import is_remote, parse_location, tidy_url
@@ -67,5 +68,6 @@ def list_addresses(location: str) -> None:
             entry["LOCATION"] = [f"{scheme}{mark}{first}{slash}{database}", *others]
 
 
+serving.watch()
 # The package's only import of a higher layer: a site that uses the backend without the app has its tests isolated too.
 import_module("django_keyspace.testing.hooks").install()

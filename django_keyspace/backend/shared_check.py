@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from django_keyspace.client.consistency import ReadNote
+from django_keyspace.client.timers import call_later
 from django_keyspace.store.clock import boot_ns
 
 Fetched = tuple[dict[bytes, bytes | None], ReadNote]
@@ -80,7 +81,7 @@ class Wait(NamedTuple):
 
         if not self.check.call_at_end(wake):
             return True
-        timer = loop.call_later(self._left_s(), answer, False)
+        timer = call_later(loop, self._left_s(), lambda: answer(False))
         try:
             return await ended
         finally:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Sequence
-from time import monotonic, sleep
+from time import sleep
 from typing import Any, Final
 from urllib.parse import quote
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.features import require_unix_sockets
 from django_keyspace.client.embedded import EmbeddedEngine, Engine, open_for_records
 from django_keyspace.client.errors import time_is_over
@@ -165,10 +166,10 @@ class Master:
         """Search for a node until the master timeout or the global timeout expires."""
         indexes = range(len(self._endpoints)) if self._chosen is None else (self._chosen,)
         limit_ms = min(self.master_timeout_ms, self.global_timeout_ms)
-        end_s = monotonic() + limit_ms / 1000
+        end_s = steady_s() + limit_ms / 1000
         while True:
             for index in indexes:
-                left_ms = max(int((end_s - monotonic()) * 1000), 1)
+                left_ms = max(int((end_s - steady_s()) * 1000), 1)
                 try:
                     return index, meet_node(
                         self._endpoints[index],
@@ -177,7 +178,7 @@ class Master:
                     )
                 except TransportError as error:
                     last = error
-            left_s = end_s - monotonic()
+            left_s = end_s - steady_s()
             if left_s <= 0:
                 break
             sleep(min(left_s, _PAUSE_S))

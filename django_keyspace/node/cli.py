@@ -408,7 +408,7 @@ def config_from(
             cert=_path(values["etcd_cert"]),
             key=_path(values["etcd_key"]),
             user=str(values["etcd_user"] or ""),
-            password=_password(_path(values["etcd_password_file"]), environment),
+            password=_password(_path(values["etcd_password_file"]), environment if values["log"] else {}),
         ),
         shared_snapshots=_path(values["shared_snapshots"]),
     )

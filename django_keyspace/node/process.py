@@ -9,15 +9,18 @@ import socket
 import subprocess
 import tempfile
 import time
+import tomllib
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import IO, Any, Final
 
 from django_keyspace._platform import processes
 from django_keyspace._platform.sockets import allow_rebinding
+from django_keyspace._utils.textfiles import read_text
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.protocol.shared_secret import SECRET_VARIABLE
+from django_keyspace.protocol.shared_secret import SECRET_FILE_VARIABLE, SECRET_VARIABLE, find_secret
 
 START_TIMEOUT_S: Final = 90.0
 """Generous, because a start that takes half a second can take 25 on a busy machine. A node that exits is noticed at once."""
@@ -27,6 +30,7 @@ PACKAGE_ROOT: Final = Path(__file__).resolve().parents[2]
 
 PORTS: Final = range(10_240, 32_000)
 """Below the ephemeral range, where an outgoing connection could take the port that a stopped node needs again."""
+_SECRET_VARIABLES: Final = (SECRET_VARIABLE, SECRET_FILE_VARIABLE)
 _SHARES: Final = 8
 _given: deque[int] = deque(maxlen=500)
 
@@ -86,6 +90,16 @@ def node_environment(root: Path = PACKAGE_ROOT) -> dict[str, str]:
     """Return this process's environment with the package on ``PYTHONPATH``: a child does not inherit ``sys.path``."""
     path = os.pathsep.join(filter(None, [str(root), os.environ.get("PYTHONPATH", "")]))
     return {**os.environ, **processes.PYTHON_ENVIRONMENT, "PYTHONPATH": path}
+
+
+def _names_secret_file(flags: Sequence[str]) -> bool:
+    """Return whether the flags give a node a secret of its own, directly or in its configuration file."""
+    words = [word for flag in flags for word in flag.split("=", 1)]
+    if path := dict(pairwise(words)).get("--config"):
+        with contextlib.suppress(KeyspaceError, tomllib.TOMLDecodeError):  # the node reports it
+            if tomllib.loads(read_text(path, "The configuration file")).get("secret_file"):
+                return True
+    return "--secret-file" in words
 
 
 class NodeProcess:
@@ -218,6 +232,11 @@ class RunningNode(NodeProcess):
     def __init__(self, data: Path, flags: Sequence[str], node_id: str, listen: str, secret: str | None = None) -> None:
         self.data = data
         self.options: dict[str, Any] = {"secret": secret} if secret else {}
+        self._inherited_variables = {name: os.environ[name] for name in _SECRET_VARIABLES if name in os.environ}
+        self._inherited_secret: str | bytes | None = None
+        # Clients fall back to the environment's secret, and then refuse a node that lacks it.
+        if not secret and not _names_secret_file(flags) and (found := find_secret(None, os.environ)):
+            self.options["secret"] = self._inherited_secret = found.decode() if found.isascii() else found
         self.node_id = node_id
         self.location = ""
         self.facts: dict[str, str] = {}
@@ -252,10 +271,11 @@ class RunningNode(NodeProcess):
         address = self.address or self._listen
         command = [*self.within, *node_command("--id", self.node_id, "--data", str(self.data), "--listen", address)]
         environment = node_environment(self.root)
-        for name in [name for name in environment if name.startswith(SECRET_VARIABLE)]:
-            del environment[name]
-        if self.options:
-            environment[SECRET_VARIABLE] = self.options["secret"]
+        for name in _SECRET_VARIABLES:
+            environment.pop(name, None)
+        if secret := self.options.get("secret"):
+            # A secret from a file may have bytes that no variable can hold.
+            environment |= self._inherited_variables if secret == self._inherited_secret else {SECRET_VARIABLE: secret}
         environment["PYTHONFAULTHANDLER"] = "1"
         self._spawn([*command, *self._flags], environment, subprocess.PIPE, self._errors)
         return True
@@ -331,7 +351,8 @@ def running_node(
         data: its data folder; by default a temporary one, which is removed afterwards.
         node_id: its id.
         listen: its address; the default takes a free port.
-        secret: the shared secret. Clients use :attr:`RunningNode.options` as their ``OPTIONS``.
+        secret: the shared secret; by default that of ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE``, if any. Clients use
+            :attr:`RunningNode.options` as their ``OPTIONS``.
         **options: other flags of the node, such as ``durability="commit"`` or ``max_bytes=2**24``.
     Returns:
         A context manager that yields the :class:`RunningNode` once it is ready.

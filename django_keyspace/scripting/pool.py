@@ -19,10 +19,9 @@ import threading
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from time import monotonic
 from typing import Final
 
-from django_keyspace._platform import IS_WINDOWS, register_at_fork
+from django_keyspace._platform import IS_WINDOWS, register_at_fork, steady_s
 from django_keyspace.exceptions import NotSupported, ScriptError, ScriptLimit, ScriptTimeout
 
 logger = logging.getLogger("django_keyspace.store")
@@ -102,7 +101,7 @@ class Worker:
 
     def _await_ready(self) -> None:
         try:
-            frame = self.receive(monotonic() + START_TIMEOUT_S)
+            frame = self.receive(steady_s() + START_TIMEOUT_S)
         except (WorkerEnded, ScriptTimeout) as error:
             self.kill()
             raise ScriptError(f"The Lua worker failed to start: {error} Nothing was changed.") from error
@@ -137,7 +136,7 @@ class Worker:
         """Return the next frame of the worker.
 
         Arguments:
-            deadline_s: when to give up, by the monotonic clock.
+            deadline_s: when to give up, by the steady clock.
             interrupted: called periodically while waiting.
         Raises:
             ScriptTimeout: no frame arrived in time.
@@ -173,7 +172,7 @@ class Worker:
         poll = select.poll()
         poll.register(descriptor, event)
         while True:
-            left_s = deadline_s - monotonic()
+            left_s = deadline_s - steady_s()
             if left_s <= 0:
                 raise ScriptTimeout("The script timed out. Nothing was changed.")
             # Round up, because a timeout of 0 ms would busy-wait.
@@ -224,7 +223,7 @@ class WorkerPool:
         """Acquire an idle worker. The caller must call :meth:`give_back` or :meth:`discard`.
 
         Arguments:
-            deadline_s: how long to wait for one, by the monotonic clock.
+            deadline_s: how long to wait for one, by the steady clock.
         Raises:
             ScriptTimeout: no worker became free in time.
             NotSupported, ScriptError: no worker can be started.
@@ -240,7 +239,7 @@ class WorkerPool:
                 if len(self._all) + self._starting < self._workers_max:
                     self._starting += 1
                     break
-                if not self._changed.wait(max(deadline_s - monotonic(), 0)) and monotonic() >= deadline_s:
+                if not self._changed.wait(max(deadline_s - steady_s(), 0)) and steady_s() >= deadline_s:
                     raise ScriptTimeout(
                         f"The script timed out while all {self._workers_max} workers were busy. Nothing was changed."
                     )

@@ -8,11 +8,11 @@ and replicated.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from time import monotonic
 from typing import Any, Final
 
 import lmdb
 
+from django_keyspace._platform import steady_s
 from django_keyspace.exceptions import (
     KeyspaceError,
     ScriptConflict,
@@ -203,17 +203,17 @@ class _Script:
 
     def wait_until_s(self) -> float:
         """Return how long to wait for a worker. The script's own time begins when it has one."""
-        return self._ends_s or monotonic() + self.time_ms / 1000
+        return self._ends_s or steady_s() + self.time_ms / 1000
 
     def begin(self) -> float:
         """Start the clock on the first run, and return the deadline."""
         if self._ends_s is None:
-            self._ends_s = monotonic() + self.time_ms / 1000
+            self._ends_s = steady_s() + self.time_ms / 1000
         return self._ends_s
 
     def left_s(self) -> float:
         """Return seconds left."""
-        return max(self.wait_until_s() - monotonic(), 0)
+        return max(self.wait_until_s() - steady_s(), 0)
 
     def database(self, snapshot: Snapshot, stash: StashView) -> OriginalsDatabase:
         """Return the script's ``db`` on a snapshot."""
@@ -236,7 +236,7 @@ def _run_once(worker: Worker | None, snapshot: Snapshot, database: OriginalsData
     def check_interrupt() -> None:
         if snapshot.is_wanted_back():
             raise _SnapshotLost
-        if monotonic() > ends_s:
+        if steady_s() > ends_s:
             raise ScriptTimeout
 
     def run(part: _Script) -> bytes:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from django_keyspace._platform import change_owner, replace_file
+from django_keyspace._platform.temporary_files import folder_for_large_files
 from django_keyspace.store.files.file_ownership import give_to_owner
 
 _DESCRIPTOR_NAMES: Final = ("/dev/std", "/dev/fd/", "/proc/")
@@ -57,7 +58,7 @@ def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
     folder = os.path.dirname(target)
     uses_same_folder = status is None or os.access(folder, os.W_OK | os.X_OK)
     descriptor, temporary = tempfile.mkstemp(
-        prefix=f".{os.path.basename(target)}.", dir=folder if uses_same_folder else None
+        prefix=f".{os.path.basename(target)}.", dir=folder if uses_same_folder else folder_for_large_files()
     )
     try:
         with open(descriptor, "w", encoding="utf-8", newline="\n") as stream:

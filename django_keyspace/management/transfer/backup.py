@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from time import monotonic
 from typing import Any, Final, Protocol
 
 from django_keyspace import __version__
+from django_keyspace._platform import steady_s
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.client.deduplication import error_of_answer
 from django_keyspace.client.remote import ask_node
@@ -91,7 +91,7 @@ class NodeSource:
     def copy(self) -> Iterator[tuple[dict[str, Any], Iterator[bytes]]]:
         """See :meth:`Source.copy`."""
         link = Link(self._endpoint, secret=self._security.secret)
-        deadline_at_s = monotonic() + PIECE_TIMEOUT_MS / 1000
+        deadline_at_s = steady_s() + PIECE_TIMEOUT_MS / 1000
         connection = BlockingConnection(
             link, security=self._security, deadline_at_s=deadline_at_s, timeout_ms=PIECE_TIMEOUT_MS
         )
@@ -106,7 +106,7 @@ class NodeSource:
 
 
 def _ask(connection: BlockingConnection, name: str, *arguments: Any) -> Any:
-    deadline_at_s = monotonic() + PIECE_TIMEOUT_MS / 1000
+    deadline_at_s = steady_s() + PIECE_TIMEOUT_MS / 1000
     try:
         _, status, result = connection.exchange_within(name, arguments, deadline_at_s)
     except (KeyspaceError, OSError) as error:

@@ -20,6 +20,7 @@ from django_keyspace.store.apply import apply, is_culling_write
 from django_keyspace.store.costs import estimate_of
 from django_keyspace.store.record import unpack_header
 from django_keyspace.store.retention.eviction import Address, Ahead, Evictor, has_evictable
+from django_keyspace.store.stats import incidents
 
 if TYPE_CHECKING:
     from random import Random
@@ -231,6 +232,7 @@ class Admission:
         if used + incoming <= limit + (limit >> 5 if has_more else 0):
             return None
         self._counters.no_space += 1
+        incidents.count(self._path, "no_space")
         if incoming >= limit:
             return NoSpace(
                 f"The call would store about {incoming:,} bytes, and {self._path} has room for {limit:,} in all. Nothing was "
