@@ -11,6 +11,7 @@ from typing import Any, Final
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from django_keyspace.backend import serving
 from django_keyspace.backend.conf import OPTIONS
 from django_keyspace.backend.foreign_options import restore_case
 from django_keyspace.protocol.addresses import is_remote, parse_location, tidy_url
@@ -18,12 +19,19 @@ from django_keyspace.protocol.addresses import is_remote, parse_location, tidy_u
 _CHECK_REGISTRY: Final = "django.core.checks.registry"
 
 
+def with_defaults(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return an entry of ``CACHES`` with the settings that its backend implies, as ``DurableCache`` does."""
+    complete = getattr(import_string(entry["BACKEND"]), "_with_implied_settings", None)
+    return complete(entry) if complete else entry
+
+
 def native_options(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``OPTIONS`` of an entry of ``CACHES`` as ``KeyspaceCache`` names them.
+    """Return the ``OPTIONS`` of an entry of ``CACHES`` as ``KeyspaceCache`` names them, with those that its backend implies.
 
     Raises:
         ConfigurationError: an option cannot be translated.
     """
+    entry = with_defaults(entry)
     translate = getattr(import_string(entry["BACKEND"]), "_translate_options", None)
     options = translate(entry.get("LOCATION", ""), entry) if translate else entry.get("OPTIONS")
     return restore_case(options or {}, OPTIONS)
@@ -60,5 +68,6 @@ def list_addresses(location: str) -> None:
             entry["LOCATION"] = [f"{scheme}{mark}{first}{slash}{database}", *others]
 
 
+serving.watch()
 # The package's only import of a higher layer: a site that uses the backend without the app has its tests isolated too.
 import_module("django_keyspace.testing.hooks").install()
