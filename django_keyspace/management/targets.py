@@ -16,7 +16,7 @@ from django_keyspace._platform import free_disk_bytes
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS
 from django_keyspace.backend.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
-from django_keyspace.client.remote import remote_engine
+from django_keyspace.client.remote import TIMEOUT_MS_MOST, remote_engine
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError
 from django_keyspace.management.cluster.node_client import (
     NodeGroup,
@@ -37,6 +37,8 @@ from django_keyspace.store.stats.headroom import headroom
 
 TIMEOUT_MS: Final = 10_000
 """How long an operation of a command may take, retries included."""
+_RECORD_MS: Final = 1
+"""Enough to read a record from the disk and delete it."""
 _NO_LIMIT_BYTES: Final = 2**62
 """A command does not know the site's ``max_bytes``, and must not evict what the site would keep."""
 
@@ -80,6 +82,18 @@ class Target:
         """Return the store's statistics."""
         figures: dict[str, Any] = self.engine.execute("status")
         return figures
+
+    def delete_in_bulk(self, records: int, name: str, *arguments: Any) -> int:
+        """Run an operation that deletes about this many records. It shows no progress, so its timeout grows with them."""
+        engine = self.engine
+        if self.nodes is not None:
+            timeout_ms = min(TIMEOUT_MS + records * _RECORD_MS, TIMEOUT_MS_MOST)
+            engine = remote_engine(self.nodes.location, timeout_ms=timeout_ms, security=self.nodes.security)
+        try:
+            return int(engine.execute(name, *arguments))
+        finally:
+            if engine is not self.engine:
+                engine.close()
 
     def folder_status(self) -> dict[str, Any]:
         """Return the statistics of a folder's store, with the site's limit, its headroom and the free disk space."""

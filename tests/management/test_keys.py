@@ -10,11 +10,13 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.cache import caches
 from django.test import override_settings
 
+from django_keyspace.management import targets
 from django_keyspace.management.output.tables import csv_line, plain, table
 from tests.management.conftest import Place, run
 from tests.management.samples import HOSTILE
@@ -157,3 +159,16 @@ def test_without_a_site(tmp_path: Path) -> None:
     assert typo.returncode == 1 and "There is no store" in typo.stderr and not (tmp_path / "typo").exists()
     nowhere = manage("keyspace_get", "a")
     assert nowhere.returncode == 1 and "--location" in nowhere.stderr and "Traceback" not in nowhere.stderr
+
+
+@pytest.mark.parametrize("place", ["node"], indirect=True)
+@pytest.mark.parametrize(
+    "command", [("keyspace_clear", "--database=0", "--everything"), ("keyspace_delete", "--prefix=k")]
+)
+def test_the_timeout_of_a_bulk_delete_grows_with_the_records(
+    place: Place, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    place.engine.execute("set_many", 0, [(b"k%d" % number, (2, 0, b"")) for number in range(3_000)], None)
+    monkeypatch.setattr(targets, "remote_engine", spy := Mock(wraps=targets.remote_engine))
+    assert run(*command, "--yes", "--json", "--location", place.location).json == {"deleted": 3_000}
+    assert spy.call_args.kwargs["timeout_ms"] == 13_000

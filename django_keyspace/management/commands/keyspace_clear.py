@@ -29,8 +29,7 @@ class Command(KeyspaceCommand):
     def run(self, options: Options) -> None:
         """Confirm, clear, and print the count."""
         keys = keys_from(options)
-        do, database = keys.target.engine.execute, keys.database
-        figures = do("status")
+        database, figures = keys.database, keys.target.status()
         kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
         number = max(figures["records_by_database"][database] - kept, 0)
         deleted = 0
@@ -41,7 +40,7 @@ class Command(KeyspaceCommand):
             what = f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{users}{stay}"
             confirm(what, yes=options["yes"])
             reserved = keys.count_stored(RESERVED_PREFIX)
-            deleted = max(do("clear", database, options["everything"]) - reserved, 0)
+            deleted = max(keys.target.delete_in_bulk(number, "clear", database, options["everything"]) - reserved, 0)
         self.stdout.write(
             json.dumps({"deleted": deleted}) if options["json"] else f"{counted(deleted, 'record')} deleted."
         )

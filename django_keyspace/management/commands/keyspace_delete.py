@@ -42,9 +42,10 @@ class Command(KeyspaceCommand):
         if number:
             what = f"All {counted(number, 'key')} with the prefix {prefix!r}" if prefix else counted(number, "key")
             confirm(f"{plain(what)} will be deleted from {keys.target.name}.", yes=options["yes"])
-            number = (
-                do("prune", database, keys.stored_prefix(prefix)) if prefix else do("delete_many", database, stored)
-            )
+            if prefix:
+                number = keys.target.delete_in_bulk(number, "prune", database, keys.stored_prefix(prefix))
+            else:
+                number = do("delete_many", database, stored)
         elif hint := keys.spelling_hint(prefix or names[0]):
             self.stderr.write(hint, str)
         self.stdout.write(json.dumps({"deleted": number}) if options["json"] else f"{counted(number, 'key')} deleted.")

@@ -173,7 +173,9 @@ def test_slow_syncs_cause_no_election(cluster: Cluster, leaders_ms: int, others_
 
 @pytest.mark.parametrize("election_ms", [100, 400, 1_000])
 def test_patience_with_the_disk_does_not_depend_on_the_election_timeout(election_ms: int) -> None:
-    settings = NodeConfig(node_id="n1", data="data", host="127.0.0.1", port=7080, election_timeout_ms=election_ms).runtime_settings()
+    settings = NodeConfig(
+        node_id="n1", data="data", host="127.0.0.1", port=7080, election_timeout_ms=election_ms
+    ).runtime_settings()
     assert settings.raft.stuck_ticks * settings.tick_ms == 2_000
 
 

@@ -13,11 +13,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DiskFailed, StorageError
 from django_keyspace.node.io.disk import HostDisk
+from django_keyspace.node.io.scheduler import LoopScheduler
+from django_keyspace.node.replication import served_member
 from django_keyspace.node.state.entries import LoggedCalls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
@@ -529,3 +532,20 @@ def test_a_failed_write_back_counts_as_a_failed_sync(host: Host, monkeypatch: py
     with pytest.raises(StorageError, match="Input/output error"):
         machine.store._maintenance.tick()
     assert machine.store.folder.has_failed_sync()
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_a_stopping_member_cancels_only_a_slow_snapshot(
+    host: Host, monkeypatch: pytest.MonkeyPatch, is_slow: bool
+) -> None:
+    def build() -> None:
+        await_condition(lambda: not is_slow or copy._copy._cancelled)
+        snapshots.build(Snapshot(copy.index, 1, MEMBERS), copy)
+
+    monkeypatch.setattr(served_member, "SNAPSHOT_GRACE_S", 0 if is_slow else WAIT_S)
+    (machine, _), snapshots, scheduler = inflated(host), SnapshotStore(host.disk()), LoopScheduler(Mock())
+    with machine.copy() as copy:
+        scheduler.in_thread(served_member.SNAPSHOT_THREAD, build, lambda _: None)
+        served_member.ServedMember._stop_threads(Mock(machine=machine), scheduler)
+        assert copy._copy._cancelled is is_slow
+    assert len(host.disk().list(snapshots.folder)) == (0 if is_slow else 1)
