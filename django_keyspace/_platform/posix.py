@@ -215,6 +215,11 @@ register_at_fork: Final = os.register_at_fork
 yield_processor: Final = os.sched_yield
 
 
+def major_faults() -> int:
+    """Return how many pages of mapped files this process has had to read from the disk."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_majflt
+
+
 def file_size_limit() -> int | None:
     """Return the size in bytes up to which this process may write a file, or None if there is no limit."""
     limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]

@@ -342,6 +342,10 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
     """Do nothing: processes do not fork."""
 
 
+def major_faults() -> int:
+    return 0
+
+
 def file_size_limit() -> int | None:
     return None
 

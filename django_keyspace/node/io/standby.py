@@ -7,14 +7,21 @@ import contextlib
 import time
 from collections.abc import Coroutine
 from threading import Thread
-from typing import Any
+from typing import Any, Final
 
+from django_keyspace._platform import major_faults
 from django_keyspace._platform.sockets import new_event_loop
+
+_DISK_READ_MS: Final = 2.0
 
 
 def others_work_ms() -> float:
-    """Return the processor time that this process has used outside the calling thread."""
-    return (time.process_time() - time.thread_time()) * 1000
+    """Return the processor time that this process has used outside the calling thread.
+
+    Finished reads of the store's pages count too: on a cold file and a busy disk, a loop makes progress
+    with hardly any processor time.
+    """
+    return (time.process_time() - time.thread_time()) * 1000 + major_faults() * _DISK_READ_MS
 
 
 class Standby:

@@ -33,7 +33,7 @@ class StallDetector:
         """Return whether the loop is late, but not for too long, and the process has worked since the last check.
 
         Arguments:
-            work_ms: the processor time that all other threads have used so far.
+            work_ms: the work that all other threads have done so far: see ``others_work_ms``.
         """
         has_worked, self._work_ms = work_ms - self._work_ms >= WORK_MS_MIN, work_ms
         return has_worked and self._late_ms <= self._clock.monotonic_ms() - self._ticked_ms < self._busy_ms_max

@@ -14,6 +14,8 @@ from random import Random
 
 import pytest
 
+from django_keyspace.node.io.standby import others_work_ms
+from django_keyspace.node.replication.stalls import WORK_MS_MIN
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE
 from tests.store.files.helpers import make
@@ -80,6 +82,17 @@ def test_passes_over_a_cold_file_read_ahead(on_disk: Path) -> None:
     for call in (copy, lambda: store.write("clear", 0, False)):
         cool_down(store)
         assert disk_reads(call) < 1_000
+    store.shutdown()
+
+
+def test_a_member_that_reads_a_cold_file_counts_as_busy(on_disk: Path) -> None:
+    store = make(on_disk)
+    put(store, b"k", bytes(200_000))
+    cool_down(store)
+    store._opened()
+    before_ms = others_work_ms()
+    reads = disk_reads(got, store, b"k")
+    assert others_work_ms() - before_ms >= reads * WORK_MS_MIN > 0
     store.shutdown()
 
 
