@@ -1196,7 +1196,7 @@ class Store:
         if self.counters.commits or self._lock is None:
             return
         with contextlib.suppress(KeyspaceError, OSError):
-            if self.folder.has_unsynced_writes() and not self.handle.close_if_replaced() and self.handle.leave():
+            if self.folder.needs_only_sync() and not self.handle.close_if_replaced() and self.handle.leave():
                 self._sync_ahead()
                 self.mark_clean()
 

@@ -103,6 +103,13 @@ def test_a_reader_that_cannot_tell_the_boot_vouches_for_nothing(host: Host, monk
     assert store.folder.refresh().clean is False
 
 
+def test_a_reader_leaves_a_failed_sync_alone(host: Host) -> None:
+    host.write_and_end_like_uvicorn()
+    (mark := host.root / "kept/keyspace.failed").touch()
+    host.after_stop()
+    assert mark.exists() and not json.loads(mark.with_suffix(".json").read_text())["clean"]
+
+
 def test_the_lifespan_handler_keeps_everything_across_a_reboot(host: Host) -> None:
     (recipe,) = (block.text for block in blocks(read("docs/deployment.md")) if "lifespan" in block.text)
     server = """
@@ -131,3 +138,6 @@ def test_the_nightly_backup_follows_the_site_to_a_node(host: Host) -> None:
         host.site("for one in caches.all(): one.set('n', 9)")
         host.shell(f"{restore} --yes")
         assert host.site(READ) == "[9, 2, 9]"
+        (clear,) = re.findall("`(shop-manage keyspace_clear.*?)`", PAGE)
+        host.shell(f"{clear} --yes")
+        assert host.site(READ) == "[None, 2, 9]"

@@ -234,10 +234,10 @@ class Folder:
         self.state = state
         return True
 
-    def has_unsynced_writes(self) -> bool:
-        """Return whether writes of this boot may be unsynced. Those of another boot may be torn, which no sync repairs."""
+    def needs_only_sync(self) -> bool:
+        """Return whether a sync is all that the store needs to become clean. After a reboot or a failed sync, it is not."""
         state = self.refresh()
-        return not state.clean and state.boot_id == self._boot_now()
+        return not state.clean and state.boot_id == self._boot_now() and not self.has_failed_sync()
 
     def _has_outlived_its_writes(self, then: str, now: str) -> bool:
         """Return whether the machine seems to have stayed up since the last write, although the boot ids differ.
