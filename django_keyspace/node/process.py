@@ -92,14 +92,18 @@ def node_environment(root: Path = PACKAGE_ROOT) -> dict[str, str]:
     return {**os.environ, **processes.PYTHON_ENVIRONMENT, "PYTHONPATH": path}
 
 
-def _names_secret_file(flags: Sequence[str]) -> bool:
-    """Return whether the flags give a node a secret of its own, directly or in its configuration file."""
+def _secret_to_inherit(flags: Sequence[str]) -> bytes | None:
+    """Return the environment's secret, since clients fall back to it and then refuse a node that lacks it.
+
+    Returns None for a node with a secret file, or with a Redis port, whose clients would need a password.
+    """
     words = [word for flag in flags for word in flag.split("=", 1)]
-    if path := dict(pairwise(words)).get("--config"):
-        with contextlib.suppress(KeyspaceError, tomllib.TOMLDecodeError):  # the node reports it
-            if tomllib.loads(read_text(path, "The configuration file")).get("secret_file"):
-                return True
-    return "--secret-file" in words
+    with contextlib.suppress(KeyspaceError, tomllib.TOMLDecodeError):  # the node or its clients report it
+        path = dict(pairwise(words)).get("--config")
+        config = tomllib.loads(read_text(path, "The configuration file")) if path else {}
+        if not ("--secret-file" in words or "--redis" in words or config.get("secret_file") or config.get("redis")):
+            return find_secret(None, os.environ)
+    return None
 
 
 class NodeProcess:
@@ -234,8 +238,7 @@ class RunningNode(NodeProcess):
         self.options: dict[str, Any] = {"secret": secret} if secret else {}
         self._inherited_variables = {name: os.environ[name] for name in _SECRET_VARIABLES if name in os.environ}
         self._inherited_secret: str | bytes | None = None
-        # Clients fall back to the environment's secret, and then refuse a node that lacks it.
-        if not secret and not _names_secret_file(flags) and (found := find_secret(None, os.environ)):
+        if not secret and (found := _secret_to_inherit(flags)):
             self.options["secret"] = self._inherited_secret = found.decode() if found.isascii() else found
         self.node_id = node_id
         self.location = ""
@@ -351,8 +354,8 @@ def running_node(
         data: its data folder; by default a temporary one, which is removed afterwards.
         node_id: its id.
         listen: its address; the default takes a free port.
-        secret: the shared secret; by default that of ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE``, if any. Clients use
-            :attr:`RunningNode.options` as their ``OPTIONS``.
+        secret: the shared secret; by default that of ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE``, unless the node
+            has a Redis port. Clients use :attr:`RunningNode.options` as their ``OPTIONS``.
         **options: other flags of the node, such as ``durability="commit"`` or ``max_bytes=2**24``.
     Returns:
         A context manager that yields the :class:`RunningNode` once it is ready.

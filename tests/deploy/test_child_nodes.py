@@ -52,6 +52,18 @@ def test_clients_with_and_without_options(start: Any, monkeypatch: pytest.Monkey
         assert count(running.location, **running.options) == 2
 
 
+def test_redis_clients_need_no_password() -> None:
+    redis = pytest.importorskip("redis")
+    with running_node(redis="127.0.0.1:0") as node, redis.Redis.from_url(node.facts["redis"]) as client:
+        assert client.incr("n") == 1
+
+
+def test_a_secret_that_cannot_be_read(production: Path) -> None:
+    production.unlink()
+    with running_node() as node:
+        assert node.facts["secret"] == "none"
+
+
 def test_a_binary_secret(production: Path) -> None:
     production.write_bytes(b"ab\0\xf1z" * 8)
     with running_node() as node:
