@@ -110,12 +110,6 @@ def no_tags_yet(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.backend.tagging.computations._is_in_use", False)
 
 
-@pytest.fixture(autouse=True)
-def no_request_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After one test's request, the calls of later tests would wait for nodes that never existed."""
-    monkeypatch.setattr("django_keyspace.client.outages.Outage.serves_requests", False)
-
-
 @pytest.fixture
 def only_models(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     """``only_models("samples")``: for this test there are no models but those of an app. Other test files define some, too."""

@@ -68,6 +68,6 @@ def list_addresses(location: str) -> None:
             entry["LOCATION"] = [f"{scheme}{mark}{first}{slash}{database}", *others]
 
 
-serving.watch()
 # The package's only import of a higher layer: a site that uses the backend without the app has its tests isolated too.
 import_module("django_keyspace.testing.hooks").install()
+serving.watch()

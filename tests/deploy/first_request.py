@@ -38,5 +38,10 @@ if __name__ == "__main__":
         get_wsgi_application()(environ, lambda *_: None)
     elif server == "asgi":
         asyncio.run(serve_asgi())
+    elif server == "celery":
+        task = import_module("celery").Celery().task(page)
+        if view == "early":
+            import_module("django_keyspace.backend")
+        task.apply([None])
     else:
         page(None)

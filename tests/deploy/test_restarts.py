@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -17,8 +16,10 @@ import pytest
 from django.core.signals import request_finished, request_started
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.client.outages import Outage
 from django_keyspace.exceptions import NoConnection, NoLeader
-from django_keyspace.testing import RunningCluster, running_cluster, running_node
+from django_keyspace.testing import running_cluster, running_node
+from django_keyspace.testing.hooks import isolated_test
 from tests.deploy.run import restart_under_traffic
 
 pytestmark = [pytest.mark.slow, pytest.mark.node]
@@ -41,19 +42,32 @@ def test_a_request_that_imports_the_backend_counts(server: str, view: str) -> No
     assert printed.strip() == str(server != "none")
 
 
+@pytest.mark.skipif(find_spec("celery") is None, reason="Celery is not installed")
+@pytest.mark.parametrize("imported", ["early", "late"])
+def test_a_celery_task_counts_as_a_request(imported: str) -> None:
+    program = Path(__file__).with_name("first_request.py")
+    assert subprocess.check_output([sys.executable, "-P", program, "celery", imported], text=True).strip() == "True"
+
+
+def test_the_requests_of_a_test_do_not_count() -> None:
+    with isolated_test():
+        request_started.send_robust(None)
+        request_finished.send_robust(None)
+    assert not Outage.serves_requests
+
+
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no clusters")
 @pytest.mark.parametrize("size", [1, 2])
-def test_only_a_process_that_serves_waits_for_an_unknown_node(
-    size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_a_process_that_serves_waits_for_an_unknown_node(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.client.outages._outages", {})  # an earlier test may have had these ports
-    with closing(RunningCluster(tmp_path, size, None, [])) as cluster, ThreadPoolExecutor() as threads:
+    with running_cluster(size) as cluster, ThreadPoolExecutor() as threads:
+        for node in cluster.nodes.values():
+            node.kill()
         cache = KeyspaceCache(cluster.location, {"OPTIONS": PATIENT})
         for _ in range(6):  # opens the circuit breaker
             with pytest.raises(NoConnection):
                 cache.get("k")
-        request_started.send_robust(None)
-        request_finished.send_robust(None)
+        monkeypatch.setattr(Outage, "serves_requests", True)
         with pytest.raises(NoConnection):
             cache.status()
         waiting = threads.submit(cache.incr, "k", default=0)
