@@ -5,10 +5,8 @@ extra member ``"expires"`` is the object's expiry in ISO 8601, or null if it nev
 default timeout. Datetimes and times keep their microseconds, which Django's encoder truncates, because they may be
 keys.
 
-The first line of each model also has ``"format"``, and ``"last_id"`` if the model has automatic ids. Format 1 had neither.
-
-That line has ``"format"`` twice: first with the objects' origin, and then with the number. Release 0.6.0 refuses any member
-that it does not know, but sees only the last of two with one name, so it can load the dump after a rollback.
+The first line of each model also has ``"format"``, the ``"alias"`` and ``"model_prefix"`` that it came from, and ``"last_id"``
+if the model has automatic ids. Format 1 had none of these, and format 2 did not name its origin.
 """
 
 from __future__ import annotations
@@ -39,8 +37,8 @@ LOADED, EXPIRED, KEPT = "loaded", "expired", "there already"
 
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MILLISECOND: Final = datetime.timedelta(milliseconds=1)
-_PARTS: Final = frozenset({"model", "pk", "fields", "expires", "format", "last_id"})
-DUMP_FORMAT: Final = 2
+_PARTS: Final = frozenset({"model", "pk", "fields", "expires", "format", "last_id", "alias", "model_prefix"})
+DUMP_FORMAT: Final = 3
 
 
 class _Encoder(DjangoJSONEncoder):
@@ -59,7 +57,7 @@ def dumped(storage: Storage) -> Iterator[list[str]]:
     Raises:
         DamagedStore: a record is not a valid object.
     """
-    heading = {"format": DUMP_FORMAT}
+    heading: dict[str, int | str] = {"format": DUMP_FORMAT, **origin_of(storage)}
     if storage.meta.auto_field is not None:
         heading["last_id"] = storage._run(storage.raise_sequence(0))
     (_, state), prefix = storage._run(storage.schema.read()), storage.meta.record_prefix
@@ -68,26 +66,17 @@ def dumped(storage: Storage) -> Iterator[list[str]]:
             page = storage._run(storage.filled([(key.removeprefix(prefix), record) for key, record in page]))
         lines = []
         for _, record in page:
-            line = line_of(storage.instance(record))
-            if heading:
-                line = f'{line[:-1]}, "format": {json.dumps(origin_of(storage))}, {json.dumps(heading)[1:]}'
-            lines.append(line)
+            lines.append(line_of(storage.instance(record), **heading))
             heading = {}
         yield lines
 
 
 def origin_of(storage: Storage) -> dict[str, str]:
-    """Return the origin that a dump of these objects names."""
+    """Return the members with which a model's first line says where its objects came from."""
     return {"alias": storage.alias, "model_prefix": storage.runtime.config.model_prefix or ""}
 
 
-def origin_in(line: bytes) -> dict[str, str] | None:
-    """Return the origin that a model's first line names, if any."""
-    origin = json.loads(line, object_pairs_hook=lambda members: dict(reversed(members))).get("format")
-    return origin if isinstance(origin, dict) else None
-
-
-def line_of(obj: Model) -> str:
+def line_of(obj: Model, **more: int | str) -> str:
     """Return the line of a stored object."""
     meta = obj._meta
     key = [_plain(field, obj) for field in meta.key_fields]
@@ -98,7 +87,7 @@ def line_of(obj: Model) -> str:
         line["expires"] = _EPOCH + deadline_ms * _MILLISECOND
     elif meta.expire is not None:
         line["expires"] = None
-    return json.dumps(line, cls=_Encoder, ensure_ascii=False)
+    return json.dumps(line | more, cls=_Encoder, ensure_ascii=False)
 
 
 def _plain(field: Any, obj: Model) -> Any:
@@ -207,7 +196,7 @@ def _parts_of(line: bytes | dict[str, Any]) -> dict[str, Any]:
         raise InvalidArgument(f"it is not valid JSON: {error}.") from error
     if not isinstance(parts, dict):
         raise InvalidArgument(f"each line must be an object with model, pk and fields, not {shown(parts, 80)}.")
-    if parts.get("format", 1) not in (1, DUMP_FORMAT):
+    if parts.get("format", 1) not in range(1, DUMP_FORMAT + 1):
         raise InvalidArgument(
             f"it has format {shown(parts['format'], 80)}, and this release reads up to {DUMP_FORMAT}. Upgrade django-keyspace."
         )

@@ -128,9 +128,10 @@ def test_every_field_round_trips(everything: Any, tmp_path: Path) -> None:
 def test_lines_use_djangos_format() -> None:
     Note(id=7, text="seven", rank=3).save()
     Visit(day=datetime.date(2024, 1, 2), number=5, page="/").save()
+    heading = {"format": 3, "alias": "default", "model_prefix": ""}
     assert dump("samples.Note", "samples.visit") == [
-        {"model": "samples.note", "pk": 7, "fields": {"text": "seven", "rank": 3}, "format": 2, "last_id": 7},
-        {"model": "samples.visit", "pk": ["2024-01-02", 5], "fields": {"page": "/"}, "format": 2},
+        {"model": "samples.note", "pk": 7, "fields": {"text": "seven", "rank": 3}, **heading, "last_id": 7},
+        {"model": "samples.visit", "pk": ["2024-01-02", 5], "fields": {"page": "/"}, **heading},
     ]
 
 
@@ -147,7 +148,9 @@ def test_all_models_in_pages(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, on
     assert [obj.page for obj in Visit.objects.using("other").all()] == ["/"]
     found = Person.objects.using("other").order_by("name")
     assert [(obj.pk, obj.email, obj.seen, obj.balance, obj.tags) for obj in found] == before
-    assert dump("samples", using="other") == dump("samples")
+    assert dump("samples", using="other") == [
+        line | {"alias": "other"} if "alias" in line else line for line in dump("samples")
+    ]
 
 
 def test_timeouts(written: Any) -> None:
@@ -226,7 +229,10 @@ def test_signals_say_raw(written: Any) -> None:
         ([1], r"with model, pk and fields, not \[1\]"),
         ({"model": "samples.note", "pk": 1}, '"fields" with a map'),
         ({"pk": 1, "fields": {}}, 'needs "model"'),
-        (note(1, revision=3), "a line has no 'revision'; it has expires, fields, format, last_id, model, pk"),
+        (
+            note(1, revision=3),
+            "a line has no 'revision'; it has alias, expires, fields, format, last_id, model, model_prefix, pk",
+        ),
         (note(1) | {"model": "samples.nota"}, "There is no model 'samples.nota'. Did you mean"),
         (note(1) | {"fields": {"txt": ""}}, "samples.Note has no field 'txt'. Did you mean 'text'"),
         (note("x"), "samples.Note.id cannot store 'x'"),

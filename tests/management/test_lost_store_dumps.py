@@ -18,9 +18,9 @@ from tests.management.conftest import KINDS, Ran, alias_at, run
 
 pytestmark = pytest.mark.node
 HEADINGS = {
-    "format 1": "",
-    "format 2": ', "format": 2, "last_id": 10',
-    "with origin": ', "format": {"alias": "default", "model_prefix": ""}, "format": 2, "last_id": 10',
+    1: "",
+    2: ', "format": 2, "last_id": 10',
+    3: ', "format": 3, "alias": "default", "model_prefix": "", "last_id": 10',
 }
 
 
@@ -92,21 +92,21 @@ def test_deleting_objects_with_automatic_ids_is_no_loss(lose_store: Callable[[],
 
 
 @pytest.mark.parametrize("version", HEADINGS)
-def test_a_dump_that_was_fetched_after_the_loss(version: str, lose_store: Callable[[], None], tmp_path: Path) -> None:
+def test_a_dump_that_was_fetched_after_the_loss(version: int, lose_store: Callable[[], None], tmp_path: Path) -> None:
     file = tmp_path / "dump"
     Note.objects.bulk_create(Note() for _ in range(10))
     dump(file)
     lose_store()
     Note.objects.create()
-    assert HEADINGS["with origin"] in file.read_text()
-    file.write_text(file.read_text().replace(HEADINGS["with origin"], HEADINGS[version]))
+    assert HEADINGS[3] in file.read_text()
+    file.write_text(file.read_text().replace(HEADINGS[3], HEADINGS[version]))
     assert dump(file).code == 1 and lines(file) == {"": 10, ".new": 1}
     file.with_suffix(".new").replace(file)
     assert dump(file).code == 0 and lines(file) == {"": 1}
 
 
 @pytest.mark.parametrize("version", HEADINGS)
-def test_each_format_loads(version: str, tmp_path: Path, settings: Any) -> None:
+def test_each_format_loads(version: int, tmp_path: Path, settings: Any) -> None:
     settings.CACHES = {"default": alias_at(tmp_path / "store", model_prefix="west")}
     file = tmp_path / "dump"
     file.write_text('{"model": "samples.note", "pk": 7, "fields": {"text": "old"}' + HEADINGS[version] + "}\n")

@@ -14,10 +14,10 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv.dump import origin_in, origin_of
+from django_keyspace.kv.dump import origin_of
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.targets import target_from
@@ -46,12 +46,8 @@ class NewStore:
 
 def new_stores(path: str, storages: Sequence[Storage]) -> tuple[list[NewStore], list[str]]:
     """Return the stores of these models that a dump was not made from, and the labels of models where that is in doubt."""
-    counts, last_ids, origins = _contents(path)
-    storages = [
-        storage
-        for storage in storages
-        if counts[storage.meta.label_lower] and origins.get(storage.meta.label_lower) in (None, origin_of(storage))
-    ]
+    counts, last_ids, first_lines = _contents(path)
+    storages = [storage for storage in storages if _may_be_from(storage, first_lines.get(storage.meta.label_lower))]
     stores = {alias: _name_and_creation(alias) for alias in {storage.alias for storage in storages}}
     found: dict[str, NewStore] = {}
     doubtful = []
@@ -70,22 +66,26 @@ def new_stores(path: str, storages: Sequence[Storage]) -> tuple[list[NewStore], 
     return list(found.values()), doubtful
 
 
-def _contents(path: str) -> tuple[Counter[str], Counter[str], dict[str, dict[str, str] | None]]:
-    """Return each model's number of objects, last automatic id and origin, as far as the file is a dump."""
-    origins: dict[str, dict[str, str] | None] = {}
+def _may_be_from(storage: Storage, line: dict[str, Any] | None) -> bool:
+    """Return whether a model has a first line, and that line names no other origin. Before format 3, it names none."""
+    return line is not None and all(line.get(name, ours) == ours for name, ours in origin_of(storage).items())
+
+
+def _contents(path: str) -> tuple[Counter[str], Counter[str], dict[str, dict[str, Any]]]:
+    """Return each model's number of objects, last automatic id and first line, as far as the file is a dump."""
+    first_lines: dict[str, dict[str, Any]] = {}
     counts, last_ids, last_keys = Counter[str](), dict[str, int](), dict[str, int]()
     with open(path, "rb") as stream, contextlib.suppress(KeyspaceError):
         for _, _, content in entries_of(stream):
             with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
                 parts = json.loads(content) if isinstance(content, bytes) else content
                 counts[parts["model"]] += 1
-                if "format" in parts and isinstance(content, bytes):
-                    origins[parts["model"]] = origin_in(content)
+                first_lines.setdefault(parts["model"], parts)
                 if "last_id" in parts:
                     last_ids[parts["model"]] = int(parts["last_id"])
                 if isinstance(parts["pk"], int):  # format 1 has no last_id
                     last_keys[parts["model"]] = parts["pk"]
-    return counts, Counter(last_keys | last_ids), origins
+    return counts, Counter(last_keys | last_ids), first_lines
 
 
 def _name_and_creation(alias: str) -> tuple[str, int]:
