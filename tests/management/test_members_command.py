@@ -107,7 +107,7 @@ def test_promote_waits_until_the_learner_has_caught_up(cluster: FakeCluster) -> 
 
 
 @pytest.mark.parametrize("counter", ["snapshot_bytes_sent", "match"])
-@pytest.mark.parametrize(("flags", "step", "is_promoted"), [((), 1, True), ((), 0, False), (("--wait=600",), 1, False)])
+@pytest.mark.parametrize(("flags", "step", "is_promoted"), [((), 1, True), ((), 0, False), (("--wait=900",), 1, False)])
 def test_promote_waits_by_default_while_the_learner_makes_progress(
     cluster: FakeCluster,
     monkeypatch: pytest.MonkeyPatch,

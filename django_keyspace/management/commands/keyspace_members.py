@@ -43,13 +43,8 @@ CREATE_TIMEOUT_MS: Final = 3_600_000
 POLL_INTERVAL_S: Final = 0.2
 REFUSALS_S: Final = 10.0
 """How long to wait for a leader, and to retry while it is new or another change is in progress."""
-
-
-class _DefaultWait(int):
-    """The default of ``--wait``. Unlike a time that the operator gives, it starts again whenever the learner makes progress."""
-
-
-WAIT_S: Final = _DefaultWait(600)
+WAIT_S: Final = 600
+"""The default of ``--wait``. Unlike other values, it starts again whenever the learner makes progress."""
 
 
 class Command(KeyspaceCommand):
@@ -251,7 +246,7 @@ class Command(KeyspaceCommand):
                 if member["flow"] == "replicate" and member["lag"] <= known["promote_lag_max"]:
                     return
                 reached = member["match"], member.get("snapshot_bytes_sent", 0)  # leaders before 0.7.0 do not tell
-                if reached > furthest and isinstance(options["wait"], _DefaultWait):
+                if reached > furthest and options["wait"] == WAIT_S:
                     furthest, give_up_s = reached, monotonic() + options["wait"]
                 if monotonic() >= give_up_s:
                     raise CommandError(

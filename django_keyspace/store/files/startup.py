@@ -132,7 +132,8 @@ def open_environment(folder: Folder, options: StoreOptions, counters: Counters) 
 
 def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
     """Open a data file, and sync the writes of a killed process. Also compact it if no other process has it open."""
-    large_bytes = options.max_bytes * 5 // 4 + GROWTH_LEAST
+    usual_percent = 130 if options.replicated else 125  # a member's snapshots keep pages from being reused
+    large_bytes = options.max_bytes * usual_percent // 100 + GROWTH_LEAST
     is_alone = not folder.is_in_use()
     if is_alone:
         for name in (READERS_FILE, USAGE_FILE):  # an earlier release or a copy may have made them
