@@ -1,8 +1,9 @@
-"""The cache backends for ``BACKEND``: ``KeyspaceCache``, and ``DjangoRedisCache`` for code written for django-redis."""
+"""The cache backends for ``BACKEND``: ``KeyspaceCache``, ``DurableCache`` and ``DjangoRedisCache``."""
 
 from __future__ import annotations
 
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.django_redis.cache import DjangoRedisCache
+from django_keyspace.backend.durable import DurableCache
 
-__all__ = ["DjangoRedisCache", "KeyspaceCache"]
+__all__ = ["DjangoRedisCache", "DurableCache", "KeyspaceCache"]

@@ -18,12 +18,19 @@ from django_keyspace.protocol.addresses import is_remote, parse_location, tidy_u
 _CHECK_REGISTRY: Final = "django.core.checks.registry"
 
 
+def with_defaults(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return an entry of ``CACHES`` with the settings that its backend implies, as ``DurableCache`` does."""
+    complete = getattr(import_string(entry["BACKEND"]), "_with_implied_settings", None)
+    return complete(entry) if complete else entry
+
+
 def native_options(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``OPTIONS`` of an entry of ``CACHES`` as ``KeyspaceCache`` names them.
+    """Return the ``OPTIONS`` of an entry of ``CACHES`` as ``KeyspaceCache`` names them, with those that its backend implies.
 
     Raises:
         ConfigurationError: an option cannot be translated.
     """
+    entry = with_defaults(entry)
     translate = getattr(import_string(entry["BACKEND"]), "_translate_options", None)
     options = translate(entry.get("LOCATION", ""), entry) if translate else entry.get("OPTIONS")
     return restore_case(options or {}, OPTIONS)

@@ -38,7 +38,7 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     from django_keyspace._utils.quoting import printable
     from django_keyspace.backend.aliases import keyspace_aliases
     from django_keyspace.backend.conf import read_config
-    from django_keyspace.backend.settings import native_options
+    from django_keyspace.backend.settings import native_options, with_defaults
     from django_keyspace.checks.nodes import check_databases, check_durability
     from django_keyspace.checks.settings import check_entry, check_names
     from django_keyspace.exceptions import ConfigurationError
@@ -52,7 +52,7 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
             messages.append(Error(printable(f"CACHES[{alias!r}]: {error}"), id="keyspace.E001"))
             continue
-        messages += check_entry(alias, entry, config)
+        messages += check_entry(alias, with_defaults(entry), config)
         messages += _check_options(alias, entry, config)
         if config.replica is not None:
             messages += _check_replica(alias, config, config.replica)
