@@ -59,6 +59,7 @@ from django_keyspace.store.errors import (
 )
 from django_keyspace.store.files.backup import StoreCopy
 from django_keyspace.store.files.compaction import renew
+from django_keyspace.store.files.defragmentation import Defragmenter, Work
 from django_keyspace.store.files.disk_space import DiskLimit, room_for_store
 from django_keyspace.store.files.file_ownership import ignore_os_errors
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, Folder
@@ -67,7 +68,7 @@ from django_keyspace.store.files.startup import open_environment, open_with_lock
 from django_keyspace.store.handle import StoreHandle
 from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.options import Counters, StoreOptions
-from django_keyspace.store.pieces import RecordCache
+from django_keyspace.store.pieces import WHOLE_BYTES_MAX, RecordCache
 from django_keyspace.store.queries import READS
 from django_keyspace.store.replies import drop_excess
 from django_keyspace.store.retention import expiry
@@ -179,6 +180,9 @@ class Store:
         self.gate = self.handle.gate
         self._active = self.gate.active
         self._disk_limit = DiskLimit(self.path, self.options.max_bytes)
+        self._defragmenter = Defragmenter()
+        self._kept_write = (0, 0)  # id and size of the last transaction that tried to commit non-evictable records
+        self._caught_up_at = -1  # the number of writes when a full disk last moved the checkpoint
         self._floor_ms = 0  # the latest log time that this process has seen
         self._reads: Reads = READS  # replaced by counting versions while an operator watches the folder
         self._admission = Admission(self.path, self.options, self.counters)
@@ -283,7 +287,7 @@ class Store:
                 self._close(close_lock=False)
         elif not (isinstance(error, lmdb.ReadersFullError) and self.check_readers()):
             trouble = explain(error, self.path)
-            if lock is None or not isinstance(trouble, NoSpace) or not self._make_room():
+            if lock is None or not isinstance(trouble, NoSpace) or not self._make_room(lock):
                 raise trouble from error
 
     def _grow_map(self, environment: Environment) -> None:
@@ -294,7 +298,7 @@ class Store:
             self._close()  # LMDB has given up the old map already
             raise explain(error, self.path) from error
 
-    def _make_room(self) -> bool:
+    def _make_room(self, lock: WriterLock) -> bool:
         """Make room after the disk has refused a write, usually by having the retry evict.
 
         Return False if that is futile.
@@ -302,13 +306,33 @@ class Store:
         environment = self._environment
         if environment is None or self.options.replicated:
             return False
-        if environment.checkpoints.catch_up():
+        has_moved = environment.checkpoints.catch_up()
+        if self._defragmenter.is_running:
+            return has_moved
+        # Once for each write: a large one commits evictions in every attempt, so the checkpoint could move forever.
+        if has_moved and self._caught_up_at != self.counters.writes:
+            self._caught_up_at = self.counters.writes
+            return True
+        if self._defragment(environment, lock) or environment is not self._environment:
             return True
         limit_bytes = self._disk_limit.after_refusal(environment.committed_bytes(), self.counters.writes)
         self._admission.shorten_eviction_rounds()
         if limit_bytes is not None:
             self._admission.limit_to(limit_bytes)
         return limit_bytes is not None
+
+    def _defragment(self, environment: Environment, lock: WriterLock) -> bool:
+        """Free adjacent pages if the refused write may have had a large non-evictable value. Return whether to retry."""
+        (txn_id, size_bytes), self._kept_write = self._kept_write, (0, 0)
+        if size_bytes <= WHOLE_BYTES_MAX or txn_id <= environment.lmdb.info()["last_txnid"]:
+            return False
+
+        def transact(work: Work) -> object:
+            return self._write(lambda current: self._in_transaction(current, work), self._lock_wait_s, lock)
+
+        return self._defragmenter.make_room(
+            environment, size_bytes, self.counters.writes, transact, self._admission.evict_some
+        )
 
     def capacity_bytes(self) -> int:
         """Return how much non-evictable data fits: ``max_bytes``, or less on a small disk."""
@@ -769,7 +793,7 @@ class Store:
                 exit_guard.watch(self)
         if context.kept:
             self.model_commits += max(context.kept) >= MODELS_BASE
-            context.kept = {}
+            context.kept, self._kept_write = {}, (txn_id, context.written_bytes)
         if context.has_overlay:
             flags |= META_OVERLAY
         elif flags:

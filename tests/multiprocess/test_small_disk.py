@@ -9,6 +9,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import lmdb
 import pytest
@@ -173,3 +174,57 @@ def test_values_in_pieces_are_deleted_on_a_full_disk(make: Any, disk: Path, call
     fill(disk)
     getattr(cache, call[0])(*call[1:])
     assert cache.keys("*") == ["order"]
+
+
+def cache_pages(cache: KeyspaceCache, sessions: KeyspaceCache, draw: random.Random, rounds: int) -> None:
+    """Overwrite a part of the cache, and scatter non-evictable records between its pages."""
+    for _ in range(rounds):
+        cache.set_many({f"page{draw.random()}": draw.randbytes(draw.randrange(20_000)) for _ in range(16)})
+        sessions.set(f"session{draw.randrange(200)}", bytes(3_000))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("durability", "put", "take"), [("commit", "set", "pop"), ("interval", "rpush", "lpop")])
+def test_large_kept_values_fit_beside_a_full_cache(make: Any, durability: str, put: str, take: str) -> None:
+    options, draw = {"max_bytes": 16 * MIB, "durability": durability}, random.Random(1)
+    cache, kept, values = make(**options), make(**options, evictable=False, database=1), {}
+    cache_pages(cache, kept, draw, 300)
+    for number in range(30):
+        cache_pages(cache, kept, draw, 16)
+        values[number] = draw.randbytes(draw.randrange(MIB // 2, MIB))
+        getattr(kept, put)(number, values[number])
+        if number >= 2:
+            assert getattr(kept, take)(number - 2) == values.pop(number - 2)
+        assert cache.status()["used_bytes"] > 11 * MIB, "the cache was given up"
+    for alias in (cache, kept):
+        keys = alias.list_keys("page") + alias.list_keys("session")
+        assert len(alias.get_many(keys)) == len(keys) > 100
+
+
+@pytest.mark.slow
+def test_cached_values_give_way_when_other_programs_fill_the_disk(make: Any, disk: Path) -> None:
+    cache, kept = make(durability="commit"), make(durability="commit", evictable=False, database=1)
+    cache_pages(cache, kept, random.Random(1), 70)
+    fill(disk)
+    for number in range(12):
+        assert kept.set(number, bytes(400_000))
+
+
+@pytest.mark.parametrize("durability", ["commit", "interval"])
+def test_a_kept_write_that_the_disk_always_refuses_raises(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, durability: str
+) -> None:
+    options = {"max_bytes": 8 * MIB, "durability": durability}
+    cache, kept = (KeyspaceCache(store_folder, {"OPTIONS": options | {"evictable": flag}}) for flag in (True, False))
+    cache_pages(cache, kept, random.Random(1), 40)
+    commit = Store._commit
+
+    def refuse_kept(store: Store, context: Any, *arguments: Any) -> None:
+        if context.kept:
+            context.txn = mock.Mock(wraps=context.txn, **{"commit.side_effect": lmdb.DiskError("No space left")})
+        commit(store, context, *arguments)
+
+    with monkeypatch.context() as patched, pytest.raises(NoSpace, match="Nothing was written"):
+        patched.setattr(Store, "_commit", refuse_kept)
+        kept.set("report", bytes(200_000))
+    assert kept.get("report") is None and len(cache.list_keys("page")) > 200

@@ -282,15 +282,20 @@ class Admission:
         )
         if used > target and self._rounds_ahead < _ROUNDS_AHEAD_MAX:
             step = min(used - target, max(self._limit >> 7, _STEP_BYTES))
-            chosen = self._evictor.choose(context, step, records_max=step // _RECORD_BYTES_LEAST)
-            if chosen:
-                self._counters.evicted += int(apply(context, ("evict", list(chosen))))
-                context.touched += len(chosen)
+            if self.evict_some(context, step, step // _RECORD_BYTES_LEAST):
                 self._rounds_ahead += 1
                 return True
         # After one more commit, the pages that the last write has freed can be reused too.
         self._has_aged, self._rounds_ahead = not self._has_aged, 0
         return self._has_aged
+
+    def evict_some(self, context: WriteContext, size_bytes: int = _STEP_BYTES, records_max: int = 0) -> bool:
+        """Evict about this many bytes, whatever the fill; by default one round. Return False if nothing may be evicted."""
+        chosen = self._evictor.choose(context, size_bytes, records_max=records_max or self._round_records)
+        if chosen:
+            self._counters.evicted += int(apply(context, ("evict", list(chosen))))
+            context.touched += len(chosen)
+        return bool(chosen)
 
     def _evict(self, context: WriteContext, used: int, incoming: int, limit: int) -> tuple[int, bool]:
         """Evict in short rounds until the store is at most slightly over its limit. Later writes evict the rest.
