@@ -16,7 +16,7 @@ from django.core.cache import caches
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.management.cluster.health import health_of_nodes
+from django_keyspace.management.cluster.health import Health, health_of_nodes
 from django_keyspace.store.stats import fill_history
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
@@ -235,3 +235,22 @@ def test_a_cluster_that_loses_one_node_after_the_other() -> None:
         second.start()
         assert await_found(lambda: code(0))
     assert run("keyspace_status", "--location", cluster.location, "--check").code == 3
+
+
+def test_a_file_far_above_its_limit_is_a_warning(store_folder: Path, settings: Any) -> None:
+    entry = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": store_folder}
+    settings.CACHES = {"default": entry | {"OPTIONS": {"max_bytes": 4 * 2**20}}}
+    caches["default"].set("report", "")
+    assert run("keyspace_status", "--check").code == 0
+    with caches["default"]._alias_state.engine.store._opened().begin_read():  # no page is reused meanwhile
+        for _ in range(14):
+            caches["default"].set("report", bytes(2**20))
+    ran = run("keyspace_status", "--check")
+    assert ran.code == 1 and "times max_bytes" in ran.out and "times max_bytes" in run("keyspace_status").out
+
+
+@pytest.mark.parametrize(("file_bytes", "health"), [(13 * 10**8, Health.OK), (2 * 10**9, Health.WARNING)])
+def test_the_file_of_each_member_is_checked(file_bytes: int, health: Health) -> None:
+    follower = status("n3", "follower") | {"store": {"file_bytes": file_bytes, "max_bytes": 10**9}}
+    verdict = health_of_nodes(answers_of(leader(member("n2"), member("n3")), status("n2", "follower"), follower))
+    assert verdict.health == health and ("n3: The data file" in verdict.sentence) == bool(health)

@@ -25,6 +25,10 @@ HEARD_MS_MAX: Final = 3_000
 
 It may be frozen with its connection open.
 """
+_FILE_SHARE_MAX: Final = 1.5
+"""A file of cached values takes up to 1.3 times ``max_bytes``."""
+_FILE_EXCESS_BYTES_MIN: Final = 8 * 2**20
+"""The file of a tiny store needs a larger share for LMDB's own pages."""
 
 
 class Health(IntEnum):
@@ -57,6 +61,36 @@ def health_of_nodes(answers: Answers) -> Verdict:
     Arguments:
         answers: the nodes' replies.
     """
+    health, sentence = _availability(answers)
+    if health > Health.WARNING or answers.freshest is None or not (files := about_files_of_nodes(answers)):
+        return Verdict(health, sentence)
+    return Verdict(Health.WARNING, " ".join([sentence, *files]))
+
+
+def about_files_of_nodes(answers: Answers) -> list[str]:
+    """Return :func:`about_file` for each node, since the members of a cluster have files of different sizes."""
+    return [
+        f"{status['node']}: {warning}"
+        for status in answers.statuses
+        for warning in about_file(status.get("store") or {}, is_member=answers.freshest is not None)
+    ]
+
+
+def about_file(figures: dict[str, Any], *, is_member: bool = False) -> list[str]:
+    """Return a warning if a store's data file is far larger than ``max_bytes``."""
+    file_bytes, max_bytes = figures.get("file_bytes", 0), figures.get("max_bytes")
+    if not max_bytes or file_bytes <= max(_FILE_SHARE_MAX * max_bytes, max_bytes + _FILE_EXCESS_BYTES_MIN):
+        return []
+    remedy = (
+        "replace the member with a new one" if is_member else "stop all processes that open it, and start them again"
+    )
+    return [
+        f"The data file takes {size(file_bytes)}, {file_bytes / max_bytes:.1f} times max_bytes. Large non-evictable values or a "
+        f"frozen reader can cause that. To shrink the file, {remedy}."
+    ]
+
+
+def _availability(answers: Answers) -> Verdict:
     if not answers.statuses:
         return Verdict(Health.UNKNOWN, " ".join(why_no_leader(answers)))
     if answers.freshest is None:
@@ -108,7 +142,7 @@ def _alone(status: dict[str, Any]) -> Verdict:
 
 def health_of_store(name: str, figures: dict[str, Any]) -> Verdict:
     """Return the health of a store without a cluster. It could be read, so only a lack of room can stop its writes."""
-    free_bytes, warnings = figures["disk_free_bytes"], about_headroom(figures)
+    free_bytes, warnings = figures["disk_free_bytes"], about_headroom(figures) + about_file(figures)
     is_low = free_bytes < DISK_FREE_BYTES_MIN
     content = counted(figures["records"], "record")
     if models := sum(figures.get("model_records_by_database", ())):

@@ -21,7 +21,14 @@ from django_keyspace.management.cluster.diagnosis import (
     warnings_of,
     why_no_leader,
 )
-from django_keyspace.management.cluster.health import Health, Verdict, health_of_nodes, health_of_store
+from django_keyspace.management.cluster.health import (
+    Health,
+    Verdict,
+    about_file,
+    about_files_of_nodes,
+    health_of_nodes,
+    health_of_store,
+)
 from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all
 from django_keyspace.management.output.tables import counted, duration, plain, size, table
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
@@ -88,7 +95,7 @@ class Command(KeyspaceCommand):
         else:
             self.write_lines(status_lines(answers))
             self.write_lines(cache_lines(answers))
-            for warning in warnings_of(answers):
+            for warning in warnings_of(answers) + about_files_of_nodes(answers):
                 self.stdout.write(self.style.WARNING(f"! {plain(warning)}"))
         if reasons:
             raise CommandError("\n  ".join(["No node leads.", *reasons] if answers.statuses else reasons))
@@ -109,7 +116,7 @@ class Command(KeyspaceCommand):
             self.write_json(figures)
             return
         self.write_lines(store_lines(figures))
-        self.write_warnings(f"! {warning}" for warning in about_headroom(figures))
+        self.write_warnings(f"! {warning}" for warning in about_headroom(figures) + about_file(figures))
 
 
 def verdict_of(options: Options) -> Verdict:
