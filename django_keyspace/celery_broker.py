@@ -82,7 +82,11 @@ def _checked_alias(url: str | None) -> str:
         )
     config = alias_config(alias := alias.rstrip("/"))
     for is_wrong, problem, remedy in (
-        (config.evictable, "is evictable, so a full store would drop jobs", '"evictable": False'),
+        (
+            config.evictable,
+            "is evictable, so a full store would drop jobs",
+            'the BACKEND DurableCache, or "evictable": False',
+        ),
         (config.on_error == "miss", 'has "on_error": "miss", so an outage would drop jobs', '"on_error": "raise"'),
         (config.consistency in ("session", "dirty"), "allows stale reads, which miss jobs", '"consistency": "safe"'),
     ):

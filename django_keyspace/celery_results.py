@@ -7,14 +7,21 @@ size and a field for each finished task. A plain counter would count a redeliver
 from __future__ import annotations
 
 import copy
+import functools
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
+from itertools import islice
+from math import inf
 from typing import Any, Final
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.aliases import keyspace_cache
-from django_keyspace.celery_writes import RECOVERABLE, guarded
+from django_keyspace.backend.aliases import alias_config, keyspace_cache
+from django_keyspace.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY, RECOVERABLE, guarded
 
 try:
+    from celery import VERSION, exceptions, states
     from celery.backends.base import KeyValueStoreBackend
     from kombu.utils.encoding import bytes_to_str
 except ImportError as error:
@@ -22,6 +29,15 @@ except ImportError as error:
 
 __all__ = ["Backend"]
 
+logger = logging.getLogger("django_keyspace.backend")
+
+_INTERVAL_S: Final = 0.5
+"""Celery's default for the longest pause between two polls."""
+_PAUSE_S_MIN: Final = 0.005
+_PAUSE_SHARE: Final = 0.1
+"""A pause takes this share of the wait so far, which is how late a result can be noticed."""
+_GROUP_LIFETIMES: Final = 1.1
+"""Renewing a saved group rewrites the ids of all its tasks. It gets some extra time, so that few tasks have to renew it."""
 _SIZE: Final = ""
 """The field with a chord's size. No task has an empty id."""
 _ending_group: Final[ContextVar[str | None]] = ContextVar("django_keyspace_ending_group", default=None)
@@ -70,17 +86,49 @@ class Backend(KeyValueStoreBackend):
         return self._store.get_many(keys)
 
     def set(self, key: str, value: str | bytes) -> None:
+        if alias_config(self._alias).evictable:
+            _warn_of_eviction(self._alias)
         guarded(self._alias, lambda: self._store.set(key, value, self.expires or None))
 
     def delete(self, key: str) -> None:
         guarded(self._alias, lambda: self._store.delete(key))
 
-    def wait_for(self, *args: Any, **kwargs: Any) -> Any:
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float | None = _INTERVAL_S,
+        no_ack: bool = True,
+        on_interval: Callable[[], object] | None = None,
+    ) -> Any:
         """Wait for a result. As with Redis, a chord raises the exception of its failed task, however soon that fails."""
-        meta = super().wait_for(*args, **kwargs)
-        if meta["status"] == "FAILURE" and (check_parents := kwargs.get("on_interval")):
-            check_parents()
-        return meta
+        self._ensure_not_eager()
+        for _ in _polls(timeout, interval, on_interval):
+            meta = self.get_task_meta(task_id)
+            if meta["status"] == states.FAILURE and on_interval:
+                on_interval()  # checks the task's parents
+            if meta["status"] in states.READY_STATES:
+                return meta
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = _INTERVAL_S,
+        no_ack: bool = True,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the id and the result of each task of a group, as soon as it is ready."""
+        pending = task_ids if isinstance(task_ids, set) else set(task_ids)
+        for _ in islice(_polls(timeout, interval, on_interval), max_iterations or None):
+            # One look without a pause, which removes the finished tasks from the set.
+            yield from super().get_many(pending, None, 0, no_ack, on_message, None, 1, *args, **kwargs)
+            if not pending:
+                return
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record how many tasks a chord waits for. Celery calls this before it sends the last one."""
@@ -113,7 +161,35 @@ class Backend(KeyValueStoreBackend):
         expires = getattr(self, "_chord_result_expires", self.expires)  # older releases lack result_chord_expires
         with self._store.atomic() as block:
             block.hset(key, field, value)
-            for needed in (key, group, *results):
+            for needed in (key, *results):
                 block.touch(needed, expires or None)
-            size, fields = block.hget(key, _SIZE), block.hlen(key)
+            size, fields, group_ttl = block.hget(key, _SIZE), block.hlen(key), block.ttl(group)
+        if group_ttl.result and group_ttl.result < (expires or inf):
+            self._store.touch(group, expires * _GROUP_LIFETIMES if expires else None)
         return bool(size.result == fields.result - 1)  # Celery deletes the hash once it has sent the callback
+
+
+def _polls(
+    timeout_s: float | None, interval_s: float | None, on_interval: Callable[[], object] | None
+) -> Iterator[None]:
+    """Yield whenever it is time to look for a result: often at first, and last at the timeout. Then raise Celery's error."""
+    if timeout_s is None or (not timeout_s and VERSION < (5, 7)):  # there, 0 means no limit
+        timeout_s = inf
+    began_s, slept_s = time.monotonic(), 0.0
+    while True:
+        # The pauses count too, in case a test has frozen the clock.
+        waited_s = max(time.monotonic() - began_s, slept_s)
+        yield
+        if on_interval:
+            on_interval()
+        if waited_s >= timeout_s:
+            raise exceptions.TimeoutError("The operation timed out.")
+        pause_s = max(waited_s * _PAUSE_SHARE, _PAUSE_S_MIN)
+        pause_s = min(pause_s, _INTERVAL_S if interval_s is None else interval_s, timeout_s - waited_s)
+        time.sleep(pause_s)
+        slept_s += pause_s
+
+
+@functools.cache
+def _warn_of_eviction(alias: str) -> None:
+    logger.warning("%s %s", EVICTABLE_RESULTS.format(alias=alias), EVICTABLE_RESULTS_REMEDY)

@@ -15,6 +15,14 @@ _T = TypeVar("_T")
 RECOVERABLE: Final = (TransportError, UnknownOutcome, LockTimeout)
 """The errors that Celery may retry. Some retries have no limit and no pause, so a full store must not be among them."""
 
+EVICTABLE_RESULTS: Final = (
+    "Celery's results go to CACHES[{alias!r}], which is evictable: clear() or a full store deletes results, and a chord "
+    "that loses one never finishes."
+)
+EVICTABLE_RESULTS_REMEDY: Final = (
+    "Set CELERY_CACHE_BACKEND to an alias whose BACKEND is django_keyspace.backend.DurableCache."
+)
+
 
 def guarded(alias: str, write: Callable[[], _T]) -> _T:
     """Run a write to an alias, out of reach of a worker's signal handlers.

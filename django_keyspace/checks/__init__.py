@@ -60,7 +60,22 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
             messages += _check_folder(alias, config)
         messages += check_durability(alias, config)
         configs[alias] = config
-    return [*messages, *_check_shared_folders(configs), *check_databases(configs), *check_names()]
+    return [
+        *messages,
+        *_check_shared_folders(configs),
+        *check_databases(configs),
+        *_check_celery_results(configs),
+        *check_names(),
+    ]
+
+
+def _check_celery_results(configs: dict[str, Config]) -> Iterator[CheckMessage]:
+    from django_keyspace.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY
+
+    if str(getattr(django_settings, "CELERY_RESULT_BACKEND", "")).startswith("django_keyspace.celery_results"):
+        alias = getattr(django_settings, "CELERY_CACHE_BACKEND", None) or "default"
+        if alias in configs and configs[alias].evictable:
+            yield Warning(EVICTABLE_RESULTS.format(alias=alias), hint=EVICTABLE_RESULTS_REMEDY, id="keyspace.W025")
 
 
 def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterator[CheckMessage]:
@@ -82,7 +97,7 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
     if not config.evictable and not config.is_remote and config.store.durability != "commit":
         yield Warning(
             f"CACHES[{alias!r}] is not evictable. {_POWER_CUT[config.store.durability]}",
-            hint="Set OPTIONS['durability'] = 'commit'.",
+            hint="Set OPTIONS['durability'] = 'commit', which is the default of django_keyspace.backend.DurableCache.",
             id="keyspace.W003",
         )
     if config.is_remote and config.tls is None:
@@ -186,7 +201,8 @@ def _check_shared_folders(configs: dict[str, Config]) -> Iterator[CheckMessage]:
         if other_config.store != config.store:
             yield Error(
                 f"CACHES[{alias!r}] and CACHES[{other!r}] use the folder {path} with different store options.",
-                hint="Give both the same durability, max_bytes, map_bytes, databases and value_bytes_max.",
+                hint="Give each its own folder, or give both the same durability, max_bytes, map_bytes, databases and "
+                "value_bytes_max. A DurableCache has the durability 'commit' by default.",
                 id="keyspace.E005",
             )
 
@@ -259,7 +275,7 @@ def _alias_error(model: Any) -> CheckMessage:
     state = "is not in CACHES" if alias not in django_settings.CACHES else f"has the backend {backend}"
     return Error(
         f"{model._meta.label} keeps its objects in the alias {alias!r}, which {state}.",
-        hint="Set Meta.using to an alias whose BACKEND is django_keyspace.backend.KeyspaceCache.",
+        hint="Set Meta.using to an alias whose BACKEND is django_keyspace.backend.DurableCache.",
         obj=model,
         id="keyspace.E102",
     )
@@ -270,10 +286,8 @@ def _durability_warning(alias: str, config: Config, labels: list[str]) -> CheckM
     if config.evictable:  # with "commit", every write of the cache would wait for the disk
         new = "objects" if "records" in django_settings.CACHES else "records"
         entry = {
-            "BACKEND": "django_keyspace.backend.KeyspaceCache",
+            "BACKEND": "django_keyspace.backend.DurableCache",
             "LOCATION": str(Path(config.location).with_name(f"{Path(config.location).name}-{new}")),
-            "TIMEOUT": None,
-            "OPTIONS": {"durability": "commit", "evictable": False},
         }
         hint = (
             f"Give the models their own store: add CACHES[{new!r}] = {entry} and set Meta.using = {new!r}. To move existing "

@@ -56,6 +56,6 @@ def check_durability(alias: str, config: Config) -> Iterator[CheckMessage]:
         yield Warning(
             f"CACHES[{alias!r}] asks for durability 'commit', but its node runs with {durability!r}: a power cut loses "
             "acknowledged writes.",
-            hint="Start the node with --durability commit, or remove the option.",
+            hint=f"Start the node with --durability commit, or set OPTIONS['durability'] = {durability!r} to accept that.",
             id="keyspace.W023",
         )

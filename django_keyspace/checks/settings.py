@@ -29,7 +29,7 @@ def check_entry(alias: str, entry: Mapping[str, Any], config: Config) -> Iterato
     if not config.evictable and "TIMEOUT" not in entry and "timeout" not in entry:
         yield Warning(
             f"CACHES[{alias!r}] is not evictable, but its records expire after 300 seconds, the default TIMEOUT.",
-            hint='Set "TIMEOUT": None, or the number of seconds that you want.',
+            hint='Use the BACKEND django_keyspace.backend.DurableCache, or set "TIMEOUT" to None or a number of seconds.',
             id="keyspace.W009",
         )
     if config.is_relative:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from django.core.cache import caches
 
+from django_keyspace.checks import check_aliases
 from django_keyspace.exceptions import ConfigurationError
 from tests.celery_broker.project import jobs_alias, make_app
 
@@ -116,3 +118,67 @@ def test_an_unknown_alias_is_refused_by_name(app: Any) -> None:
     app.conf.cache_backend = "nothing"
     with pytest.raises(ConfigurationError, match="no alias 'nothing'"):
         app.AsyncResult("id").ready()
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The pauses between polls, which take no real time."""
+    pauses: list[float] = []
+    clock = SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses))
+    monkeypatch.setattr("django_keyspace.celery_results.time", clock)
+    return pauses
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+@pytest.mark.parametrize(("job_s", "timeout_s"), [(0.05, 0.5), (0.6, 1), (60, None)])
+def test_a_result_is_noticed_soon(
+    app: Any, pauses: list[float], monkeypatch: pytest.MonkeyPatch, is_group: bool, job_s: float, timeout_s: Any
+) -> None:
+    def work(pause_s: float) -> None:
+        pauses.append(pause_s)
+        if sum(pauses) >= job_s:
+            app.backend.mark_as_done("slow", 2)
+
+    monkeypatch.setattr("django_keyspace.celery_results.time.sleep", work)
+    app.backend.mark_as_done("quick", 1)
+    result = app.ResultSet([app.AsyncResult("quick"), app.AsyncResult("slow")]) if is_group else app.AsyncResult("slow")
+    assert result.get(timeout=timeout_s) == ([1, 2] if is_group else 2)
+    assert job_s <= sum(pauses) <= 1.25 * job_s and max(pauses) <= 0.5 and len(pauses) < 200
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_waiting_ends_at_the_timeout(app: Any, pauses: list[float], is_group: bool) -> None:
+    result = app.AsyncResult("never")
+    with pytest.raises(celery.exceptions.TimeoutError):
+        (app.ResultSet([result]) if is_group else result).get(timeout=0.3, interval=0.01)
+    assert sum(pauses) == pytest.approx(0.3) and max(pauses) == 0.01
+
+
+@pytest.mark.parametrize("expires", [86_400, None])
+def test_a_chord_rewrites_its_group_only_to_keep_it_from_expiring(app: Any, expires: int | None) -> None:
+    app.conf.result_expires = expires
+    key, revisions = f"celery-taskset-meta-{start_chord(app, 4).parent.id}", set()
+    caches["jobs"].touch(key, 60)
+    for job in take_jobs(app):
+        app.backend.mark_as_done(job.id, 1, job)
+        revisions.add(caches["jobs"].get_with_revision(key))
+    assert len(revisions) == len(take_jobs(app)) == 1
+    assert caches["jobs"].ttl(key) >= expires if expires else caches["jobs"].ttl(key) is None
+
+
+@pytest.mark.parametrize(("alias", "warnings"), [(None, 1), ("jobs", 0)])
+def test_evictable_results_are_reported(
+    app: Any, settings: Any, store_folder: Path, caplog: pytest.LogCaptureFixture, alias: str | None, warnings: int
+) -> None:
+    from django_keyspace.celery_results import _warn_of_eviction
+
+    _warn_of_eviction.cache_clear()
+    pages = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": store_folder / "pages"}
+    settings.CACHES = {**settings.CACHES, "default": pages}
+    settings.CELERY_RESULT_BACKEND = app.conf.result_backend
+    settings.CELERY_CACHE_BACKEND = app.conf.cache_backend = alias
+    for task in "ab":
+        app.backend.mark_as_done(task, 1)
+    assert caches[alias or "default"].has_key("celery-task-meta-a")
+    assert caplog.text.count("CELERY_CACHE_BACKEND") == warnings
+    assert [message.id for message in check_aliases()].count("keyspace.W025") == warnings

@@ -682,7 +682,7 @@ def _runtime_of(model: type[Model], alias: str) -> AliasState:
     if not isinstance(cache, KeyspaceCache):
         raise ConfigurationError(
             f"{model._meta.label} uses CACHES[{alias!r}], which is a {type(cache).__name__}: models need "
-            "django_keyspace.backend.KeyspaceCache. Set Meta.using to an alias that has it."
+            "django_keyspace.backend.DurableCache or KeyspaceCache. Set Meta.using to an alias that has one."
         )
     return cache._alias_state
 
