@@ -21,8 +21,6 @@ start   42     the value's header without revision and deadline, and its first 1
 from __future__ import annotations
 
 import struct
-from functools import partial
-from io import BytesIO
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -40,7 +38,7 @@ from django_keyspace.store.record import (
     pack_header,
     revision_of,
 )
-from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGGED
+from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGGED, Current
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
@@ -112,7 +110,8 @@ def whole(txn: Any, store: Environment, database: int, record: bytes) -> bytes:
 def cached_whole(txn: Any, store: Environment, database: int, key: bytes, stub: bytes) -> bytes:
     """Like :func:`whole`. Fast path: with a read cache, a popular value is joined only once.
 
-    The stub identifies the value by its revision, size, checksum and signature.
+    The stub identifies the value by its revision, size, checksum and signature. A tagged value is returned as ``Current``,
+    which saves a copy in each read: the caller must still check its tags.
     """
     cache = store.read_cache
     if cache is None or stub[FLAGS_AT] < _PAGED:
@@ -121,6 +120,8 @@ def cached_whole(txn: Any, store: Environment, database: int, key: bytes, stub: 
     record: bytes | None = cache.payload(address, stub)
     if record is None:
         record = whole(txn, store, database, stub)
+        if record[TYPE_AT] == TAGGED and record is not stub:
+            record = Current(record)
         if revision_of(stub)[0]:  # 0 is a script's write, which may never be committed
             cache.offer(address, stub, record)
     return record
@@ -152,8 +153,8 @@ def _needs_pieces(value: Value) -> bool:
 
 def write_rows(cursor: Any, prefix: bytes, data: bytes) -> None:
     """Write data into numbered rows of a cursor's table."""
-    parts = iter(partial(BytesIO(data).read, PIECE_BYTES), b"")
-    cursor.putmulti(zip(map(prefix.__add__, map(_pack_number, count())), parts, strict=False))
+    for start in range(0, len(data), PIECE_BYTES):
+        cursor.put(prefix + _pack_number(start // PIECE_BYTES), data[start : start + PIECE_BYTES])
 
 
 def read_rows(txn: Any, table: Any, prefix: bytes, size_bytes: int, header: bytes = b"") -> bytes | None:

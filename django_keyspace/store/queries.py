@@ -97,14 +97,14 @@ def _with_checked_tags(txn: Any, store: Environment, database: int, record: byte
     The bytes are unchanged, so all releases give the same results.
     """
     if not is_tagged(record):
-        return record
+        return bytes(record)
     keys = tag_keys(record)
     if not is_current(record, list(map(txn.get, keys, repeat(None), repeat(store.databases[database])))):
-        return record
+        return bytes(record)  # without the mark that a joined value already has
     if store.usage.scores is not None:
         for key in keys:
             store.usage.note_read(database, key)
-    return Current(record)
+    return record if type(record) is Current else Current(record)
 
 
 def get_many(

@@ -113,7 +113,13 @@ def tag_names(record: bytes) -> list[str]:
 
 def inner_record(record: bytes) -> bytes:
     """Return the ordinary record inside a tagged value."""
-    return record[_KEYS_FROM + _HEAD.unpack_from(record, HEADER_BYTES)[2] :]
+    return record[inner_start(record) :]
+
+
+def inner_start(record: bytes) -> int:
+    """Return the position of :func:`inner_record`."""
+    keys_bytes: int = _HEAD.unpack_from(record, HEADER_BYTES)[2]
+    return _KEYS_FROM + keys_bytes
 
 
 def is_current(record: bytes, tag_records: Sequence[Any]) -> bool:

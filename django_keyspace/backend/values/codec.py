@@ -58,10 +58,11 @@ from django_keyspace.store.record import (
     is_signed,
 )
 from django_keyspace.store.record import SIGNATURE_BYTES as SIGNATURE_BYTES
-from django_keyspace.store.tag_records import TAGGED, Current, inner_record
+from django_keyspace.store.tag_records import TAGGED, Current, inner_record, inner_start
 
 try:
-    from isal.isal_zlib import compress as igzip
+    from isal.igzip_lib import COMP_ZLIB, MEM_LEVEL_MEDIUM
+    from isal.igzip_lib import compress as igzip
 except ImportError:  # there is no wheel for this processor
     igzip = None  # type: ignore[assignment]
 
@@ -181,7 +182,7 @@ setting_changed.connect(_forget_keys)
 def _deflate(payload: bytes, level: int) -> bytes:
     """Compress to zlib's format. At level 1, ISA-L takes a third of zlib's time and compresses as well."""
     if level == 1 and igzip is not None:
-        return igzip(payload, 1)
+        return igzip(payload, 1, COMP_ZLIB, MEM_LEVEL_MEDIUM)
     # Fit the window to the payload: clearing zlib's default tables takes longer than compressing a kilobyte.
     window = min(max(len(payload).bit_length(), _WINDOW_BITS_MIN), zlib.MAX_WBITS)
     deflater = zlib.compressobj(level, zlib.DEFLATED, window, (window + 2) // 2)
@@ -333,8 +334,9 @@ class Codec:
                 if self._config.compressor == "auto":
                     flags |= _AUTOMATIC
         if flags & _SIGNED:
-            if len(payload) >= _LARGE_BYTES_MIN and flags == _SIGNED and self.flags & _EVICTABLE and blake3 is not None:
-                value_type, flags = _LARGE_PICKLE, 0
+            if len(payload) >= _LARGE_BYTES_MIN and self.flags & _EVICTABLE and blake3 is not None:
+                # The type implies a signature, but length() in every release needs the flag to find compressed data.
+                value_type, flags = _LARGE_PICKLE, flags if flags & _COMPRESSED else 0
             payload = _sign(self._keys()[0], payload, value_type, flags & _COMPRESSED) + payload
         return value_type, flags | self.flags, payload
 
@@ -350,20 +352,22 @@ class Codec:
                 return None
             if len(payload) > _AUTO_WHOLE_MAX:
                 piece = payload[middle : middle + _AUTO_PIECE]
-                if len(_deflate(piece, level)) > len(piece) * _AUTO_LONG_SHARE_MAX:
+                # Fast path: HTML and XML need no trial.
+                if b"</" not in piece and len(_deflate(piece, level)) > len(piece) * _AUTO_LONG_SHARE_MAX:
                     return None
         compressed = _deflate(payload, level)
         return compressed if len(compressed) <= longest else None
 
-    def decode(self, record: bytes, key: bytes = b"") -> Any:
+    def decode(self, record: bytes, key: bytes = b"", start: int = 0) -> Any:
         """Return the value of a record, as a new object.
 
         Arguments:
             key: the record's stored key. With it, the record is verified and decompressed only once per process.
+            start: the position of a signed record inside a tagged value, which is then held without a copy. Needs a key.
         Raises:
             Unreadable: this alias cannot or must not read it.
         """
-        value_type, flags, checksum = content_of(record)
+        value_type, flags, checksum = content_of(record, start)
         if value_type > _PICKLE:
             if value_type == TAGGED:
                 return self._decode_tagged(record, key)
@@ -374,7 +378,9 @@ class Codec:
                 address = (self._identity, key)
                 payload = self._read_cache.payload(address, record)
                 if payload is None:
-                    payload = self._unpack(record, value_type, flags, checksum)
+                    payload = self._unpack(record[start:], value_type, flags, checksum)
+                    if start and type(payload) is memoryview:
+                        payload = memoryview(record)[start + _SIGNED_FROM :]
                     self._read_cache.offer(address, record, payload)
                 elif type(payload) is bytes and value_type == _PICKLE:
                     return pickle.loads(payload)
@@ -395,7 +401,7 @@ class Codec:
             logger.error("Treating a damaged record as a miss: %s", error)
             raise Unreadable(str(error)) from error
         except Exception as error:
-            reraise_interrupt(error, partial(self._load_again, record))
+            reraise_interrupt(error, partial(self._load_again, record[start:]))
             raise Unreadable(f"it cannot be loaded: {error!r}") from error
 
     def _load_view(self, address: Address, view: memoryview) -> Any:
@@ -419,6 +425,12 @@ class Codec:
                 inner = inner_record(record)
                 self._read_cache.offer(address, record, inner)
             value = self.decode(bytes(inner), key + _INNER)
+        elif (
+            key
+            and len(record) >= _HELD_BYTES_MIN
+            and is_signed(record[(start := inner_start(record)) : start + HEADER_BYTES])
+        ):
+            value = self.decode(record, key, start)
         else:
             value = self.decode(inner_record(record), key)
         if not accept_hit(record):

@@ -18,11 +18,15 @@ Address = tuple[object, bytes]
 """The owner of an entry, such as the codec that has accepted the record, and the record's key."""
 Payload = bytes | memoryview
 Held = Payload | dict[Any, Any]
+Entry = tuple[bytes, Held, int]
+"""A record, what is held for it, and their size without the objects that entries may share."""
 
 _ENTRY_BYTES: Final = 700
 """The Python objects of an entry, without their data."""
 _VIEW_BYTES: Final = 300
 """The part of that which a memoryview takes."""
+_SHARED_BYTES_MIN: Final = 8000
+"""An object of this size is charged once, however many entries hold it. The store and the codec both hold a joined record."""
 _ADMISSION_INTERVAL: Final = 31
 """A full cache admits one record in this many.
 
@@ -36,13 +40,14 @@ class ReadCache:
     It has no lock, because a signal handler may read the cache at any line. An interrupt can only make ``used_bytes`` too high.
 
     Attributes:
-        entry_at: returns the record at an address, what is held for it and their size; or None.
+        entry_at: returns the entry at an address, or None.
     """
 
     def __init__(self, max_bytes: int) -> None:
         self.used_bytes = 0
         self._max_bytes = max_bytes
-        self._entries: OrderedDict[Address, tuple[bytes, Held, int]] = OrderedDict()
+        self._entries: OrderedDict[Address, Entry] = OrderedDict()
+        self._shared: dict[int, tuple[int, set[Address]]] = {}  # the size and the holders of each large object, by id
         self.entry_at = self._entries.get
         self._refused = 0
 
@@ -68,7 +73,7 @@ class ReadCache:
     def discard(self, address: Address) -> None:
         """Drop an entry, if it is held."""
         if (entry := self._entries.pop(address, None)) is not None:
-            self._release(entry[2])
+            self._release(address, entry)
 
     def forget(self, owner: object) -> None:
         """Drop all entries of an owner."""
@@ -81,10 +86,11 @@ class ReadCache:
         entry = self._entries.get(address)
         if entry is not None:
             try:
-                if entry[0] == record:
+                # An equal record that the store has joined again replaces the held one, which saves a copy.
+                if entry[0] == record and (id(record) not in self._shared or entry[0] is record):
                     self._entries.move_to_end(address)
                     return entry[1]
-                self._release(self._entries.pop(address)[2])
+                self._release(address, self._entries.pop(address))
                 if _same_signed_value(entry[0], record):  # keep the new record, which is quicker to compare
                     held = (
                         memoryview(record)[len(record) - len(entry[1]) :] if type(entry[1]) is memoryview else entry[1]
@@ -97,13 +103,19 @@ class ReadCache:
 
     def offer(self, address: Address, record: bytes, payload: Payload) -> None:
         """Keep a payload if there is room, or if it is this record's turn."""
-        size_bytes = _ENTRY_BYTES + len(address[1]) + len(record) + (len(payload) if type(payload) is bytes else 0)
+        own_bytes, new_bytes = _ENTRY_BYTES + len(address[1]), 0
+        for part in (record, payload) if isinstance(payload, bytes) else (record,):
+            if len(part) < _SHARED_BYTES_MIN:
+                own_bytes += len(part)
+            elif id(part) not in self._shared:
+                new_bytes += len(part)
+        size_bytes = own_bytes + new_bytes
         if self.used_bytes + size_bytes > self._max_bytes:
             self._refused += 1
             if self._refused % _ADMISSION_INTERVAL or 2 * size_bytes > self._max_bytes:
                 return
             self.shrink(self._max_bytes - size_bytes)
-        self._add(address, (record, payload, size_bytes))
+        self._add(address, (record, payload, own_bytes))
 
     def replace(self, address: Address, view: memoryview, held: bytes | dict[Any, Any]) -> None:
         """Hold a copy or a decoded dict in place of a payload, unless the entry has changed meanwhile."""
@@ -115,18 +127,37 @@ class ReadCache:
             self._add(address, (entry[0], held, size_bytes))
             self.shrink(self._max_bytes)
 
-    def _add(self, address: Address, entry: tuple[bytes, Held, int]) -> None:
-        self.used_bytes += entry[2]
+    def _add(self, address: Address, entry: Entry) -> None:
+        record, held, own_bytes = entry
+        self.used_bytes += own_bytes
+        for part in (record, held):
+            if len(part) >= _SHARED_BYTES_MIN and isinstance(part, bytes):
+                self._share(address, part)
         if self._entries.setdefault(address, entry) is not entry:
-            self._release(entry[2])
+            self._release(address, entry)
+
+    def _share(self, address: Address, part: bytes) -> None:
+        self.used_bytes += len(part)
+        first = {address}
+        _, holders = self._shared.setdefault(id(part), (len(part), first))
+        if holders is not first:
+            holders.add(address)
+            self.used_bytes -= len(part)
 
     def shrink(self, size_bytes: int) -> None:
         """Drop entries until at most this many bytes are used."""
         with contextlib.suppress(KeyError):
             while self.used_bytes > size_bytes:
-                self._release(self._entries.popitem(last=False)[1][2])
+                self._release(*self._entries.popitem(last=False))
 
-    def _release(self, size_bytes: int) -> None:
+    def _release(self, address: Address, entry: Entry) -> None:
+        record, held, size_bytes = entry
+        for identity in (id(record), id(held)):
+            if shared := self._shared.get(identity):
+                shared_bytes, holders = shared
+                holders.discard(address)
+                if not holders and self._shared.pop(identity, None):
+                    size_bytes += shared_bytes
         self.used_bytes -= size_bytes
 
 

@@ -103,3 +103,13 @@ cache.set("old", ["x" * 20_000])
     done = subprocess.run([sys.executable, "-P", "-c", program], env=environment, capture_output=True, text=True)
     assert (done.stdout.strip(), done.stderr) == ("{'small': ['x']} False", "")
     assert cache.get("old") == PAGE
+
+
+def test_a_pickle_that_is_large_after_compression_has_the_type_too(store_folder: Path) -> None:
+    cache, page = KeyspaceCache(str(store_folder), {}), ["".join(f"<td>{number}</td>" for number in range(9_000))]
+    cache.set("plain", page)
+    cache._alias_state.codec._lacks_room = lambda: True
+    cache.set("k", page)
+    value_type, flags, *_ = stored(cache, "k")
+    assert value_type == ValueType.LARGE_PICKLE and flags & Flag.COMPRESSED
+    assert cache.get("k") == cache.get_many(["k"])["k"] == page and cache.length("k") == cache.length("plain")

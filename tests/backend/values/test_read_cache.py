@@ -10,11 +10,13 @@ from collections import OrderedDict
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import sync_to_async
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.values import codec
 from django_keyspace.backend.values.read_cache import ReadCache, shared_read_cache
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import UNCHANGED, Limits, check_call
@@ -198,3 +200,42 @@ def test_an_emptied_node_that_repeats_a_revision_gives_its_own_value(store_folde
             cache.set_many({"pickle": [PAGE, name], "text": PAGE + name}, None)
             assert (cache.get("pickle"), cache.get("text")) == ([PAGE, name], PAGE + name)
             cache.shutdown()
+
+
+@pytest.mark.parametrize("tags", [[], ["shop"]], ids=["plain", "tagged"])
+def test_a_joined_page_is_held_and_charged_once(store_folder: Path, tags: list[str]) -> None:
+    cache, held = (
+        KeyspaceCache(str(store_folder), {"OPTIONS": {"read_cache_bytes": 500_001}}),
+        shared_read_cache(500_001),
+    )
+    for number in range(20):
+        cache.set(number, [PAGE], tags=tags)
+    with mock.patch.object(codec, "signing_key_index", wraps=codec.signing_key_index) as verify:
+        assert all(cache.get(number % 20) == [PAGE] for number in range(60))
+    assert verify.call_count == 20
+    tracemalloc.start()
+    try:
+        assert all(cache.touch(number) and cache.get(number) for number in range(20))
+        before_bytes, charged_bytes = tracemalloc.get_traced_memory()[0], held.used_bytes
+        held.shrink(0)
+        assert 20 * len(PAGE) < before_bytes - tracemalloc.get_traced_memory()[0] < 1.05 * charged_bytes
+    finally:
+        tracemalloc.stop()
+    assert held.used_bytes == 0
+
+
+def test_a_held_page_is_a_miss_once_its_tag_is_invalidated(cache: KeyspaceCache) -> None:
+    cache.set("k", [PAGE], tags="shop")
+    assert reads_of(cache, "k") == [[PAGE]] * 6
+    cache.invalidate_tags("shop")
+    assert reads_of(cache, "k") == [None] * 6
+
+
+def test_a_shared_record_is_charged_until_its_last_entry_is_dropped() -> None:
+    cache, record = ReadCache(100_000), PAGE.encode()
+    cache.offer(("store", b"k"), b"stub", record)
+    cache.offer(("codec", b"k"), record, memoryview(record))
+    for owner in ("store", "codec"):
+        assert cache.used_bytes // len(record) == 1
+        cache.discard((owner, b"k"))
+    assert cache.used_bytes == 0
