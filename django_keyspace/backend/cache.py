@@ -34,7 +34,7 @@ from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
 from django_keyspace.backend.former_bases import FormerBases
 from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
 from django_keyspace.backend.memoize import Memoize
-from django_keyspace.backend.overridden_methods import adapt, show_async_calls
+from django_keyspace.backend.overridden_methods import adapt, needs_location, show_async_calls
 from django_keyspace.backend.planner import PLANNED, Planner, latest_records
 from django_keyspace.backend.responses import set_result
 from django_keyspace.backend.running_requests import note_key
@@ -103,14 +103,18 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
 
     _limits_timeouts: ClassVar[bool] = False
     """Whether a subclass overrides ``get_backend_timeout``."""
+    _passes_location: ClassVar[bool] = False
+    """Whether a subclass also derives from another backend, such as django-redis', to pass ``isinstance`` tests."""
     _refusal: Exception
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         adapt(cls)
+        cls._passes_location = any(map(needs_location, cls.__mro__[cls.__mro__.index(KeyspaceCache) + 1 :]))
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
-        super().__init__(params)
+        arguments: tuple[Any, ...] = (location, params) if self._passes_location else (params,)
+        super().__init__(*arguments)
         timeout = params.get("timeout", params.get("TIMEOUT"))
         if timeout is not None and type(timeout) is not int:
             self.default_timeout = default_timeout(timeout)

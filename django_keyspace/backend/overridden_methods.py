@@ -51,6 +51,16 @@ def adapt(cls: Any) -> None:
             setattr(cls, reread, getattr(cls, name))
 
 
+def needs_location(base: type) -> bool:
+    """Return whether a class is a whole backend, whose ``__init__`` takes a location before the ``params`` of ``BaseCache``."""
+    if issubclass(base, BaseCache) and "__init__" in vars(base):
+        try:
+            inspect.signature(vars(base)["__init__"]).bind("self", "params")
+        except TypeError:
+            return True
+    return False
+
+
 def show_async_calls(cls: Cache) -> Cache:
     """Let a class's async methods call the sync ones on objects where a tool has wrapped these.
 

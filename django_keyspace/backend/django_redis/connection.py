@@ -242,7 +242,7 @@ class InProcessConnection(redis.Connection):
 
     def _execute(self, call: Call) -> Any:
         state, name = self._cache._alias_state, call[0]
-        if self._warns and warn_if_write(call, state.config):
+        if self._warns and state.config.evictable and warn_if_write(call, state.config):
             self._warns = False
         if name in RUNS and isinstance(state.safe_engine, EmbeddedEngine):
             result = ScriptRunner(state.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
