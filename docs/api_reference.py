@@ -23,7 +23,7 @@ from django.core.management import find_commands, load_command_class
 from django.core.management.base import BaseCommand
 
 import django_keyspace
-from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend import DjangoRedisCache, DurableCache, KeyspaceCache
 from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.status_codes import Status
 
@@ -152,6 +152,7 @@ def cache_page() -> Iterator[Part]:
     yield Entry("prometheus.StoreCollector", import_module(f"{PACKAGE}.prometheus").StoreCollector)
     yield "## Subclasses"
     yield Entry(CACHE, KeyspaceCache)
+    yield Entry("backend.DurableCache", DurableCache)
     yield "## Names from other libraries"
     yield (
         "These methods keep the names that they have in other libraries. Each entry names the nearest method above.\n"

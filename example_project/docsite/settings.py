@@ -70,10 +70,9 @@ CACHES = {
         "OPTIONS": {"timeout_ms": TIMEOUT_MS} | ({"database": 1} if NODE_URL and NODE_URL.endswith("/0") else {}),
     },
     "records": {
-        "BACKEND": "django_keyspace.backend.KeyspaceCache",
+        "BACKEND": "django_keyspace.backend.DurableCache",
         "LOCATION": NODE_URL or str(RECORDS_DIR),
-        "TIMEOUT": None,
-        "OPTIONS": {"evictable": False, "timeout_ms": TIMEOUT_MS} | ({} if NODE_URL else {"durability": "commit"}),
+        "OPTIONS": {"timeout_ms": TIMEOUT_MS},
     },
 }
 SESSION_ENGINE = "django_keyspace.sessions"

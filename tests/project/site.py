@@ -66,4 +66,6 @@ class Site:
 
     def files(self) -> dict[Path, bytes]:
         """Return the content of the site's stores."""
-        return {path: path.read_bytes() for name in ("cache", "records") for path in (self.root / name).iterdir()}
+        return {
+            path: path.read_bytes() for name in ("cache", "records") for path in (self.root / "var" / name).iterdir()
+        }

@@ -63,4 +63,45 @@ def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=False)
     site.write("test_page.py", "\n".join(examples("docs/testing.md")))
     assert "2 passed" in site.pytest("test_page.py")
-    assert not (tmp_path / "cache").exists()
+    assert not (tmp_path / "var").exists()
+
+
+LOG_IN = """
+from django.contrib.auth.models import User
+from django.contrib.sessions.backends.db import SessionStore
+from django.core.management import call_command
+from django.test import Client
+call_command("migrate", verbosity=0)
+browser = Client()
+browser.force_login(User.objects.create_superuser("ada"))
+for session, age_s in [(browser.session, 3600), (SessionStore(), -1)]:
+    session.set_expiry(age_s)
+    session.save()
+print(browser.session.session_key)
+"""
+VISIT = """
+from django.test import Client
+print(Client(headers={{"host": "localhost", "cookie": "sessionid={key}"}}).get("/admin/").status_code)
+"""
+
+
+def recipe(page: str, alias: str) -> str:
+    return next(block.text for block in blocks(read(page)) if block.text.startswith(f'CACHES["{alias}"]'))
+
+
+def test_copied_sessions_keep_visitors_logged_in(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=False)
+    visit = VISIT.format(key=site.shell(LOG_IN))
+    site.configure(recipe("docs/howto/sessions.md", "sessions"))
+    (loop,) = examples("docs/howto/sessions.md")
+    hours_left = "print([round(caches['sessions'].ttl(key) / 3600) for key in caches['sessions'].list_keys()])"
+    assert site.shell(visit + loop + visit + hours_left).split() == ["302", "200", "[1]"]
+
+
+def test_a_site_of_the_recipes_needs_no_options(tmp_path: Path) -> None:
+    recipes = [recipe("docs/howto/sessions.md", "sessions"), recipe("docs/howto/celery.md", "jobs")]
+    site = Site(tmp_path, has_model=True, settings="\n".join(recipes))
+    site.configure("assert [len(entry) for entry in CACHES.values()] == [2] * 4")
+    site.configure("SILENCED_SYSTEM_CHECKS = ['keyspace.W011', 'keyspace.W024']  # about this machine")
+    site.seed()
+    assert "(keyspace." not in site.manage("check", "--deploy")

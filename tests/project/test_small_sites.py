@@ -76,7 +76,7 @@ def test_the_notice_follows_the_tests_if_the_backend_is_imported_late(tmp_path: 
     site = Site(tmp_path, has_model=False, settings=f"{settings}KEYSPACE = {{'ISOLATE_TESTS': {is_isolated}}}")
     site.write("mine.py", "from django_keyspace.backend import KeyspaceCache\nclass Cache(KeyspaceCache): pass")
     site.write("test_late.py", "from django.core.cache import cache\ndef test_it(): cache.set('a', 1)")
-    assert (NOTICE in site.pytest("-v", "test_late.py")) == is_isolated != (tmp_path / "cache").exists()
+    assert (NOTICE in site.pytest("-v", "test_late.py")) == is_isolated != (tmp_path / "var").exists()
 
 
 @pytest.mark.exhaustive

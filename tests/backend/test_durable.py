@@ -1,0 +1,64 @@
+"""``DurableCache`` is the same as a ``KeyspaceCache`` with three settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.cache import caches
+
+from django_keyspace.backend import DjangoRedisCache, DurableCache
+from django_keyspace.backend.aliases import alias_config, entry_config
+from django_keyspace.checks import check_aliases
+from django_keyspace.management.cluster.alias_locations import asks_for_commit
+from django_keyspace.testing import isolated_caches
+
+SHORT = {"BACKEND": "django_keyspace.backend.DurableCache"}
+LONG = {
+    "BACKEND": "django_keyspace.backend.KeyspaceCache",
+    "TIMEOUT": None,
+    "OPTIONS": {"evictable": False, "durability": "commit"},
+}
+
+
+class DurableRedisCache(DurableCache, DjangoRedisCache):
+    pass
+
+
+def test_a_site_can_switch_between_the_forms(location: str, settings: Any) -> None:
+    seen = []
+    for number, form in enumerate([SHORT, LONG, SHORT, {"BACKEND": f"{__name__}.DurableRedisCache"}], 1):
+        settings.CACHES = {"default": form | {"LOCATION": location}}
+        cache = caches["default"]
+        cache.set(f"order:{number}", number)
+        cache.clear()
+        assert list(map(cache.ttl, cache.list_keys("order:"))) == [None] * number
+        messages = [message.id for message in check_aliases()]
+        seen.append((alias_config("default"), entry_config("default"), asks_for_commit("default"), messages))
+    assert seen == seen[:1] * 4
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({"TIMEOUT": 60, "OPTIONS": None}, (60, False, "commit")),
+        ({"OPTIONS": {"evictable": True}}, (None, True, "commit")),
+        ({"OPTIONS": {"durability": "interval"}}, (None, False, "interval")),
+        ({"OPTIONS": {"DURABILITY": "none", "EVICTABLE": "true"}}, (None, True, "none")),
+    ],
+)
+def test_explicit_settings_win(store_folder: Path, settings: Any, given: dict[str, Any], expected: object) -> None:
+    settings.CACHES = {"default": SHORT | {"LOCATION": store_folder} | given}
+    config = alias_config("default")
+    assert (caches["default"].default_timeout, config.evictable, config.store.durability) == expected
+    assert entry_config("default") == config
+
+
+def test_an_isolated_alias_stays_durable(store_folder: Path, settings: Any) -> None:
+    settings.CACHES = {"default": SHORT | {"LOCATION": store_folder / "site"}}
+    with isolated_caches():
+        caches["default"].set("order", 1)
+        caches["default"].clear()
+        assert caches["default"].ttl("order") is None
+    assert not (store_folder / "site").exists()
