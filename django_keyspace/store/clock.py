@@ -22,9 +22,6 @@ from django_keyspace._platform import boot_ns as boot_ns
 from django_keyspace._platform import real_time_ns
 from django_keyspace._platform import steady_s as steady_s
 
-_SAME_PACE_MS = 1000
-"""Within this interval, both clocks are assumed to have advanced equally, which saves busy writers a system call."""
-
 
 def wall_ms() -> int:
     """The wall clock: milliseconds since the epoch."""
@@ -86,34 +83,6 @@ def restarted(last_ms: int) -> tuple[int, int]:
 def is_frozen() -> bool:
     """Return whether a test has faked the time in this process."""
     return abs(time.time_ns() - real_time_ns()) > _AGREE_MS * 1_000_000
-
-
-def next_log_time(
-    last_ms: int, last_boot_ms: int, given_wall_ms: int | None = None, given_boot_ms: int | None = None
-) -> tuple[int, int]:
-    """Return the current value of the log clock.
-
-    Arguments:
-        last_ms: the log clock at its last known moment.
-        last_boot_ms: :func:`boot_ms` at that moment.
-        given_wall_ms: the wall clock, for callers with their own clocks; default: :func:`wall_ms`.
-        given_boot_ms: the monotonic clock, likewise; default: :func:`boot_ms`.
-    Returns:
-        ``(log_time_ms, boot_ms)``, to pass to the next call.
-    """
-    if not last_ms and given_wall_ms is None:
-        return restarted(0)
-    now_ms = wall_ms() if given_wall_ms is None else given_wall_ms
-    if 0 <= now_ms - last_ms < _SAME_PACE_MS:
-        return now_ms, last_boot_ms + now_ms - last_ms
-    now_boot_ms = boot_ms() if given_boot_ms is None else given_boot_ms
-    # A reading below the last one means a reboot, so the elapsed time is unknown.
-    advance_ms = max(now_boot_ms - last_boot_ms, 0) * 9 // 10
-    if now_ms >= last_ms + advance_ms:
-        return now_ms, now_boot_ms
-    if advance_ms or now_boot_ms < last_boot_ms:
-        return last_ms + advance_ms, now_boot_ms
-    return last_ms, last_boot_ms
 
 
 def revision_floor(log_ms: int = 0) -> int:

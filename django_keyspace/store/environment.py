@@ -338,7 +338,7 @@ class Environment:
             for name in (*_INDEXES, *self._database_names().values()):
                 self.lmdb.open_db(name, txn=txn)
             # A replicated store takes its clock from the log, so it is zero before the first entry.
-            log_ms, boot_ms = (0, 0) if self.options.replicated else clock.next_log_time(0, 0)
+            log_ms, boot_ms = (0, 0) if self.options.replicated else clock.restarted(0)
             self.write_meta(txn, Meta(META_FORMAT, META_CLEAN, 0, log_ms, boot_ms))
         self.sync()
 

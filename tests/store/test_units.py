@@ -80,38 +80,13 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
     return Clocks(monkeypatch)
 
 
-def test_the_log_clock_follows_the_wall_clock(clocks: Clocks) -> None:
-    assert clock.next_log_time(0, 0) == (clocks.wall_ms, 50_000)
-    last = clocks.wall_ms
-    clocks.advance(5_000)
-    assert clock.next_log_time(last, 50_000) == (last + 5_000, 55_000)
-    clocks.wall_ms += 10**9
-    assert clock.next_log_time(last, 50_000) == (clocks.wall_ms, 55_000)
-    last = clocks.wall_ms
-    clocks.advance(500)
-    assert clock.next_log_time(last, 55_000) == (last + 500, 55_500)
-
-
-def test_log_clock_slows_down_when_the_wall_clock_was_set_back(clocks: Clocks) -> None:
-    log_ms, boot_ms = clock.next_log_time(0, 0)
-    start_ms = log_ms
-    clocks.wall_ms -= 60_000
-    for _ in range(100):
-        clocks.advance(10)
-        before = log_ms
-        log_ms, boot_ms = clock.next_log_time(log_ms, boot_ms)
-        assert log_ms >= before
-    assert log_ms == start_ms + 900
-    clocks.advance(600_000)
-    assert clock.next_log_time(log_ms, boot_ms)[0] == clocks.wall_ms, "the wall clock has caught up"
-
-
-def test_the_log_clock_stands_still_rather_than_go_back(clocks: Clocks) -> None:
-    last = clocks.wall_ms
-    clocks.wall_ms -= 5_000
-    assert clock.next_log_time(last, 50_000) == (last, 50_000), "nothing to remember: the fraction is not lost"
-    clocks.boot_ms = 10  # another boot
-    assert clock.next_log_time(last, 50_000) == (last, 10)
+@pytest.mark.parametrize("back_ms", [500, 60_000])
+@pytest.mark.parametrize("uptime_change_ms", [0, -10_000], ids=["same boot", "rebooted"])
+def test_the_log_clock_stands_still_rather_than_go_back(clocks: Clocks, back_ms: int, uptime_change_ms: int) -> None:
+    last_ms, last_boot_ms = clock.restarted(0)
+    clocks.wall_ms -= back_ms
+    clocks.boot_ms += uptime_change_ms
+    assert clock.log_time(last_ms, last_boot_ms) == (last_ms, clocks.boot_ms, last_ms)
 
 
 def test_real_clocks_move_forward() -> None:
