@@ -1,10 +1,9 @@
-"""Compare our clients of the ancestors' APIs with the figures of the ancestors themselves, in one interleaved run.
+"""Compare the Keyspace and Kyoto clients with py-lmdb and redis-py, in one interleaved run.
 
     python benchmarks/ancestors.py --quick
     python benchmarks/ancestors.py --only keyspace,lmdb,redis --measures get_10000,set_10000 --json out.json
-    python benchmarks/ancestors.py --budgets
 
-Beside them run py-lmdb, the limit of an LMDB store, and redis-py, the everyday peer. README.md says how to read the result.
+py-lmdb shows the limit of an LMDB store, and redis-py is the everyday peer. README.md says how to read the result.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ if __name__ == "__main__":
 
 from benchmarks import ancestor_subjects, command, report, rounds
 from benchmarks.ancestor_subjects import SUBJECTS, Subject
-from benchmarks.budgets import Budget
 from benchmarks.data import Plan
 from benchmarks.measures import Measure, NotMeasured
 from benchmarks.measures import Subject as Turn
@@ -47,37 +45,6 @@ MEASURES: tuple[Measure, ...] = tuple(
     )
 )
 MEASURES_BY_NAME = {measure.name: measure for measure in MEASURES}
-
-#: What the ancestors did over TCP, a single node on the machine that the budgets were set on: (measure, lowest and highest
-#: figure per second), by the subject that is compared with it.
-FIGURES: dict[str, tuple[tuple[str, float, float], ...]] = {
-    "keyspace": (
-        ("get", 41_000, 41_000),
-        ("set", 28_000, 28_000),
-        ("get_10000", 276_000, 276_000),
-        ("set_10000", 325_000, 325_000),
-    ),
-    "kyoto": (
-        ("get", 18_000, 23_000),
-        ("set", 21_000, 28_000),
-        ("incr", 5_000, 7_000),
-        ("get_100", 250_000, 270_000),
-        ("set_100", 420_000, 440_000),
-    ),
-}
-NODE_PART = 0.5
-"""A node has to reach so much of an ancestor's figure; our aim is all of it. Held for many keys at once, not for single calls."""
-
-BUDGETS: tuple[Budget, ...] = tuple(
-    budget
-    for backend, figures in FIGURES.items()
-    for measure, lowest, highest in figures
-    if MEASURES_BY_NAME[measure].group == "bulk"
-    for budget in (
-        Budget(backend, measure, lowest, highest, at_least=True),
-        Budget(f"{backend}-node", measure, NODE_PART * lowest, lowest, at_least=True),
-    )
-)
 
 
 class Goes:
@@ -112,8 +79,8 @@ class Goes:
         return method
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for. Returns: 1 where a must is not kept or not shown, otherwise 0."""
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run what the command line asks for."""
     options = parse(arguments)
     with Workspace(options.folder) as workspace:
         subjects: dict[str, Subject] = {}
@@ -121,20 +88,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             found = run(workspace, options, subjects)
         finally:
             _close(subjects)
-    return command.publish(found, options, BUDGETS)
+    command.publish(found, options)
 
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """The command line; its ``plan`` is the Plan that the options make."""
-    options = command.parse(
-        arguments,
-        __doc__,
-        subjects=SUBJECTS,
-        measures=MEASURES_BY_NAME,
-        batch_ms=60.0,
-        budgets_help="compare with the ancestors' figures; exit code 1 below",
-    )
-    return options
+    return command.parse(arguments, __doc__, subjects=SUBJECTS, measures=MEASURES_BY_NAME, batch_ms=60.0)
 
 
 def run(workspace: Workspace, options: argparse.Namespace, subjects: dict[str, Subject]) -> report.Report:
@@ -178,4 +137,4 @@ def _close(subjects: dict[str, Subject]) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -2,7 +2,7 @@
 
     python benchmarks/cluster.py --quick
     python benchmarks/cluster.py --json out.json          # some ten minutes; twenty kills of the leader
-    python benchmarks/cluster.py --only keyspace,etcd --measures set,get,gap --budgets
+    python benchmarks/cluster.py --only keyspace,etcd --measures set,get,gap
 
 All members run on this machine and sync to the disk before they answer. README.md says how to read the result.
 """
@@ -20,7 +20,6 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parent.parent)
 
 from benchmarks import command, report, rounds
-from benchmarks.budgets import Budget
 from benchmarks.cluster_subjects import SUBJECTS, Subject
 from benchmarks.cluster_works import ASCENDING, Batches, Gaps, Single, Together
 from benchmarks.data import Plan
@@ -47,17 +46,6 @@ MEASURES: tuple[Measure, ...] = (
 )
 MEASURES_BY_NAME = {measure.name: measure for measure in MEASURES}
 
-BUDGETS: tuple[Budget, ...] = (
-    Budget("keyspace", "set", 0.6, None, to_backend="etcd"),
-    Budget("keyspace", "sets_4", 2.0, None, to_backend="etcd", at_least=True),
-    Budget("keyspace", "set_100", 1.0, 2.0, to_backend="redis", at_least=True),
-    Budget("keyspace", "set_10000", 100_000, 200_000, at_least=True),
-    Budget("keyspace", "get", 0.4, 0.25, to_backend="etcd"),
-    Budget("keyspace-lease", "get_lease", 1.2, 1.0, to_backend="redis", to_measure="get"),
-    Budget("keyspace", "gap", 1_000, 500, absolute_unit="ms"),
-)
-
-
 WITHOUT = {"get_lease": "keyspace"}
 """Leases are switched off where nobody asked for them: who has them takes part in that measure alone."""
 
@@ -80,16 +68,9 @@ def work_of(name: str, plan: Plan, subjects: dict[str, Subject]) -> Any:
     return Single(plan, subjects, name)
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run what the command line asks for. Returns: 1 where a must is not kept or not shown, otherwise 0."""
-    options = command.parse(
-        arguments,
-        __doc__,
-        subjects=SUBJECTS,
-        measures=MEASURES_BY_NAME,
-        batch_ms=200.0,
-        budgets_help="compare with the budgets; exit code 1 where a must is not kept",
-    )
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run what the command line asks for."""
+    options = command.parse(arguments, __doc__, subjects=SUBJECTS, measures=MEASURES_BY_NAME, batch_ms=200.0)
     with Workspace(options.folder) as workspace:
         subjects: dict[str, Subject] = {}
         try:
@@ -97,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         finally:
             for subject in subjects.values():
                 subject.close()
-    return command.publish(found, options, BUDGETS)
+    command.publish(found, options)
 
 
 def run(workspace: Workspace, options: argparse.Namespace, subjects: dict[str, Subject]) -> report.Report:
@@ -138,4 +119,4 @@ def _versions(name: str) -> dict[str, str]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -8,8 +8,7 @@ import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from benchmarks import budgets, report
-from benchmarks.budgets import Budget
+from benchmarks import report
 from benchmarks.data import QUICK, Plan
 
 
@@ -20,7 +19,6 @@ def parse(
     subjects: Iterable[str],
     measures: Iterable[str],
     batch_ms: float,
-    budgets_help: str,
 ) -> argparse.Namespace:
     """The options; their ``plan`` is the Plan that they make, ``only`` and ``measures`` are lists of what was chosen.
 
@@ -30,7 +28,6 @@ def parse(
         subjects: what may be measured.
         measures: how it may be measured.
         batch_ms: how long a batch of the full plan takes.
-        budgets_help: what ``--budgets`` compares with.
     """
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="seconds instead of minutes, with rough figures")
@@ -40,7 +37,6 @@ def parse(
     parser.add_argument("--folder", type=Path, help="where the files lie; the system's temporary folder otherwise")
     parser.add_argument("--json", type=Path, help="write the whole result to this file")
     parser.add_argument("--markdown", action="store_true", help="print Markdown tables")
-    parser.add_argument("--budgets", action="store_true", help=budgets_help)
     options = parser.parse_args(arguments)
     for name, known in (("only", subjects), ("measures", measures)):
         chosen = (getattr(options, name) or ",".join(known)).split(",")
@@ -52,17 +48,8 @@ def parse(
     return options
 
 
-def publish(found: report.Report, options: argparse.Namespace, judged: Sequence[Budget]) -> int:
-    """Print what was found, and write it where the options say.
-
-    Returns:
-        The exit code: 1 where a must is not kept or not shown.
-    """
-    verdicts = budgets.judge_all(judged, found) if options.budgets else []
-    found["budgets"] = [verdict.as_json() for verdict in verdicts]
+def publish(found: report.Report, options: argparse.Namespace) -> None:
+    """Print what was found, and write it where the options say."""
     if options.json:
         options.json.write_text(json.dumps(found, indent=1) + "\n")
     print(report.tables(found, options.markdown))
-    if verdicts:
-        print("\n" + report.budget_table(verdicts, options.markdown))
-    return int(any(verdict.failed for verdict in verdicts))

@@ -9,18 +9,15 @@ from typing import Any
 SECRET_KEY = "benchmarks sign their own throw-away values and nothing else"
 
 
-def sqlite(database_file: Path | str, synchronous: str = "normal") -> dict[str, Any]:
-    """A SQLite database as is recommended under a web site; with Django's defaults the peer would be far slower.
-
-    Arguments: its file; ``normal`` or ``full``, which syncs the log in each transaction.
-    """
+def sqlite(database_file: Path | str) -> dict[str, Any]:
+    """A SQLite database as is recommended under a web site; with Django's defaults the peer would be far slower."""
     return {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": str(database_file),
         "OPTIONS": {
             "timeout": 20,
             "transaction_mode": "IMMEDIATE",
-            "init_command": f"PRAGMA journal_mode=wal; PRAGMA synchronous={synchronous}",
+            "init_command": "PRAGMA journal_mode=wal; PRAGMA synchronous=normal",
         },
     }
 

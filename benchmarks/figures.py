@@ -105,8 +105,3 @@ def ratio(of: Sequence[float | None], to: Sequence[float | None]) -> Ratio | Non
 def is_tie(value: float, factor: float = TIE_FACTOR) -> bool:
     """Whether a ratio is too close to 1 to name a winner."""
     return 1 / factor < value < factor
-
-
-def net_of_overhead(samples_ns: Iterable[int], overhead_ns: float) -> list[float]:
-    """Samples in microseconds without the time that reading the clock took; never below zero."""
-    return [max(sample - overhead_ns, 0.0) / 1000 for sample in samples_ns]

@@ -1,8 +1,7 @@
-"""The types that the comparisons of models, clusters and the Keyspace and Kyoto clients share."""
+"""The types that the comparisons of clusters and of the Keyspace and Kyoto clients share."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,15 +21,6 @@ class Subject:
     name: str
     alias: str
     cache: Any
-
-
-@dataclass(frozen=True)
-class Operation:
-    """A call to time, the arguments to cycle through, and what to do, untimed, before each call."""
-
-    call: Callable[..., object]
-    arguments: Sequence[tuple[Any, ...]]
-    before: Callable[..., object] | None = None
 
 
 @dataclass(frozen=True)

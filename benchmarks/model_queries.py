@@ -2,12 +2,12 @@
 
     python benchmarks/model_queries.py [PLAYERS ...]
 
-Prints the processor time of each query for each number of players (50,000 and 500,000), to show how it grows. ``models.py``
-measures the same queries by the wall clock, which includes waiting for the disk.
+Prints the processor time of each query for each number of players (50,000 and 500,000), to show how it grows.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import itertools
 import statistics
@@ -60,7 +60,6 @@ def _save(players: Any, _: int) -> None:
     player.save()
 
 
-#: ``models.py`` measures these on another model.
 SINGLE_OBJECTS: dict[str, tuple[str, Callable[[Any, int], Any]]] = {
     "get": ("get by key", lambda players, _: players.get(pk=9).name),
     "save": ("get, change an indexed field, save", _save),
@@ -160,7 +159,7 @@ def main(sizes: list[int]) -> None:
         django_setup.configure(
             {f"kv{size}": entry | {"LOCATION": f"{folder}/{size}"} for size in sizes},
             Path(folder, "unused.db"),
-            {f"sql{size}": django_setup.sqlite(Path(folder, f"{size}.db"), "normal") for size in sizes},
+            {f"sql{size}": django_setup.sqlite(Path(folder, f"{size}.db")) for size in sizes},
         )
         for size in sizes:
             subjects = [make_players(kv.Model, f"kv{size}"), make_players(models.Model, f"sql{size}")]
@@ -174,4 +173,6 @@ def main(sizes: list[int]) -> None:
 
 
 if __name__ == "__main__":
-    main([int(size) for size in sys.argv[1:]] or [50_000, 500_000])
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("players", type=int, nargs="*", default=[50_000, 500_000], help="numbers of players to store")
+    main(parser.parse_args().players)

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import figures
-from benchmarks.budgets import Verdict
 from benchmarks.data import Plan
 from benchmarks.measures import Measure
 from benchmarks.rounds import Row
@@ -25,8 +24,6 @@ GROUPS = {
     "throughput": "Together: operations per second",
     "calls": "Single calls: operations per second",
     "bulk": "Many keys at once: keys per second",
-    "models": "Objects: one call each; a filter that finds 10",
-    "bulk_models": "Many objects in one call",
     "processor": "Processor time of one call",
     "failover": "After the leader was killed",
     "search": "Listing and searching: keys per second that were gone through",
@@ -67,7 +64,6 @@ def start(plan: Plan, quick: bool, backends: dict[str, dict[str, Any]], referenc
         "backends": backends,
         "references": list(references),
         "measures": {},
-        "budgets": [],
     }
 
 
@@ -121,33 +117,6 @@ def tables(report: Report, markdown: bool = False) -> str:
     return "\n\n".join(part for part in parts if part)
 
 
-def budget_table(verdicts: Sequence[Verdict], markdown: bool = False) -> str:
-    """The budgets and how they fared, one line each.
-
-    Arguments: the verdicts; whether to write Markdown.
-    """
-    header = ["budget", "measured", "middle half", "must", "", "aim", ""]
-    lines = []
-    for verdict in verdicts:
-        budget = verdict.budget
-        sign = "≥" if budget.at_least else "≤"
-        aim_state = {None: "", True: "met", False: "not yet"}[verdict.aim_met]
-        lines.append(
-            [
-                budget.title,
-                _in_unit(verdict.figure, budget.unit),
-                ""
-                if verdict.low is None
-                else f"{_in_unit(verdict.low, budget.unit)}..{_in_unit(verdict.high, budget.unit)}",
-                f"{sign} {_in_unit(budget.must, budget.unit)}",
-                verdict.state,
-                "" if budget.aim is None else f"{sign} {_in_unit(budget.aim, budget.unit)}",
-                aim_state,
-            ]
-        )
-    return _title("Budgets", markdown) + "\n\n" + _grid(header, lines, markdown)
-
-
 def _heading(report: Report) -> str:
     found = report["machine"]
     versions = sorted({item for row in report["backends"].values() for item in row.get("versions", {}).items()})
@@ -168,7 +137,7 @@ def _figures_table(report: Report, names: Sequence[str]) -> tuple[list[str], lis
     header = ["µs" if unit == "us" else unit, *names]
     lines = []
     for backend in _present(report):
-        cells = [_figure_cell(report["measures"][name]["results"].get(backend, {}), unit) for name in names]
+        cells = [_figure_cell(report["measures"][name]["results"].get(backend, {})) for name in names]
         if any(cells):
             lines.append([backend, *cells])
     return header, lines
@@ -191,12 +160,12 @@ def _present(report: Report) -> list[str]:
     return [name for name, row in report["backends"].items() if row["state"] == "present"]
 
 
-def _figure_cell(result: Mapping[str, Any], unit: str) -> str:
+def _figure_cell(result: Mapping[str, Any]) -> str:
     if "median" not in result:
         return "error" if "error" in result else ""
     mark = "!" if "error" in result else ""
     if result["p99"] is None:
-        return f"{_in_unit(result['median'], unit)}{mark}"
+        return f"{_rate_text(result['median'])}{mark}"
     return f"{_number(result['median'])} ({_number(result['p99'])}){mark}"
 
 
@@ -204,14 +173,8 @@ def _ratio_text(value: float) -> str:
     return f"{'~' if figures.is_tie(value) else ''}{_number(value)}"
 
 
-def _in_unit(value: float | None, unit: str) -> str:
-    if value is None:
-        return "-"
-    if unit == "ops/s":
-        return f"{value / 1000:,.0f} k" if value >= 10_000 else f"{value / 1000:,.1f} k"
-    if unit == "ms":
-        return f"{value:,.0f} ms"
-    return f"{value:.2f}x"
+def _rate_text(value: float) -> str:
+    return f"{value / 1000:,.0f} k" if value >= 10_000 else f"{value / 1000:,.1f} k"
 
 
 def _number(value: float) -> str:

@@ -1,4 +1,4 @@
-"""Smoke run of the comparison with the ancestors, its budgets and its cleanup."""
+"""Smoke run of the comparison with the ancestors, and its cleanup."""
 
 from __future__ import annotations
 
@@ -41,21 +41,6 @@ def test_a_quick_run(tmp_path: Path) -> None:
     assert "Many keys at once" in done.stdout
     assert "x lmdb" in done.stdout
     assert list(stores.iterdir()) == []
-
-
-def test_budgets_of_subjects_that_did_not_run_are_left_out(tmp_path: Path) -> None:
-    done = run("--only", "lmdb", "--measures", "get", "--budgets", folder=tmp_path)
-    assert done.returncode == 0, done.stderr  # none of our backends ran
-    assert "left-out" in done.stdout
-
-
-def test_the_budgets_are_the_ancestors_figures() -> None:
-    rows = {(budget.backend, budget.measure): budget for budget in ancestors.BUDGETS}
-    assert rows["keyspace", "set_10000"].must == 325_000
-    assert (rows["keyspace-node", "set_10000"].must, rows["keyspace-node", "set_10000"].aim) == (162_500, 325_000)
-    assert {backend for backend, _ in rows} == {"keyspace", "keyspace-node", "kyoto", "kyoto-node"}
-    assert all(budget.at_least for budget in ancestors.BUDGETS)
-    assert {measure for _, measure in rows} <= set(ancestors.MEASURES_BY_NAME)
 
 
 @pytest.mark.parametrize("option", ["--only", "--measures"])

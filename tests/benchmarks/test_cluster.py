@@ -11,9 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import cluster
 from benchmarks.cluster_clients import field, fields, varint
-from benchmarks.cluster_subjects import SUBJECTS
 
 pytestmark = pytest.mark.exhaustive
 
@@ -47,15 +45,6 @@ def test_a_quick_run_against_our_own_nodes(tmp_path: Path) -> None:
     assert set(found["measures"]) == set(measures.split(","))
     for name, measure in found["measures"].items():
         assert measure["results"]["keyspace"]["median"] > 0, (name, done.stderr)
-
-
-def test_budgets_compare_what_is_measured() -> None:
-    for budget in cluster.BUDGETS:
-        assert budget.backend in SUBJECTS
-        assert {budget.measure, budget.to_measure or budget.measure} <= set(cluster.MEASURES_BY_NAME)
-        assert budget.to_backend is None or budget.to_backend in SUBJECTS
-        assert budget.at_least == cluster.MEASURES_BY_NAME[budget.measure].more_is_better
-    assert {budget.title: budget.unit for budget in cluster.BUDGETS}["keyspace gap"] == "ms"
 
 
 @pytest.mark.parametrize("number", [0, 1, 127, 128, 300, 2**40])

@@ -84,7 +84,3 @@ def test_ratio_uses_only_rounds_that_both_have() -> None:
 )
 def test_ties(value: float, tie: bool) -> None:
     assert figures.is_tie(value) is tie
-
-
-def test_overhead_never_makes_a_sample_negative() -> None:
-    assert figures.net_of_overhead([1_060, 40], 60.0) == [1.0, 0.0]

@@ -1,0 +1,19 @@
+"""Smoke run of the comparison of models with the ORM."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks import model_queries
+
+
+@pytest.mark.slow
+def test_a_small_run_measures_every_query() -> None:
+    done = subprocess.run([sys.executable, model_queries.__file__, "30"], capture_output=True, text=True, timeout=90)
+    assert done.returncode == 0, done.stderr
+    _, *rows = done.stdout.splitlines()
+    queries = model_queries.QUERIES | model_queries.SINGLE_OBJECTS | model_queries.ADMIN_PAGES
+    assert [row.rsplit(maxsplit=3)[0] for row in rows] == [title for title, _ in queries.values()]
