@@ -43,7 +43,7 @@ from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, 
 from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
 from django_keyspace.store.key_walk import VisibleCounts
-from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
+from django_keyspace.store.options import MAP_BYTES_LEAST, READERS_MAX, StoreOptions
 from django_keyspace.store.pieces import RecordCache
 from django_keyspace.store.recent_changes import RecentChanges
 from django_keyspace.store.record import META_KEY as META_KEY
@@ -52,7 +52,6 @@ from django_keyspace.store.revision_history import RevisionHistory
 
 logger = logging.getLogger("django_keyspace.store")
 
-READERS_MAX: Final = 2048
 READERS_BYTES: Final = 64 * READERS_MAX + 128
 """The size of LMDB's reader table for that many readers. LMDB uses an existing file of this size unchanged."""
 SOFT_LIMIT_SHARE: Final = 0.85

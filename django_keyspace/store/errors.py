@@ -11,6 +11,7 @@ import lmdb
 from django_keyspace._platform import errno_of, file_size_limit
 from django_keyspace._platform import free_disk_bytes as free_disk_bytes
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, StorageError
+from django_keyspace.store.options import READERS_MAX
 
 DAMAGE: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError)
 """Errors that indicate a corrupted data file."""
@@ -90,7 +91,7 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
         return StorageError(_CONTAINER.format(path=path))
     if isinstance(error, lmdb.ReadersFullError):
         return StorageError(
-            f"All {2048} reader slots of {path} are taken by running processes. Use fewer processes and threads on one store."
+            f"All {READERS_MAX} reader slots of {path} are taken by running processes. Use fewer processes and threads on one store."
         )
     code = errno_of(getattr(error, "code", 0))  # the store's own errors have none
     # Trust the error, not the current free space: space may have been freed since.

@@ -12,6 +12,7 @@ from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE, VALUE_BYT
 from django_keyspace.store.replies import NO_LIMIT
 
 DURABILITIES: Final = ("commit", "interval", "none")
+READERS_MAX: Final = 2048
 MAP_BYTES_DEFAULT: Final = 64 * 2**30
 MAP_BYTES_LEAST: Final = 2**20
 MAX_BYTES_DEFAULT: Final = 2**30

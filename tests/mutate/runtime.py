@@ -51,7 +51,7 @@ def answer_at_once(original: Any) -> Any:
 def durable_at_once(original: Any) -> Any:
     def write(persistence: Any, number: int, batch: Any) -> None:
         persistence._writer.submit(batch, lambda error: None)
-        persistence._scheduler.call_soon(persistence._core.persisted, number)
+        persistence._scheduler.call_soon(persistence._driver.persisted, number)
 
     return write
 
@@ -96,8 +96,8 @@ def evict_by_itself(original: Any) -> Any:
 
 def read_at_once(original: Any) -> Any:
     def read(reads: Any, level: str, ready: Any, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
-        core = reads._core
-        if level == "safe" and core.can_read and core.raft.role.value == "leader":
+        driver = reads._driver
+        if level == "safe" and driver.can_read and driver.raft.role.value == "leader":
             ready(reads._view(reads._log_clock.now_ms(), 0))
         else:
             original(reads, level, ready, min_index, max_staleness_ms)

@@ -62,8 +62,8 @@ class Lagging(Protocol):
 class CatchUp:
     """Fetches a snapshot from another node or the shared folder, and installs it."""
 
-    def __init__(self, core: Lagging, parts: NodeParts, ask: Ask, shared: SharedSnapshots | None) -> None:
-        self._core = core
+    def __init__(self, driver: Lagging, parts: NodeParts, ask: Ask, shared: SharedSnapshots | None) -> None:
+        self._driver = driver
         self._shared = shared
         self._parts = parts
         self._ask = ask
@@ -71,29 +71,29 @@ class CatchUp:
 
     def begin(self, index: int) -> None:
         """Start catching up, because the entry at ``index`` is missing from etcd."""
-        core = self._core
-        addresses = [facts.address for facts in core.directory.nodes.values() if facts.id != core.node]
+        driver = self._driver
+        addresses = [facts.address for facts in driver.directory.nodes.values() if facts.id != driver.node]
         self._parts.random.shuffle(addresses)  # spread the load of several new nodes
         self._fetch(index, addresses)
 
     def _fetch(self, index: int, addresses: list[str]) -> None:
-        core, parts = self._core, self._parts
-        if core.is_over:
+        driver, parts = self._driver, self._parts
+        if driver.is_over:
             return
         if not addresses:
             self._fetch_shared(index)
             return
         address = addresses.pop()
-        core.waits_for = f"The log in etcd lacks entry {index}: copying the store of the node at {address}."
-        logger.info("%s", core.waits_for)
+        driver.waits_for = f"The log in etcd lacks entry {index}: copying the store of the node at {address}."
+        logger.info("%s", driver.waits_for)
 
         def done(result: Snapshot | Exception) -> None:
             self._copied(result, f"The store of the node at {address}", partial(self._fetch, index, addresses))
 
-        StoreFetch(self._ask, address, core, parts.snapshots, parts.scheduler, done)
+        StoreFetch(self._ask, address, driver, parts.snapshots, parts.scheduler, done)
 
     def _fetch_shared(self, index: int) -> None:
-        core, shared, snapshots = self._core, self._shared, self._parts.snapshots
+        driver, shared, snapshots = self._driver, self._shared, self._parts.snapshots
         if shared is None:
             self._wait(index)
             return
@@ -104,7 +104,7 @@ class CatchUp:
             else:
                 self._copied(result, "A snapshot in the folder of --shared-snapshots", partial(self._wait, index))
 
-        self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, core.applied_index), done)
+        self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, driver.applied_index), done)
 
     def _copied(self, result: Snapshot | Exception, what: str, otherwise: Callable[[], None]) -> None:
         """Install a fetched snapshot, or call ``otherwise`` if fetching failed."""
@@ -114,23 +114,23 @@ class CatchUp:
             self._log.log(logging.WARNING, (what,), f"{what} was not copied: {result}")
             otherwise()
         else:
-            self._core.fail(result)
+            self._driver.fail(result)
 
     def _wait(self, index: int, why: str = "") -> None:
-        self._core.waits_for = (
+        self._driver.waits_for = (
             f"The log in etcd lacks entry {index}: waiting for another node to copy the store from.{why}"
         )
         self._parts.scheduler.call_later(RETRY_MS, self._retry)
 
     def _retry(self) -> None:
-        if not self._core.is_over:
-            self._core.resume()
+        if not self._driver.is_over:
+            self._driver.resume()
 
     def _install(self, snapshot: Snapshot) -> None:
         """Replace the store on the applier's thread, after any entries that are being applied."""
-        if self._core.is_over:
+        if self._driver.is_over:
             return
-        self._core.installing()
+        self._driver.installing()
         machine, snapshots = self._parts.machine, self._parts.snapshots
         self._parts.scheduler.in_thread(
             APPLIER, lambda: machine.install(snapshots, snapshot), lambda error: self._installed(snapshot, error)
@@ -141,11 +141,11 @@ class CatchUp:
             logger.error("%s Retrying.", error)
             self._parts.scheduler.call_later(RETRY_MS, self._install, snapshot)
         elif error is not None:
-            self._core.fail(error)
-        elif not self._core.is_over:
+            self._driver.fail(error)
+        elif not self._driver.is_over:
             logger.info("Installed a snapshot at entry %d", snapshot.last_index)
-            self._core.announce(snapshot=snapshot.last_index)
-            self._core.resume()
+            self._driver.announce(snapshot=snapshot.last_index)
+            self._driver.resume()
 
 
 class StoreFetch:
@@ -155,14 +155,14 @@ class StoreFetch:
         self,
         ask: Ask,
         address: str,
-        core: Lagging,
+        driver: Lagging,
         snapshots: SnapshotStore,
         scheduler: Scheduler,
         done: Callable[[Snapshot | Exception], None],
     ) -> None:
         self._ask = ask
         self._address = address
-        self._core = core
+        self._driver = driver
         self._snapshots = snapshots
         self._scheduler = scheduler
         self._done = done
@@ -189,22 +189,22 @@ class StoreFetch:
         self._ask(self._address, call, answered)
 
     def _met(self, status: Any) -> None:
-        if status["cluster"] != self._core.cluster:  # the address may have been reused
+        if status["cluster"] != self._driver.cluster:  # the address may have been reused
             self._fail(NoConnection(f"The node at {self._address} belongs to another cluster."))
         else:
             self._request(("copy_begin",), self._begun)
 
     def _begun(self, facts: Any) -> None:
         last_index = int(facts["revision"])
-        if last_index <= self._core.applied_index:
+        if last_index <= self._driver.applied_index:
             self._fail(
                 NoConnection(f"The node at {self._address} is at entry {last_index}, which is not ahead of this node.")
             )
             return
         self._copy = facts["copy"]
-        self._core.announce(needs=last_index)
+        self._driver.announce(needs=last_index)
         snapshot = self._snapshot = Snapshot(
-            last_index, 0, make_membership(()), int(facts["log_ms"]), self._core.cluster
+            last_index, 0, make_membership(()), int(facts["log_ms"]), self._driver.cluster
         )
         self._scheduler.in_thread(THREAD, lambda: self._snapshots.writer(snapshot), self._opened)
 

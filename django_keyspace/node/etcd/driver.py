@@ -448,7 +448,7 @@ class EtcdDriver(LogDriver):
     def _flush(self) -> None:
         self._flush_scheduled = False
         self.reads.ask()
-        self._packer.pack_waiting()
+        self._entry_builder.pack_waiting()
         self._pump()
 
     def _pump(self) -> None:

@@ -26,8 +26,8 @@ DELETES_MAX: Final = 8
 class NodeVersions:
     """Finds the newest entry version that all nodes read."""
 
-    def __init__(self, core: EtcdDriver, etcd: Etcd, keys: Keys, clock: NodeClock) -> None:
-        self._core = core
+    def __init__(self, driver: EtcdDriver, etcd: Etcd, keys: Keys, clock: NodeClock) -> None:
+        self._driver = driver
         self._etcd = etcd
         self._keys = keys
         self._clock = clock
@@ -36,7 +36,7 @@ class NodeVersions:
 
     def readers(self) -> Readers:
         """See :meth:`LogDriver.readers`."""
-        versions = self._core.directory.versions
+        versions = self._driver.directory.versions
         behind = sorted(name for name, version in versions.items() if version < ENTRY_VERSION)
         return Readers(min(versions[name] for name in behind), behind) if behind else Readers(ENTRY_VERSION)
 
@@ -46,8 +46,10 @@ class NodeVersions:
         if now_ms < self._next_ms:
             return
         self._next_ms = now_ms + EVERY_MS
-        directory = self._core.directory
-        away = directory.versions.keys() - directory.nodes.keys() if self._core.leads and directory.is_known else set()
+        directory = self._driver.directory
+        away = (
+            directory.versions.keys() - directory.nodes.keys() if self._driver.leads and directory.is_known else set()
+        )
         self._away_since_ms = {name: self._away_since_ms.get(name, now_ms) for name in away}
         gone = [name for name, since_ms in self._away_since_ms.items() if now_ms - since_ms > AWAY_MS]
         if gone:

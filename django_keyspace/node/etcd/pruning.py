@@ -39,9 +39,9 @@ class Pruner:
     """Tracks the log's size on every node, and prunes it on the leader."""
 
     def __init__(
-        self, core: EtcdDriver, etcd: Etcd, keys: Keys, parts: NodeParts, shared: SharedSnapshots | None
+        self, driver: EtcdDriver, etcd: Etcd, keys: Keys, parts: NodeParts, shared: SharedSnapshots | None
     ) -> None:
-        self._core = core
+        self._driver = driver
         self._etcd = etcd
         self._keys = keys
         self._clock = parts.clock
@@ -73,7 +73,7 @@ class Pruner:
         index = min(self._covered_index(), self._tail_index())
         while self._marks and self._marks[0][0] <= index:
             self._kept_bytes = self._marks.popleft()[1]
-        if not self._core.term:
+        if not self._driver.term:
             return
         if self._bytes - self._kept_bytes > LONG_BYTES:
             self._log.log(
@@ -94,7 +94,7 @@ class Pruner:
 
         With a shared folder, one of the snapshots must be there, for a node that starts while no other runs.
         """
-        nodes = self._core.directory.nodes.values()
+        nodes = self._driver.directory.nodes.values()
         indexes = sorted((facts.snapshot for facts in nodes), reverse=True)
         if self._shared is not None:
             indexes = sorted((self._shared_index, *indexes[:1]), reverse=True)
@@ -118,21 +118,21 @@ class Pruner:
                     f"No snapshot was copied to the folder of --shared-snapshots: {result} Retrying.",
                 )
             else:
-                self._core.fail(result)
+                self._driver.fail(result)
 
-        self._scheduler.in_thread(THREAD, lambda: shared.put(self._snapshots, lambda: self._core.is_over), done)
+        self._scheduler.in_thread(THREAD, lambda: shared.put(self._snapshots, lambda: self._driver.is_over), done)
 
     def _tail_index(self) -> int:
         """Return the index after which entries are kept for lagging nodes."""
         recent = next((index for index, size in self._marks if self._bytes - size <= TAIL_BYTES), 0)
-        return max(recent - 1, self._core.applied_index - self._tail_entries)
+        return max(recent - 1, self._driver.applied_index - self._tail_entries)
 
     def _prune(self, index: int) -> None:
         keys, deletes = self._keys, []
         if index > self._pruned_index:
             # The entry at the index stays: a node that starts from a snapshot there verifies its history against it.
             deletes = [Delete(keys.entry(0), keys.entry(index)), Delete(keys.parts(0), keys.parts(index))]
-        still_leads = Compare(keys.lead, create_revision=self._core.term)
+        still_leads = Compare(keys.lead, create_revision=self._driver.term)
 
         def done(answer: Done | EtcdError) -> None:
             if isinstance(answer, Done) and answer.succeeded:

@@ -19,7 +19,7 @@ from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, Read
 from django_keyspace.node.etcd.keys import Head, Keys, Published, read_head, read_published, value_of
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
-from django_keyspace.node.replication.reading.log_reads import LogReads, ReadingCore
+from django_keyspace.node.replication.reading.log_reads import LogReads, ReadingDriver
 from django_keyspace.node.replication.reading.pending_reads import Batch, Readable
 from django_keyspace.node.replication.reading.staleness import Freshness
 from django_keyspace.node.runtime_settings import RuntimeSettings
@@ -30,7 +30,7 @@ class EtcdReads(LogReads):
 
     def __init__(
         self,
-        core: ReadingCore,
+        driver: ReadingDriver,
         etcd: Etcd,
         keys: Keys,
         history: History,
@@ -40,7 +40,7 @@ class EtcdReads(LogReads):
         scheduler: Scheduler,
         settings: RuntimeSettings,
     ) -> None:
-        super().__init__(core, machine, log_clock, scheduler, settings)
+        super().__init__(driver, machine, log_clock, scheduler, settings)
         self._etcd = etcd
         self._history = history
         self._reads = [Read(keys.head), Read(keys.time)]
@@ -86,7 +86,7 @@ class EtcdReads(LogReads):
         if isinstance(answer, EtcdError):
             self._waiting.refuse(
                 number,
-                TooStale(f"Node {self._core.name} cannot confirm the read with etcd. Ask another node. ({answer})"),
+                TooStale(f"Node {self._driver.name} cannot confirm the read with etcd. Ask another node. ({answer})"),
             )
         else:
             head, published = map(value_of, answer.found)
@@ -94,9 +94,9 @@ class EtcdReads(LogReads):
             self._floor_ms = max(self._floor_ms, read_published(published).log_ms)
             self._waiting.confirmed(number, read_head(head).index)
             self._waiting.applied(self._machine.applied_index)
-        self._core.answered(0, now=True)
+        self._driver.answered(0, now=True)
         if self._gathering:
-            self._core.flush_soon()
+            self._driver.flush_soon()
 
     def _wait_for(self, min_index: int, ready: Ready) -> None:
         self._etcd.hurry()

@@ -234,7 +234,7 @@ class RaftDriver(LogDriver):
         if self._proposals.waiting_bytes >= LONG_BYTES:
             self._pump()  # send heartbeats first, because packing a large write is slow
         if not self._keeper.is_behind:
-            self._packer.pack_waiting()
+            self._entry_builder.pack_waiting()
         if self._notices.take():
             self.raft.send_commits()
         self._pump()
@@ -402,14 +402,14 @@ class RaftDriver(LogDriver):
 
     @fail_stop
     def persisted(self, number: int) -> None:
-        """See :class:`persistence.Core`."""
+        """See :class:`persistence.Driver`."""
         self.pass_time()
         self.raft.persisted(number)
         self._pump()
 
     @fail_stop
     def installing(self, *, begins: bool) -> None:
-        """See :class:`persistence.Core`."""
+        """See :class:`persistence.Driver`."""
         self._keeper.is_installing = begins
         if begins:
             logger.info("Installing a snapshot")
@@ -421,7 +421,7 @@ class RaftDriver(LogDriver):
 
     @fail_stop
     def no_room(self, error: NoSpace) -> None:
-        """See :class:`persistence.Core`. Restarts the core from the disk, as after a crash.
+        """See :class:`persistence.Driver`. Restarts the core from the disk, as after a crash.
 
         Its pending work is discarded; no message that depends on it has been sent. Until there is room, the node
         accepts no entries and does not lead.

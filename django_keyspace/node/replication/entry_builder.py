@@ -45,7 +45,6 @@ class EntryBuilder:
     """Packs proposed writes into log entries.
 
     Arguments:
-        core: the runtime.
         parts: the node's components.
         proposals: the queued and in-flight writes.
         barrier: grants exclusive writes to scripts.
@@ -53,11 +52,11 @@ class EntryBuilder:
     """
 
     def __init__(
-        self, core: LogDriver, parts: NodeParts, proposals: Proposals, barrier: ScriptBarrier, log_clock: LogClock
+        self, driver: LogDriver, parts: NodeParts, proposals: Proposals, barrier: ScriptBarrier, log_clock: LogClock
     ) -> None:
-        self._core = core
+        self._driver = driver
         self._proposals = proposals
-        self._gathering = GroupCommitDelay(proposals, parts.scheduler, core.flush_soon)
+        self._group_commit = GroupCommitDelay(proposals, parts.scheduler, driver.flush_soon)
         self._barrier = barrier
         self._machine = parts.machine
         self._clock = parts.clock
@@ -72,7 +71,7 @@ class EntryBuilder:
         During a leadership transfer the writes stay queued, until this node either stays leader or can redirect them.
         """
         proposals = self._proposals
-        if not proposals.is_waiting or not self._gathering.is_due():
+        if not proposals.is_waiting or not self._group_commit.is_due():
             return
         window_bytes = self._machine.store.window_bytes
         while (
@@ -81,7 +80,7 @@ class EntryBuilder:
             and not self._barrier.is_held
             and proposals.entries < self._settings.entries_max
             and proposals.bytes - proposals.waiting_bytes < window_bytes
-            and self._core.takes_entries
+            and self._driver.takes_entries
         ):
             group = proposals.take(window_bytes)
             calls = calls_of(group)
@@ -97,7 +96,7 @@ class EntryBuilder:
         self._pack(Group([proposal]), calls)
 
     def _pack(self, group: Group, calls: Sequence[Call], *, may_wait: bool = False) -> None:
-        log_ms, readers = self._log_clock.now_ms(), self._core.readers()
+        log_ms, readers = self._log_clock.now_ms(), self._driver.readers()
         refused: Sequence[KeyspaceError | None] = ()
         try:
             if any(map(culls, calls)):
@@ -118,14 +117,14 @@ class EntryBuilder:
         upkeep: list[Call] = [("evict", plan.evict)] if plan.evict else []
         group = group._replace(refused=refused, upkeep=len(upkeep), began_ms=self._clock.monotonic_ms())
         if not calls and not upkeep:
-            self._core.answered(len(refused))
+            self._driver.answered(len(refused))
             self._proposals.answer(group, [])
             return
         size_bytes = bytes_of(group.proposals)
         pack = partial(pack_calls, log_ms, [*upkeep, *calls], self._version_for(calls, readers), size_bytes)
         if may_wait and size_bytes >= LONG_BYTES:
             # Pack on another thread, because copying large values would delay heartbeats.
-            self._proposals.add_in_flight(PACKING, self._core.term, group)
+            self._proposals.add_in_flight(PACKING, self._driver.term, group)
             self._scheduler.in_thread(THREAD, pack, lambda data: self._packed(group, len(calls), data))
             return
         try:
@@ -143,15 +142,15 @@ class EntryBuilder:
             self._fail(group, count, data)
         elif isinstance(data, Exception):
             raise data
-        elif self._core.is_handing_over:
+        elif self._driver.is_handing_over:
             self._proposals.put_back(group)
         else:
             self._propose(group, count, data)
-        self._core.flush_soon()
+        self._driver.flush_soon()
 
     def _propose(self, group: Group, count: int, data: bytes) -> None:
         try:
-            entry = self._core.append(data)
+            entry = self._driver.append(data)
         except KeyspaceError as error:
             self._fail(group, count, error)
         else:
@@ -160,7 +159,7 @@ class EntryBuilder:
     def _version_for(self, calls: Sequence[Call], readers: Readers) -> int:
         """Return the version of the next entry. It rises only when an operation needs it, so a downgrade stays possible."""
         if self._version < readers.version:
-            version = max(self._core.logged_version(), max(map(version_needed, calls), default=0))
+            version = max(self._driver.logged_version(), max(map(version_needed, calls), default=0))
             if max(version, self._version) < LIMITS_SINCE <= readers.version and self._needs_new_limits(calls):
                 version = LIMITS_SINCE
             if readers.version >= PIECES_SINCE and self._machine.store.needs_pieces(calls):
@@ -168,7 +167,7 @@ class EntryBuilder:
             if version > self._version:
                 self._version = version
                 logger.info(
-                    "Node %s writes entries of version %d, which all members support.", self._core.name, version
+                    "Node %s writes entries of version %d, which all members support.", self._driver.name, version
                 )
         return min(self._version, readers.version)
 
@@ -197,7 +196,7 @@ class EntryBuilder:
 
     def _fail(self, group: Group, count: int, error: KeyspaceError) -> None:
         """Fail a group that was not appended to the log."""
-        self._core.answered(count)
+        self._driver.answered(count)
         self._proposals.fail(group, error)
 
 

@@ -18,15 +18,10 @@ _LOOK_BACK: Final = 256
 
 
 class MemberVersions:
-    """The entry versions that Raft members support, from their handshakes and the log.
+    """The entry versions that Raft members support, from their handshakes and the log."""
 
-    Arguments:
-        core: the runtime.
-        parts: the node's components.
-    """
-
-    def __init__(self, core: RaftDriver, parts: Parts) -> None:
-        self._core = core
+    def __init__(self, driver: RaftDriver, parts: Parts) -> None:
+        self._driver = driver
         self._links = parts.links
         self._journal = parts.journal
         self._logged_version = ENTRY_VERSION_OLDEST
@@ -38,9 +33,9 @@ class MemberVersions:
         A version that is already in the log was supported by all members when it was written. A member that cannot read
         it stops at that entry anyway.
         """
-        known, members = self._links.entry_versions, self._core.raft.membership.members
+        known, members = self._links.entry_versions, self._driver.raft.membership.members
         for member in members:
-            if known.get(member, ENTRY_VERSION_OLDEST) < ENTRY_VERSION and member != self._core.node:
+            if known.get(member, ENTRY_VERSION_OLDEST) < ENTRY_VERSION and member != self._driver.node:
                 break
         else:
             return Readers(ENTRY_VERSION)
@@ -51,8 +46,8 @@ class MemberVersions:
 
     def logged_version(self) -> int:
         """Return the version that the log had reached when this term began."""
-        if self._version_read_in_term != self._core.term:
-            self._version_read_in_term = self._core.term
+        if self._version_read_in_term != self._driver.term:
+            self._version_read_in_term = self._driver.term
             self._version_in_log()
         return self._logged_version
 
@@ -70,6 +65,6 @@ class MemberVersions:
         return self._logged_version
 
     def _version_read_by(self, member: str) -> int:
-        if member == self._core.node:
+        if member == self._driver.node:
             return ENTRY_VERSION
         return min(self._links.entry_versions.get(member, ENTRY_VERSION_OLDEST), ENTRY_VERSION)

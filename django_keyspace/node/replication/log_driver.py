@@ -75,7 +75,7 @@ class LogDriver(ABC):
         self._proposals = Proposals(parts.settings)
         self._barrier = ScriptBarrier(self._is_quiet, self._flush)
         self.release_hold = self._barrier.release_hold
-        self._packer = EntryBuilder(self, parts, self._proposals, self._barrier, self._log_clock)
+        self._entry_builder = EntryBuilder(self, parts, self._proposals, self._barrier, self._log_clock)
         self._applier = Applier(
             parts.machine, parts.scheduler, parts.settings, self._applied, self.fail, self._store_is_full
         )
@@ -219,7 +219,7 @@ class LogDriver(ABC):
     def propose_held(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
         """See :meth:`ReplicatedLog.propose_held`."""
         self.require_leader()
-        self._packer.pack_alone(calls, size_bytes, done)
+        self._entry_builder.pack_alone(calls, size_bytes, done)
         self._pump()
 
     def hold(self, granted: Granted) -> Hold:

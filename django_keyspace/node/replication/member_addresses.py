@@ -23,7 +23,7 @@ from django_keyspace.operations.results import MemberRow, Members
 logger = logging.getLogger("django_keyspace.node")
 
 
-class HasCore(Protocol):
+class HasRaft(Protocol):
     """The owner of the consensus core, which it may replace."""
 
     node: str
@@ -37,20 +37,19 @@ class MemberDirectory:
     """The members and their addresses, according to the log.
 
     Arguments:
-        core: the runtime.
         clock: the node's clock.
         patience_ms: how long an election may take.
     """
 
-    def __init__(self, core: HasCore, clock: NodeClock, patience_ms: int) -> None:
-        self._core = core
+    def __init__(self, driver: HasRaft, clock: NodeClock, patience_ms: int) -> None:
+        self._driver = driver
         self._clock = clock
         self._patience_ms = patience_ms
         self._full_since_ms = 0
 
     def members(self) -> Members:
         """Return the result of the operation ``members``."""
-        membership = self._core.raft.membership
+        membership = self._driver.raft.membership
         nodes = [
             MemberRow(
                 name=name_of(node),
@@ -59,38 +58,38 @@ class MemberDirectory:
             )
             for node in (*membership.voters, *membership.learners)
         ]
-        leader = self._core.raft.leader
-        return {"cluster": self._core.cluster, "leader": name_of(leader) if leader else None, "nodes": nodes}
+        leader = self._driver.raft.leader
+        return {"cluster": self._driver.cluster, "leader": name_of(leader) if leader else None, "nodes": nodes}
 
     def membership_at(self, index: int) -> consensus.Membership:
         """The members as of an applied entry: see :meth:`Raft.membership_at`."""
-        return self._core.raft.membership_at(index)
+        return self._driver.raft.membership_at(index)
 
     def address_of(self, node: str | None) -> str | None:
         """The address of a member, as the cluster knows it."""
-        return address_of(self._core.raft.membership, node) if node else None
+        return address_of(self._driver.raft.membership, node) if node else None
 
     def not_leader(self) -> NotLeader:
         """Return the error that redirects a client to the leader."""
-        leader = self._core.raft.leader if self._core.raft.leader != self._core.node else None
+        leader = self._driver.raft.leader if self._driver.raft.leader != self._driver.node else None
         address = self.address_of(leader)
         where = "the leader is unknown"
         if leader:
             where = f"the leader is {name_of(leader)} at {address or 'an unknown address'}"
         return NotLeader(
-            f"Node {self._core.name} does not lead the cluster; {where}. Nothing was done.", leader, address
+            f"Node {self._driver.name} does not lead the cluster; {where}. Nothing was done.", leader, address
         )
 
     def set_full(self, is_full: bool) -> None:
         """Note whether the node's disk is full."""
-        if is_full and not self._core.is_full:
+        if is_full and not self._driver.is_full:
             self._full_since_ms = self._clock.monotonic_ms()
-        self._core.is_full = is_full
+        self._driver.is_full = is_full
 
     def waits_for_room(self, error: NoSpace) -> None:
         """Mark the disk as full, because a write that this node cannot skip has no room."""
-        if not self._core.is_full:
-            logger.error("%s Node %s is waiting for disk space.", error, self._core.node)
+        if not self._driver.is_full:
+            logger.error("%s Node %s is waiting for disk space.", error, self._driver.node)
         self.set_full(True)
 
     def no_room(self, also_full: Collection[str]) -> KeyspaceError:
@@ -99,12 +98,12 @@ class MemberDirectory:
         Arguments:
             also_full: the other voters whose disks are full.
         """
-        raft = self._core.raft
+        raft = self._driver.raft
         is_new = self._clock.monotonic_ms() - self._full_since_ms < self._patience_ms
-        is_led = raft.leader not in (None, self._core.node)
+        is_led = raft.leader not in (None, self._driver.node)
         others = len(raft.membership.voters) > 1 and (is_new or is_led)
         if not others:
-            return NoSpace(f"{full_disks([self._core.node, *also_full])}. Nothing was done. Free some space there.")
+            return NoSpace(f"{full_disks([self._driver.node, *also_full])}. Nothing was done. Free some space there.")
         refusal = self.not_leader()
         return NotLeader(f"{refusal} Its disk is full.", refusal.leader, refusal.address)
 

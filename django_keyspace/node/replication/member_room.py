@@ -53,8 +53,8 @@ def full_disks(members: Collection[str]) -> str:
 class MemberRoom:
     """Sends this member's reports, and derives the store's limits from those of the others."""
 
-    def __init__(self, core: RaftDriver, parts: Parts) -> None:
-        self._core = core
+    def __init__(self, driver: RaftDriver, parts: Parts) -> None:
+        self._driver = driver
         self._parts = parts
         self._reports: dict[str, tuple[Report, int]] = {}
         self._full_since_ms: dict[str, int] = {}
@@ -66,8 +66,8 @@ class MemberRoom:
         was_small = self._is_small
         self._is_small = report.is_full or report.store_bytes_max < self._parts.machine.store.options.max_bytes
         if self._is_small or was_small:
-            for voter in self._core.raft.membership.voters:
-                if voter != self._core.node:
+            for voter in self._driver.raft.membership.voters:
+                if voter != self._driver.node:
                     self._parts.links.send(voter, (ROOM, *report))
 
     def receive(self, member: str, report: Report) -> None:
@@ -84,7 +84,7 @@ class MemberRoom:
         now_ms, patience_ms = self._parts.clock.monotonic_ms(), _MISSED_REPORTS_MAX * self._parts.settings.upkeep_ms
         for member, (_, received_ms) in list(self._reports.items()):
             silent_ms = min(now_ms - received_ms, self._parts.links.connected_ms(member))
-            if silent_ms > patience_ms or member not in self._core.raft.membership.members:
+            if silent_ms > patience_ms or member not in self._driver.raft.membership.members:
                 del self._reports[member]
                 self._full_since_ms.pop(member, None)
         return {member: report for member, (report, _) in self._reports.items()}
@@ -96,8 +96,8 @@ class MemberRoom:
             own: this member's disk space.
             store_bytes: the size of the store.
         """
-        node, max_bytes = self._core.node, self._parts.machine.store.options.max_bytes
-        known, voters = self._current() | {node: own}, self._core.raft.membership.voters or (node,)
+        node, max_bytes = self._driver.node, self._parts.machine.store.options.max_bytes
+        known, voters = self._current() | {node: own}, self._driver.raft.membership.voters or (node,)
         reports = {voter: known.get(voter, Report(max_bytes, is_full=False)) for voter in voters}
         rooms = {voter: report.store_bytes_max for voter, report in reports.items()}
         evict_bytes = refuse_bytes = min(reached_by_majority(list(rooms.values())), max_bytes)
@@ -105,7 +105,7 @@ class MemberRoom:
             if not is_full and not is_crowded and 2 * room_bytes >= store_bytes:
                 evict_bytes = min(evict_bytes, room_bytes)
         small = [name_of(voter) for voter, room in rooms.items() if room == evict_bytes < max_bytes and voter != node]
-        if small and self._core.raft.role is Role.LEADER:
+        if small and self._driver.raft.role is Role.LEADER:
             self._log.log(
                 logging.WARNING,
                 ("limit",),
@@ -120,7 +120,7 @@ class MemberRoom:
             return []
         self._current()
         before_ms = self._parts.clock.monotonic_ms() - _RECOVERY_CHECKS * self._parts.settings.upkeep_ms
-        voters = self._core.raft.membership.voters
+        voters = self._driver.raft.membership.voters
         return [one for one, since_ms in self._full_since_ms.items() if since_ms <= before_ms and one in voters]
 
     def refusal(self) -> NoSpace | None:
@@ -128,8 +128,8 @@ class MemberRoom:
         full = self.full_voters()
         if not full:
             return None
-        voters, links = self._core.raft.membership.voters, self._parts.links
-        away = [one for one in voters if one not in (*full, self._core.node) and not links.connected_ms(one)]
+        voters, links = self._driver.raft.membership.voters, self._parts.links
+        away = [one for one in voters if one not in (*full, self._driver.node) and not links.connected_ms(one)]
         if len(voters) - len(full) - len(away) >= majority(len(voters)):
             return None
         also = f", and {', '.join(map(name_of, away))} cannot be reached" if away else ""
@@ -137,7 +137,7 @@ class MemberRoom:
 
     def awaits_snapshot(self, store_bytes: int) -> bool:
         """Return whether this node leads, and a snapshot of its store would fit on a lagging member's full disk."""
-        raft = self._core.raft
+        raft = self._driver.raft
         full = {
             one for one, report in self._current().items() if report.is_full and report.store_bytes_max >= store_bytes
         }

@@ -24,14 +24,13 @@ class Changes:
     transfer to such a node would stall all writes. So the leader keeps leading until a successor is eligible.
 
     Arguments:
-        core: the runtime.
         scheduler: the node's loop.
         links: report the uptime of the other nodes.
         election_timeout_ms: the election timeout. A transfer fails after twice this time, unless entries are being applied.
     """
 
-    def __init__(self, core: RaftDriver, scheduler: Scheduler, links: Links, election_timeout_ms: int) -> None:
-        self._core = core
+    def __init__(self, driver: RaftDriver, scheduler: Scheduler, links: Links, election_timeout_ms: int) -> None:
+        self._driver = driver
         self._scheduler = scheduler
         self._links = links
         self._election_timeout_ms = election_timeout_ms
@@ -41,10 +40,10 @@ class Changes:
     def change(self, change: consensus.Change, done: ChangeDone) -> None:
         """Begin to add, promote or remove a member; ``done`` is called once that is committed."""
         try:
-            self._core.require_leader()
-            entry = self._core.raft.propose_change(change)
+            self._driver.require_leader()
+            entry = self._driver.raft.propose_change(change)
         except (consensus.Refused, KeyspaceError) as error:
-            done(self._core.public(error))
+            done(self._driver.public(error))
         else:
             self._in_flight[entry.index] = (entry.term, done)
 
@@ -56,16 +55,16 @@ class Changes:
         self._transfer(target, done, self._election_timeout_ms)
 
     def _transfer(self, target: str | None, done: ChangeDone, patience_ms: int) -> None:
-        raft = self._core.raft
+        raft = self._driver.raft
         try:
-            self._core.require_leader()
+            self._driver.require_leader()
             new = {voter for voter in raft.membership.voters if self._is_new(voter)} - {raft.status().node}
             successor = raft.successor(new) if target is None else target
             begins = successor not in new or patience_ms <= 0
             if begins:
                 raft.transfer(successor)
         except (consensus.Refused, KeyspaceError) as error:
-            done(self._core.public(error))
+            done(self._driver.public(error))
             return
         if begins:
             self._handing_over.append(done)
@@ -94,7 +93,7 @@ class Changes:
     def _not_handed_over(self, done: ChangeDone) -> None:
         if done not in self._handing_over:
             return
-        if self._core.is_running and self._core.raft.is_handing_over:  # a large entry is still being applied
+        if self._driver.is_running and self._driver.raft.is_handing_over:  # a large entry is still being applied
             self._scheduler.call_later(2 * self._election_timeout_ms, self._not_handed_over, done)
         else:
             self._handing_over.remove(done)

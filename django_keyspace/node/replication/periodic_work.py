@@ -23,21 +23,20 @@ class Upkeep:
     """Runs a node's periodic maintenance.
 
     Arguments:
-        core: the runtime.
         machine, keeper, clock, log_clock: parts of the node.
         every_ms: the interval between runs.
     """
 
     def __init__(
         self,
-        core: LogDriver,
+        driver: LogDriver,
         machine: Machine,
         keeper: Keeper,
         clock: NodeClock,
         log_clock: LogClock,
         every_ms: int,
     ) -> None:
-        self._core = core
+        self._driver = driver
         self._machine = machine
         self._keeper = keeper
         self._clock = clock
@@ -51,19 +50,19 @@ class Upkeep:
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_ms:
             self._next_ms = now_ms + self._every_ms
-            if self._core.is_full:
-                self._core.has_room_again()
+            if self._driver.is_full:
+                self._driver.has_room_again()
             self._keeper.snapshot_if_due()
         elif not self._has_more:
             return
-        if self._core.may_log and not self._is_logging:
+        if self._driver.may_log and not self._is_logging:
             calls = self._machine.due(self._log_clock.now_ms())
             if self._has_more:
                 calls = [call for call in calls for _ in range(SWEEPS_MAX if call[0] == "sweep" else 1)]
             self._has_more = False
             if calls:
                 self._is_logging = True
-                self._core.propose_held(calls, 0, self._logged)
+                self._driver.propose_held(calls, 0, self._logged)
 
     def _logged(self, results: list[Any]) -> None:
         self._is_logging = False

@@ -21,7 +21,7 @@ from django_keyspace.node.replication.applier import THREAD
 from django_keyspace.node.replication.parts import Parts
 
 
-class Core(Protocol):
+class Driver(Protocol):
     """The driver's interface for persistence."""
 
     raft: consensus.Raft
@@ -43,15 +43,10 @@ class Core(Protocol):
 
 
 class Persistence:
-    """Writes the output of a consensus core to disk.
+    """Writes the output of a consensus core to disk."""
 
-    Arguments:
-        core: the runtime.
-        parts: the node's components.
-    """
-
-    def __init__(self, core: Core, parts: Parts) -> None:
-        self._core = core
+    def __init__(self, driver: Driver, parts: Parts) -> None:
+        self._driver = driver
         self._journal = journal = parts.journal
         self._writer = parts.writer
         self._snapshots = parts.snapshots
@@ -116,7 +111,7 @@ class Persistence:
         If the core is not waiting for it, :meth:`report_written` finds it with the next event.
         """
         if self._in_flight:
-            self._is_awaited = self._core.raft.awaits_disk
+            self._is_awaited = self._driver.raft.awaits_disk
             if self._is_awaited and self._done:  # the write finished just before the flag was set
                 self.report_written()
 
@@ -129,7 +124,7 @@ class Persistence:
             while self._done:
                 number = self._newest_done()
                 if not self._is_over:
-                    self._core.persisted(number)
+                    self._driver.persisted(number)
         finally:
             self._is_telling = False
 
@@ -138,7 +133,7 @@ class Persistence:
         if self._done and not self._is_telling:
             number = self._newest_done()
             if not self._is_over:
-                self._core.raft.persisted(number)
+                self._driver.raft.persisted(number)
 
     def _newest_done(self) -> int:
         """Return the number of the last finished batch, which covers all earlier ones."""
@@ -150,11 +145,11 @@ class Persistence:
 
     def _not_written(self, error: KeyspaceError) -> None:
         if not isinstance(error, NoSpace):
-            self._core.fail(error)
+            self._driver.fail(error)
             return
         self.report_written()
         if not self._is_over:
-            self._core.no_room(error)
+            self._driver.no_room(error)
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
@@ -164,9 +159,11 @@ class Persistence:
         last_index = wanted.index if wanted is not None else 0
         snapshot = next((one for one in self._snapshots.kept if one.last_index == last_index), None)
         if snapshot is None:
-            self._core.fail(BrokenInvariant(f"The snapshot of entry {last_index} is missing and cannot be installed."))
+            self._driver.fail(
+                BrokenInvariant(f"The snapshot of entry {last_index} is missing and cannot be installed.")
+            )
             return
-        self._core.installing(begins=True)
+        self._driver.installing(begins=True)
         self._is_replacing = True
         self._scheduler.in_thread(
             THREAD,
@@ -178,9 +175,9 @@ class Persistence:
         if isinstance(result, NoSpace):
             self._is_replacing = False
             if not self._is_over:
-                self._core.no_room(result)
+                self._driver.no_room(result)
         elif isinstance(result, Exception) or meta is None:
-            self._core.fail(result or BrokenInvariant("An unexpected snapshot was installed."))
+            self._driver.fail(result or BrokenInvariant("An unexpected snapshot was installed."))
         else:
             self._restore(meta)
 
@@ -194,11 +191,11 @@ class Persistence:
 
     def _restored(self, meta: consensus.SnapshotMeta, error: KeyspaceError | None) -> None:
         if isinstance(error, NoSpace):
-            self._core.waits_for_room(error)
+            self._driver.waits_for_room(error)
             self._scheduler.call_later(self._retry_ms, self._restore, meta)
             return
         if error is not None:
-            self._core.fail(error)
+            self._driver.fail(error)
             return
         self._is_replacing = False
         if self._is_over:
@@ -211,4 +208,4 @@ class Persistence:
             self._held_back = held[later:]
             self._install()
         else:
-            self._core.installing(begins=False)
+            self._driver.installing(begins=False)

@@ -44,7 +44,6 @@ class SnapshotKeeper:
 
     Arguments:
         cluster: the cluster's id.
-        core: the runtime.
         parts: the node's components.
         members: the disk space of the other members.
 
@@ -57,7 +56,7 @@ class SnapshotKeeper:
     def __init__(
         self,
         cluster: str,
-        core: RaftDriver,
+        driver: RaftDriver,
         parts: Parts,
         members: MemberRoom,
     ) -> None:
@@ -72,7 +71,7 @@ class SnapshotKeeper:
         self._peak_bytes = parts.snapshots.size_of(parts.snapshots.kept) + sum(parts.journal.file_sizes)
         self._bytes_max = int(self._space.snapshot_bytes * share)
         self._cluster = cluster
-        self._core = core
+        self._driver = driver
         self._machine = parts.machine
         self._snapshots = parts.snapshots
         self._journal = parts.journal
@@ -83,7 +82,7 @@ class SnapshotKeeper:
         self._receiver = SnapshotReceiver(parts.snapshots, cluster)
         self._requests: dict[int, SnapshotRequest] = {}
         self._queued_frames = 0
-        self.sending = SnapshotSending(core, parts, self._not_possible)
+        self.sending = SnapshotSending(driver, parts, self._not_possible)
         self._is_making = self._is_measuring = self._drops_history = False
         self._was_short = False
         self._has_received = False  # limits a member with a full disk to one installation per check
@@ -118,7 +117,7 @@ class SnapshotKeeper:
         elif entries >= self._entries_max or (entries and self.applied_bytes >= self._bytes_max):
             self.make()
         elif entries and self._room.is_short and self._space.is_journal_long:
-            if self._core.is_full or self.applied_bytes >= self._journal.segment_bytes:
+            if self._driver.is_full or self.applied_bytes >= self._journal.segment_bytes:
                 self.make()
         if not self._is_making and not self._is_measuring and not self.is_installing:
             self._is_measuring = True
@@ -131,7 +130,7 @@ class SnapshotKeeper:
 
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
-        if self._core.is_over:
+        if self._driver.is_over:
             return
         if isinstance(room, Exception):
             self._not_possible("Could not check the free disk space", room)
@@ -149,7 +148,7 @@ class SnapshotKeeper:
         self._limit_store()
 
     def _report(self, store_bytes_max: int) -> Report:
-        return Report(store_bytes_max, self._core.is_full or self.is_short_of_room, self._room.is_crowded)
+        return Report(store_bytes_max, self._driver.is_full or self.is_short_of_room, self._room.is_crowded)
 
     def _limit_store(self) -> None:
         if not self.is_installing:
@@ -179,9 +178,9 @@ class SnapshotKeeper:
         self._measured(room)
         # On a full member, a hopeless attempt would take the space that a snapshot from the leader needs.
         may_copy = not isinstance(room, Exception) and not (
-            self._core.is_full and room.keep_free_bytes < room.store_bytes
+            self._driver.is_full and room.keep_free_bytes < room.store_bytes
         )
-        self._is_making = may_copy and not self.is_installing and not self._core.is_over and self._copy()
+        self._is_making = may_copy and not self.is_installing and not self._driver.is_over and self._copy()
 
     def _copy(self) -> bool:
         """Start copying the store into a file. Returns False if that is not possible at the moment."""
@@ -193,7 +192,7 @@ class SnapshotKeeper:
             return False
         try:
             index = copy.index
-            membership = self._core.membership_at(index)
+            membership = self._driver.membership_at(index)
             snapshot = Snapshot(index, self._journal.term(index), membership, copy.log_ms, self._cluster)
         except Refused as error:
             copy.__exit__(None, None, None)
@@ -220,9 +219,9 @@ class SnapshotKeeper:
             self._not_possible("Could not create a snapshot", room)
             return
         self._measured(room)
-        if self._drops_history and self._core.may_log:
+        if self._drops_history and self._driver.may_log:
             # Compaction needs a durable commit index, and only an entry makes it durable.
-            self._core.propose_held([("sweep", 0)], 0, lambda results: None)
+            self._driver.propose_held([("sweep", 0)], 0, lambda results: None)
 
     def _note_latest(self) -> None:
         """Record the newest snapshot in the journal. An earlier process may have stopped before it could."""
@@ -271,12 +270,12 @@ class SnapshotKeeper:
 
     def _not_possible(self, what: str, error: Exception) -> None:
         """Log a temporary error, such as a full disk or a cancelled copy. Stop the node on any other."""
-        if self._core.is_over:
+        if self._driver.is_over:
             return
         if isinstance(error, KeyspaceError) and not isinstance(error, DiskFailed):
             logger.warning("%s: %s Retrying.", what, error)
         else:
-            self._core.fail(error)
+            self._driver.fail(error)
 
     # --- Receiving ----------------------------------------------------------------------------------------------------
 
@@ -304,7 +303,7 @@ class SnapshotKeeper:
         if (
             self.is_installing
             or self._queued_frames >= QUEUED_FRAMES_MAX
-            or (self._core.is_full and self._has_received)
+            or (self._driver.is_full and self._has_received)
         ):
             return  # drop it; the sender retries
         receiver, applied = self._receiver, self._machine.applied_index
@@ -312,7 +311,7 @@ class SnapshotKeeper:
         def done(ack: SnapshotAck | Exception | None) -> None:
             self._queued_frames -= 1
             if isinstance(ack, Exception):
-                self._core.fail(ack)
+                self._driver.fail(ack)
             elif ack is not None:
                 self._received(peer, ack)
 
@@ -331,7 +330,7 @@ class SnapshotKeeper:
             if latest is not None and latest.last_index > request.snapshot.index:
                 request = request._replace(snapshot=latest.meta)
             self._has_received = True
-            self._core.step(request)
+            self._driver.step(request)
         self._links.send(peer, (ACK, *ack))
 
 

@@ -18,7 +18,7 @@ SAFE: Final = "safe"
 LEASE: Final = "lease"
 
 
-class ReadingCore(Protocol):
+class ReadingDriver(Protocol):
     """The driver's interface for reads."""
 
     name: str
@@ -44,19 +44,18 @@ class LogReads(ABC):
     """One node's reads: see :class:`~django_keyspace.node.commit_log.Reads`.
 
     Arguments:
-        core: the runtime.
         machine, log_clock, scheduler, settings: parts of the node.
     """
 
     def __init__(
         self,
-        core: ReadingCore,
+        driver: ReadingDriver,
         machine: Readable,
         log_clock: LogClock,
         scheduler: Scheduler,
         settings: RuntimeSettings,
     ) -> None:
-        self._core = core
+        self._driver = driver
         self._machine = machine
         self._log_clock = log_clock
         self._scheduler = scheduler
@@ -95,15 +94,15 @@ class LogReads(ABC):
 
     def members(self) -> Members:
         """Return the result of the operation ``members``."""
-        return self._core.members()
+        return self._driver.members()
 
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
         """See :meth:`Reads.at_once`."""
-        if level == SAFE or not self._core.can_read:
+        if level == SAFE or not self._driver.can_read:
             return None
         if level == LEASE:
             return self._leased_view()
-        self._core.hurry()
+        self._driver.hurry()
         age_ms = self.age_ms
         if min_index > self._machine.applied_index or _is_older(age_ms, max_staleness_ms):
             return None
@@ -111,7 +110,7 @@ class LogReads(ABC):
 
     def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
         """See :meth:`Reads.read`. Errors go to ``ready``, too."""
-        if not self._core.can_read:
+        if not self._driver.can_read:
             ready(self._catching_up())
         elif (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
             ready(view)
@@ -121,7 +120,7 @@ class LogReads(ABC):
             age = "is of unknown age" if age_ms is None else f"was last known to be current {age_ms:,} ms ago"
             ready(
                 TooStale(
-                    f"The copy of node {self._core.name} {age}, and the read allows {max_staleness_ms:,} ms. Ask another node."
+                    f"The copy of node {self._driver.name} {age}, and the read allows {max_staleness_ms:,} ms. Ask another node."
                 )
             )
         else:
@@ -140,7 +139,7 @@ class LogReads(ABC):
         batch = self._gathering.get(is_lease)
         if batch is None:
             batch = self._gathering[is_lease] = Batch(self._log_clock.now_ms(), [])
-            self._core.flush_soon()
+            self._driver.flush_soon()
         batch.ready.append(ready)
 
     def _wait_for(self, min_index: int, ready: Ready) -> None:
@@ -152,9 +151,9 @@ class LogReads(ABC):
 
         def give_up() -> None:
             if waiting:
-                answer(TooStale(f"Node {self._core.name} has not applied entry {min_index} yet. Ask the leader."))
+                answer(TooStale(f"Node {self._driver.name} has not applied entry {min_index} yet. Ask the leader."))
                 self._waiting.give_up(batch)
-                self._core.answered(1, now=True)
+                self._driver.answered(1, now=True)
 
         batch = Batch(0, [answer], is_confirmed=False)
         self._waiting.wait_for(min_index, batch)
@@ -187,7 +186,7 @@ class LogReads(ABC):
     # --- Internals ----------------------------------------------------------------------------------------------------
 
     def _give(self, batch: Batch, answer: View | KeyspaceError) -> None:
-        self._core.answered(len(batch.ready))
+        self._driver.answered(len(batch.ready))
         for ready in batch.ready:
             ready(answer)
 
@@ -196,10 +195,10 @@ class LogReads(ABC):
 
     def _view(self, now_ms: int, age_ms: int | None) -> StoreView:
         now_ms = max(now_ms, self._machine.log_ms)
-        return StoreView(self._machine, now_ms, UNKNOWN_AGE_MS if age_ms is None else age_ms, self._core.name)
+        return StoreView(self._machine, now_ms, UNKNOWN_AGE_MS if age_ms is None else age_ms, self._driver.name)
 
     def _catching_up(self) -> TooStale:
-        return TooStale(f"Node {self._core.name} is catching up with its cluster. Ask another node.")
+        return TooStale(f"Node {self._driver.name} is catching up with its cluster. Ask another node.")
 
 
 def _is_older(age_ms: int | None, max_staleness_ms: int | None) -> bool:

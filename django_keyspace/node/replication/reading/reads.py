@@ -29,21 +29,21 @@ class NodeReads(LogReads):
     """Reads that a majority of the members confirms.
 
     Arguments:
-        core: the runtime.
         machine, clock, log_clock, scheduler, settings: parts of the node.
     """
 
+    _driver: RaftDriver
+
     def __init__(
         self,
-        core: RaftDriver,
+        driver: RaftDriver,
         machine: Readable,
         clock: NodeClock,
         log_clock: LogClock,
         scheduler: Scheduler,
         settings: RuntimeSettings,
     ) -> None:
-        super().__init__(core, machine, log_clock, scheduler, settings)
-        self._driver = core
+        super().__init__(driver, machine, log_clock, scheduler, settings)
         self._freshness = Freshness(clock)
 
     def _leased_view(self) -> StoreView | None:
