@@ -156,7 +156,7 @@ class ReadCache:
             if shared := self._shared.get(identity):
                 shared_bytes, holders = shared
                 holders.discard(address)
-                if not holders and self._shared.pop(identity, None):
+                if not holders and self._shared.pop(identity, None) is not None:
                     size_bytes += shared_bytes
         self.used_bytes -= size_bytes
 
