@@ -91,7 +91,8 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
         return StorageError(_CONTAINER.format(path=path))
     if isinstance(error, lmdb.ReadersFullError):
         return StorageError(
-            f"All {READERS_MAX} reader slots of {path} are taken by running processes. Use fewer processes and threads on one store."
+            f"All {READERS_MAX} reader slots of {path} are taken by running processes. "
+            "Use fewer processes and threads on one store."
         )
     code = errno_of(getattr(error, "code", 0))  # the store's own errors have none
     # Trust the error, not the current free space: space may have been freed since.

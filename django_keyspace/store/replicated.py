@@ -174,9 +174,8 @@ class ReplicatedStore(Store):
             if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX or is_too_large(context, entry.calls):
                 break
             results.append(self._apply_entry(context, entry))
-            if self.handle.copies:  # Fast path: nothing else needs this count
-                records = sum(len(call[1]) if call[0] == "evict" else written_keys(call) for call in entry.calls)
-                context.touched += 2 * records  # each one's page, and that of its deadline
+            for call in entry.calls:  # each record's page, and that of its deadline
+                context.touched += 2 * (len(call[1]) if call[0] == "evict" else written_keys(call))
         self.dirtied_bytes += context.dirtied_bytes()
         self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
         lock.begin.cache_clear()

@@ -373,7 +373,7 @@ TABLE = [
     Mutation(
         "lead-with-stuck-disk",
         47,
-        "leadership.disk_is_stuck",
+        "slow_disks.is_stuck",
         always(False),
         MEMBERS,
         "a_leader_whose_disk_is_stuck_steps_down",

@@ -36,7 +36,7 @@ class DiskWatch:
             if self._checks == STALL_CHECKS:
                 logger.warning(
                     "The disk of node %s has not finished a write for %.1f seconds. Until it does, the node cannot "
-                    "accept entries or lead. Check the disk.",
+                    "store entries. Check the disk.",
                     self._name,
                     monotonic() - since_s,
                 )

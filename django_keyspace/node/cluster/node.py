@@ -34,7 +34,7 @@ from django_keyspace.node.raft import Membership, Role
 from django_keyspace.node.replication.disk_space import segment_bytes_for
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.replication.parts import Parts
-from django_keyspace.node.replication.served_member import ServedMember
+from django_keyspace.node.replication.served_member import ServedMember, stop_threads
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, group_id
 from django_keyspace.node.state.startup import open_state
@@ -454,7 +454,7 @@ class RaftMember(ServedMember):
         self.runtime.stop()
         self._standby.stop()
         await self.peers.stop()
-        self._stop_threads(self._scheduler)
+        stop_threads(self._scheduler, self.runtime.parts.snapshots)
         self.writer.stop()
         self.journal.close()
         self.machine.close(clean=True)

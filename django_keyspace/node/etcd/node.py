@@ -43,7 +43,7 @@ from django_keyspace.node.io.scheduler import LoopScheduler
 from django_keyspace.node.io.standby import Standby, others_work_ms
 from django_keyspace.node.raft import make_membership
 from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.node.replication.served_member import ServedMember
+from django_keyspace.node.replication.served_member import ServedMember, stop_threads
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.generations import snapshot_to_start_from
@@ -332,7 +332,7 @@ class EtcdMember(ServedMember):
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await left.wait()
         self._etcd.close()
-        self._stop_threads(self._scheduler)
+        stop_threads(self._scheduler, self.runtime.parts.snapshots)
         self.machine.close(clean=True)
 
     async def abandon(self) -> None:

@@ -65,7 +65,9 @@ class SharedSnapshots:
             path = self._path(own.file_name)
             with snapshots.reader(own) as reader:
                 try:
-                    temporary = write_snapshot(self._disk, f"{path}.{self._node}", own, _until(is_over, reader))
+                    temporary = write_snapshot(
+                        self._disk, f"{path}.{self._node}", own, _until(is_over, reader), snapshots.cancelled
+                    )
                 except NoSpace:
                     self._keep(1)  # that may make room for the next attempt
                     raise

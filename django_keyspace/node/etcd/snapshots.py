@@ -14,6 +14,8 @@ from django_keyspace.node.state.snapshot_files import THREAD, Snapshot
 
 logger = logging.getLogger("django_keyspace.node")
 
+SAMPLE_SHARE: Final = 256
+"""The average size of an entry is trusted after one part in this many of the snapshot interval."""
 JITTER: Final = 0.25
 """The fraction by which the snapshot interval varies between nodes."""
 
@@ -24,7 +26,7 @@ class SnapshotMaker:
     ``measured`` receives each measurement of the disk.
 
     Attributes:
-        applied_bytes: bytes applied since the last snapshot.
+        applied_bytes: bytes that this process has applied since the last snapshot.
         is_installing: whether the store is being replaced, which suspends snapshots.
     """
 
@@ -51,18 +53,26 @@ class SnapshotMaker:
         self._is_making = self._is_measuring = False
         self.is_installing = False
         # Take the first snapshot early, so that nodes started together spread their snapshots over the interval.
-        # On average, the head start also makes up for the bytes that were applied before a restart.
-        self.applied_bytes = int(parts.settings.snapshot_bytes * (1 - jitter))
+        self._head_start_bytes = int(parts.settings.snapshot_bytes * (1 - jitter))
+        self._first_index = parts.machine.applied_index
+        self.applied_bytes = 0
 
     def snapshot_if_due(self) -> None:
         """Take a snapshot if one is due, and check the free disk space."""
         latest = self._snapshots.latest
         entries = self._machine.applied_index - (latest.last_index if latest is not None else 0)
-        if entries >= self._entries_max or (entries > 0 and self.applied_bytes >= self._bytes_max):
+        if entries >= self._entries_max or (entries > 0 and self._log_bytes(entries) >= self._bytes_max):
             self.make()
         if not self._is_making and not self._is_measuring and not self.is_installing:
             self._is_measuring = True
             self._scheduler.in_thread(THREAD, self._space.measure, self._measured)
+
+    def _log_bytes(self, entries: int) -> int:
+        """Estimate the size of the entries since the last snapshot. Those before a restart count like the later ones."""
+        seen = self._machine.applied_index - self._first_index
+        is_sample = 0 < seen < entries and self.applied_bytes * SAMPLE_SHARE >= self._bytes_max
+        earlier_bytes = self.applied_bytes * (entries - seen) // seen if is_sample else 0
+        return self.applied_bytes + max(earlier_bytes, self._head_start_bytes)
 
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
@@ -93,7 +103,7 @@ class SnapshotMaker:
             logger.warning("No snapshot was made: %s", error)
             return
         self._is_making = True
-        self.applied_bytes = 0
+        self.applied_bytes = self._head_start_bytes = 0
         snapshot = Snapshot(copy.index, 0, make_membership(()), copy.log_ms, self._cluster)
 
         def write() -> None:

@@ -53,11 +53,11 @@ class LoopScheduler:
             known[1].start()
         known[0].put((work, done))
 
-    def wait_for(self, name: str, timeout_s: float) -> bool:
-        """Block until a thread has finished the jobs that it has now. Returns False if that takes too long."""
+    def wait_for(self, name: str, timeout_s: float) -> None:
+        """Block until a thread has finished the jobs that it has now, or the time is up."""
         finished = Event()
         self.in_thread(name, finished.set, lambda _: None)
-        return finished.wait(timeout_s)
+        finished.wait(timeout_s)
 
     def stop(self) -> None:
         """Wait until all threads have finished their jobs and exited."""

@@ -43,8 +43,7 @@ class JournalWriter:
             then exit.
 
     Attributes:
-        busy_since_s: ``time.monotonic()`` when the current write began; None if there is none. A leader whose disk
-            hangs for an election timeout can see it here, and step down.
+        busy_since_s: ``time.monotonic()`` when the current write began; None if there is none.
     """
 
     def __init__(self, journal: Journal, give_up: Callable[[KeyspaceError], None] | None = None) -> None:

@@ -24,7 +24,7 @@ class Config:
             started within this time.
         heartbeat_ticks: the leader's time between two heartbeats; at most a tenth of the election timeout.
         busy_ticks: how long after a peer's last message its signs of life still count.
-        stuck_ticks: how long a leader's disk may make no progress while another voter's does.
+        stuck_ticks: how long a leader's disk may make no progress while the other voters' disks do.
         pre_vote: ask whether an election could be won before the term is raised for it.
         check_quorum: a leader that has not heard from a majority for an election timeout steps down, and followers in
             contact with a leader ignore votes.

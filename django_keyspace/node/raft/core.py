@@ -277,7 +277,7 @@ class Raft:
     def disk_moves(self) -> None:
         """Report progress of a large write, so that the disk does not count as stuck (rule 47)."""
         with self._guard() as state:
-            state.disk_tick = state.ticks
+            state.note_disk_progress()
 
     def was_away(self, ticks: int) -> None:
         """Report that this process was paused during the next ``ticks`` ticks, so replies may be waiting unread.
@@ -304,7 +304,7 @@ class Raft:
                 raise BrokenInvariant(f"Ready {number} was reported as persisted, but it was not waiting for a sync.")
             while waiting and waiting[0] <= number:
                 waiting.popleft()
-            state.disk_tick = state.ticks
+            state.note_disk_progress()
             state.persisted_number = number if waiting else state.handed_number
             state.log.persisted(number)
             for message in state.take_released():

@@ -9,6 +9,8 @@ from .quorum import Outcome, outcome
 from .state import Role, State
 
 _ATTEMPT_BITS = 53
+_SYNCS_PER_ELECTION = 3
+"""The candidate syncs its vote. Then a voter may have to finish another sync before that of its own vote."""
 
 
 def may_campaign(state: State) -> bool:
@@ -27,6 +29,8 @@ def may_campaign(state: State) -> bool:
 def tick(state: State) -> None:
     """Handle a tick on a follower or candidate: campaign once the election timeout has passed."""
     state.elapsed_ticks += 1
+    if state.role is Role.CANDIDATE and 0 < state.disk_wait_ticks < state.config.stuck_ticks:
+        state.timeout_ticks += _SYNCS_PER_ELECTION  # or on slow disks, every election would time out
     if not needs_no_timeout(state) and state.elapsed_ticks < state.timeout_ticks:
         return
     if may_campaign(state):

@@ -5,9 +5,7 @@ How a node becomes the leader is in ``elections.py``, and how the others learn o
 
 from __future__ import annotations
 
-from typing import Final
-
-from . import reads, replication
+from . import reads, replication, slow_disks
 from .errors import ChangeRefused, EntryTooLarge, Overloaded, TransferRefused
 from .membership import PROMOTE, REMOVE, Change, Membership
 from .messages import CHANGE, COMMANDS, Entry
@@ -15,16 +13,17 @@ from .progress import Flow, Progress
 from .quorum import majority
 from .state import State
 
-STUCK_TOGETHER: Final = 5
-"""A leader waits this many times longer for its disk if no other voter's disk is doing better."""
-
 
 def tick(state: State) -> None:
     """Handle a tick on a leader: step down if necessary, time out transfers, and send heartbeats."""
     if lost_quorum(state):
         state.step_down("no majority has answered within an election timeout")
         return
-    if disk_is_stuck(state):
+    slow_disks.observe(state)
+    if slow_disks.is_slowest(state):
+        state.step_down("its disk is much slower than those of the other voters")
+        return
+    if slow_disks.is_stuck(state):
         state.step_down("its disk has stopped finishing writes")
         return
     if state.log.applied < state.log.commit:
@@ -37,15 +36,6 @@ def tick(state: State) -> None:
     if state.ticks % state.config.heartbeat_ticks == 0:
         reads.begin_round(state)
         replication.hand_over(state)
-
-
-def disk_is_stuck(state: State) -> bool:
-    """Return whether this leader's disk hangs (rule 47). If all disks are slow, an election would only add to the delay."""
-    if state.disk_wait_ticks < state.config.stuck_ticks:
-        return False
-    voters = state.membership.voters
-    is_overtaken = any(peer in voters and progress.match > state.log.stable for peer, progress in state.peers.items())
-    return is_overtaken or state.disk_wait_ticks >= STUCK_TOGETHER * state.config.stuck_ticks
 
 
 def lost_quorum(state: State) -> bool:

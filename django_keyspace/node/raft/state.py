@@ -121,6 +121,10 @@ class State:
         self.transfer_tick = 0
         self.lease_given_up = False
         self.step_down_reason = ""
+        self.lone_wait_ticks = 0
+        """How long slow writes have waited for this disk alone, since its last quick one."""
+        self.probe_index = self.probe_tick = 0
+        """The last entry that was appended to test the other voters' disks, and when."""
 
         # Pending output, and the writes that it waits for.
         self.handed_number = 0
@@ -222,6 +226,7 @@ class State:
         self.uncommitted_bytes = 0
         self.transferee = None
         self.lease_given_up = False
+        self.lone_wait_ticks = self.probe_index = self.probe_tick = 0
         self.reads.refuse_all()
         self.reset_timer()
 
@@ -230,6 +235,12 @@ class State:
         if term > self.term:
             self.set_term(term, "")
         self.change_role(Role.FOLLOWER, leader)
+
+    def note_disk_progress(self) -> None:
+        """Record that the disk has finished a write, or a part of a large one."""
+        if self.ticks - self.disk_tick < self.config.election_ticks:
+            self.lone_wait_ticks = 0
+        self.disk_tick = self.ticks
 
     def step_down(self, reason: str) -> None:
         """Stop leading or campaigning in this term. The driver logs the reason."""

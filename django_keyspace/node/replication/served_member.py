@@ -12,6 +12,7 @@ from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.io.scheduler import LoopScheduler
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.state.snapshot_files import THREAD as SNAPSHOT_THREAD
+from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, StorePosition
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store.environment import Environment
@@ -19,6 +20,13 @@ from django_keyspace.store.options import Counters
 
 SNAPSHOT_GRACE_S: Final = 5.0
 """How long a stopping node lets a snapshot continue. Copying a large store takes longer than a service manager waits."""
+
+
+def stop_threads(scheduler: LoopScheduler, snapshots: SnapshotStore) -> None:
+    """End a member's background work. A snapshot that is cancelled here is made or installed after the next start."""
+    scheduler.wait_for(SNAPSHOT_THREAD, SNAPSHOT_GRACE_S)
+    snapshots.cancelled.set()
+    scheduler.stop()
 
 
 class ServedMember(ABC):
@@ -93,12 +101,6 @@ class ServedMember(ABC):
     @abstractmethod
     def may_be_read(self) -> bool:
         """Whether local replicas may read the store."""
-
-    def _stop_threads(self, scheduler: LoopScheduler) -> None:
-        """End the background work. A snapshot that is cancelled here is made after the next start."""
-        if not scheduler.wait_for(SNAPSHOT_THREAD, SNAPSHOT_GRACE_S):
-            self.machine.store.handle.cancel_copies()
-        scheduler.stop()
 
     def seen(self) -> StorePosition | None:
         """Return the store's position for local replicas, or None while they must not read it."""

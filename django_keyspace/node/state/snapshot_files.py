@@ -15,11 +15,12 @@ import re
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
+from threading import Event
 from typing import Final, NamedTuple
 
 import msgpack
 
-from django_keyspace.exceptions import DamagedSnapshot
+from django_keyspace.exceptions import DamagedSnapshot, StorageError
 from django_keyspace.node.io.disk import NEW_SUFFIX, Disk, DiskFile
 from django_keyspace.node.raft.errors import BadMessage
 from django_keyspace.node.raft.membership import Membership, membership_from_bytes
@@ -92,12 +93,14 @@ class SnapshotWriter:
         disk: the disk to write to.
         name: the file's final name.
         snapshot: its header.
+        cancelled: once it is set, the next chunk raises :class:`StorageError`.
     Raises:
         NoSpace, DiskFailed: from the constructor or any method. After a method fails, call :meth:`abort`.
     """
 
-    def __init__(self, disk: Disk, name: str, snapshot: Snapshot) -> None:
+    def __init__(self, disk: Disk, name: str, snapshot: Snapshot, cancelled: Event | None = None) -> None:
         self._disk = disk
+        self._cancelled = cancelled
         self._temporary = name + NEW_SUFFIX
         disk.remove(self._temporary)
         self._file = disk.create(self._temporary)
@@ -115,6 +118,7 @@ class SnapshotWriter:
     def write(self, data: bytes) -> None:
         """Add a piece of the store, of any size."""
         for begin in range(0, len(data), CHUNK_BYTES):
+            _stop_if(self._cancelled)
             self._put_chunk(data[begin : begin + CHUNK_BYTES])
 
     def finish(self) -> str:
@@ -128,7 +132,7 @@ class SnapshotWriter:
         self._put(_LENGTH.pack(0) + _digest(self._digest, _TOTAL.pack(self._total)) + _TOTAL.pack(self._total))
         self._file.sync()
         self._file.close()
-        with SnapshotReader(self._disk, self._temporary) as reader:
+        with SnapshotReader(self._disk, self._temporary, self._cancelled) as reader:
             for _ in reader:
                 pass
         return self._temporary
@@ -155,6 +159,7 @@ class SnapshotReader:
     Arguments:
         disk: the disk to read from.
         name: the file.
+        cancelled: once it is set, the next chunk raises :class:`StorageError`.
     Raises:
         DamagedSnapshot: the file is corrupt. Raised here or during iteration.
         DiskFailed: it cannot be read.
@@ -163,8 +168,9 @@ class SnapshotReader:
         snapshot: the file's header.
     """
 
-    def __init__(self, disk: Disk, name: str) -> None:
+    def __init__(self, disk: Disk, name: str, cancelled: Event | None = None) -> None:
         self._name = name
+        self._cancelled = cancelled
         self._file: DiskFile = disk.open(name)
         self._at = len(_MAGIC)
         self._digest = b""
@@ -188,6 +194,7 @@ class SnapshotReader:
     def __iter__(self) -> Iterator[bytes]:
         total = 0
         while (data := self._chunk()) is not None:
+            _stop_if(self._cancelled)
             total += len(data)
             yield data
         begin = self._at - _DIGEST_BYTES
@@ -220,9 +227,11 @@ class SnapshotReader:
         return DamagedSnapshot(f"The snapshot {self._name} is damaged: {reason}. It is not used.")
 
 
-def write_snapshot(disk: Disk, name: str, snapshot: Snapshot, pieces: Iterable[bytes]) -> str:
+def write_snapshot(
+    disk: Disk, name: str, snapshot: Snapshot, pieces: Iterable[bytes], cancelled: Event | None = None
+) -> str:
     """Write a snapshot from its pieces. See :class:`SnapshotWriter` for arguments and errors, and ``finish`` for the result."""
-    writer = SnapshotWriter(disk, name, snapshot)
+    writer = SnapshotWriter(disk, name, snapshot, cancelled)
     try:
         for piece in pieces:
             writer.write(piece)
@@ -230,6 +239,11 @@ def write_snapshot(disk: Disk, name: str, snapshot: Snapshot, pieces: Iterable[b
     except BaseException:
         writer.abort()
         raise
+
+
+def _stop_if(cancelled: Event | None) -> None:
+    if cancelled is not None and cancelled.is_set():
+        raise StorageError("The work on a snapshot was cancelled, because the node is stopping.")
 
 
 def _digest(previous: bytes, data: bytes) -> bytes:
@@ -245,12 +259,14 @@ class SnapshotStore:
 
     Attributes:
         kept: the existing snapshots, oldest first.
+        cancelled: a stopping node sets it to end all passes over snapshots.
     """
 
     def __init__(self, disk: Disk, folder: str = FOLDER) -> None:
         self.disk = disk
         self.folder = folder
         self.kept: list[Snapshot] = []
+        self.cancelled = Event()
         self._superfluous_index = 0
         disk.make_folder(folder)
         disk.sync_folder()
@@ -293,11 +309,11 @@ class SnapshotStore:
         Raises:
             NoSpace, DiskFailed, DamagedSnapshot: no snapshot was made. Earlier ones are kept.
         """
-        self.adopt(write_snapshot(self.disk, self.path(snapshot.file_name), snapshot, pieces), snapshot)
+        self.adopt(write_snapshot(self.disk, self.path(snapshot.file_name), snapshot, pieces, self.cancelled), snapshot)
 
     def writer(self, snapshot: Snapshot) -> SnapshotWriter:
         """Like :meth:`build`, in steps: call ``write`` and ``finish``, then :meth:`adopt` with the result."""
-        return SnapshotWriter(self.disk, self.path(snapshot.file_name), snapshot)
+        return SnapshotWriter(self.disk, self.path(snapshot.file_name), snapshot, self.cancelled)
 
     def adopt(self, temporary: str, snapshot: Snapshot) -> None:
         """Add a complete, verified and synced file, and remove the snapshots that are no longer kept."""
@@ -330,7 +346,7 @@ class SnapshotStore:
 
     def reader(self, snapshot: Snapshot) -> SnapshotReader:
         """Return a reader for a snapshot, to be used as a context manager."""
-        return SnapshotReader(self.disk, self.path(snapshot.file_name))
+        return SnapshotReader(self.disk, self.path(snapshot.file_name), self.cancelled)
 
     def open_file(self, snapshot: Snapshot) -> DiskFile:
         """Open a snapshot's file for sending. It stays readable if the snapshot is removed meanwhile."""

@@ -129,6 +129,8 @@ class SnapshotSender:
                 self.acknowledged = ack.offset
                 self._sent = max(self._sent, ack.offset)
                 self._retries = 0
+            elif self._retries and self.acknowledged and not ack.offset:  # the peer has restarted, and lost its part
+                self.acknowledged = self._sent = 0
             return
         self._end(DONE if ack.state == DONE else REFUSED, ack.reason)
 
@@ -263,7 +265,7 @@ class SnapshotReceiver:
         """Sync the received file, verify it by reading it back, and adopt it."""
         file.sync()
         try:
-            with SnapshotReader(self._snapshots.disk, self._name) as reader:
+            with SnapshotReader(self._snapshots.disk, self._name, self._snapshots.cancelled) as reader:
                 for _ in reader:
                     pass
                 snapshot = reader.snapshot

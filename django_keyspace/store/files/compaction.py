@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import socket
 
 import lmdb
 
@@ -111,7 +112,7 @@ def copy_data(environment: Environment, path: str) -> bool:
     descriptor = create_file(path)
     try:
         environment.read_ahead(data_bytes)
-        if threads_are_greenlets() or not _copy_in_steps(environment, PacedWriter(descriptor)):
+        if not _copy_in_steps(environment, PacedWriter(descriptor)):
             environment.lmdb.copyfd(descriptor, compact=True)
             write_back(path)
         sync_file(descriptor)
@@ -124,7 +125,11 @@ def copy_data(environment: Environment, path: str) -> bool:
 
 
 def _copy_in_steps(environment: Environment, writer: PacedWriter) -> bool:
-    """Pass LMDB's copy through a writer. That takes a second thread; returns False if none can be started."""
+    """Pass LMDB's copy through a writer. That takes a second thread; returns False if there can be none."""
+    if (
+        threads_are_greenlets() or socket.socket.__module__ != "socket"
+    ):  # gevent's sockets never block, which LMDB needs
+        return False
     channel, errors = Channel(), list[Exception]()
 
     def copy() -> None:

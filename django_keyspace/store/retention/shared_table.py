@@ -1,7 +1,8 @@
 """Removes a cleared database's rows from the table that all databases share: deadlines, pieces and pages of collections.
 
 LMDB reads the page of each piece that it deletes, but drops a whole table without reading them. So if the other databases have
-less in the table, it is dropped, and their rows are written again. Both ways leave the same rows.
+less in the table, it is dropped, and their rows are written again. Both ways leave the same rows, so the members
+of a cluster need not choose alike.
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace._platform import free_disk_bytes
 from django_keyspace.store import pieces
 from django_keyspace.store.collections import pages
+from django_keyspace.store.files.file_ownership import ignore_os_errors
 from django_keyspace.store.queries import end_of_prefix
 from django_keyspace.store.retention import expiry
 
@@ -27,13 +30,15 @@ def forget_database(context: WriteContext, database: int) -> None:
     """Delete the rows of a database whose records are about to be dropped."""
     txn, store = context.txn, context.environment
     own_sizes, own_bytes = _sizes_of_own_rows(context, database), 0
+    # The dropped pages cannot be reused in this transaction, so the rows may extend the file.
+    room_bytes = min(REWRITE_BYTES_MAX, store.options.max_bytes // 8, _free_bytes(store.folder.path) // 2)
     others, others_bytes = [], 0
     for key, value in _rows_of_others(txn.cursor(store.pages), database):
         others.append((key, value))
         others_bytes += len(key) + len(value) + _ROW_BYTES
         while own_bytes < others_bytes and (size_bytes := next(own_sizes, 0)):
             own_bytes += size_bytes
-        if others_bytes > min(own_bytes, REWRITE_BYTES_MAX):
+        if others_bytes > min(own_bytes, room_bytes):
             others.clear()
             store.read_ahead(own_bytes + sum(own_sizes))
             pages.free(context, database)
@@ -42,6 +47,12 @@ def forget_database(context: WriteContext, database: int) -> None:
     txn.drop(store.pages, delete=False)
     txn.cursor(store.pages).putmulti(others, append=True)
     context.touched += others_bytes // store.page_bytes
+
+
+def _free_bytes(path: str) -> int:
+    with ignore_os_errors():
+        return free_disk_bytes(path)
+    return 0
 
 
 def _sizes_of_own_rows(context: WriteContext, database: int) -> Iterator[int]:

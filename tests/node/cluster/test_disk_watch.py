@@ -33,8 +33,8 @@ def test_stalled_write_and_its_recovery_are_each_logged_once(
         now_s[0] = 5.0 + looks / 10
         watch.check_writer()
     assert told.messages == [
-        "The disk of node n1 has not finished a write for 1.1 seconds. Until it does, the node cannot accept entries "
-        "or lead. Check the disk."
+        "The disk of node n1 has not finished a write for 1.1 seconds. Until it does, the node cannot store "
+        "entries. Check the disk."
     ]
     writer.busy_since_s, now_s[0] = 9.5, 9.5  # the next write
     watch.check_writer()

@@ -303,6 +303,18 @@ def test_frequent_restarts_do_not_prevent_compaction(
     assert fleet.etcd.model.compacted
 
 
+def test_frequent_restarts_do_not_postpone_a_snapshot(make: Make) -> None:
+    fleet, gaps = make(count=1, snapshot_bytes=100_000), []
+    for _ in range(40):
+        node = fleet.start()
+        node.write(put(b"k", bytes(25_000)))
+        fleet.run(2_000)
+        latest = node.runtime.parts.snapshots.latest
+        gaps.append(node.machine.applied_index - (latest.last_index if latest else 0))
+        node.end()
+    assert max(gaps) <= 5
+
+
 def test_idle_leaders_clock_updates_are_compacted(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pruning, "COMPACT_REVISIONS", 500)
     fleet = make(count=1)

@@ -283,11 +283,11 @@ def test_rule_43_node_with_a_full_disk_follows_but_does_not_lead() -> None:
 
 
 def test_rule_47_a_leader_whose_disk_is_stuck_steps_down() -> None:
-    check_stuck_disk(faster=["n2"], ticks=50)
+    check_stuck_disk(faster=["n2", "n3"], ticks=50)
 
 
-def test_rule_47_a_leader_waits_longer_if_no_other_disk_is_faster() -> None:
-    check_stuck_disk(faster=[], ticks=250)
+def test_rule_47_a_leader_waits_longer_if_no_majority_is_faster() -> None:
+    check_stuck_disk(faster=["n2"], ticks=250)
 
 
 def check_stuck_disk(faster: list[str], ticks: int) -> None:
@@ -295,8 +295,8 @@ def check_stuck_disk(faster: list[str], ticks: int) -> None:
     bench.lead_settled()
     bench.raft.propose(b"a")
     bench.take()
-    bench.accept(*faster)
     for _ in range(ticks - 1):
+        bench.accept(*faster)
         bench.tick()
         bench.beat("n2", "n3")
         bench.take()
@@ -316,15 +316,14 @@ def test_rule_47_leader_with_a_progressing_disk_keeps_leading() -> None:
     for data in (b"a large value", b"what waits behind it"):
         bench.raft.propose(data)
         bench.take()
-    bench.accept("n2")
-    for turn in range(150):
+    for turn in range(300):
         bench.tick()
         bench.beat("n2", "n3")
         bench.take()
         if turn % 5 == 0:
             bench.raft.disk_moves()
     assert bench.role is Role.LEADER
-    for _ in range(50):
+    for _ in range(250):
         bench.tick()
         bench.beat("n2", "n3")
         bench.take()
@@ -336,9 +335,8 @@ def test_rule_47_paused_leader_checks_its_disk_before_stepping_down() -> None:
     bench.lead_settled()
     bench.raft.propose(b"a value")
     bench.take()
-    bench.accept("n2")
-    bench.raft.was_away(59)
-    bench.tick(60)
+    bench.raft.was_away(299)
+    bench.tick(300)
     assert bench.role is Role.LEADER, "the disk may have finished meanwhile"
 
 

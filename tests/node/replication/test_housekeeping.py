@@ -133,15 +133,14 @@ def test_a_transfer_continues_while_the_leader_makes_a_snapshot(compacted: Clust
     assert leader.runtime._keeper._is_making and new.runtime.applied_index == leader.runtime.applied_index
 
 
-def test_a_member_that_restarts_during_a_transfer_gets_another(compacted: Cluster) -> None:
+def test_a_member_that_restarts_during_a_transfer_gets_the_file_again_at_once(compacted: Cluster) -> None:
     write(compacted, 4 * INTERVAL_BYTES, keys=40)
     compacted.drops = lambda sender, to, frame: frame[0] == snapshots.CHUNK and frame[2] > 0
     leader, new = compacted.leader(), join(compacted, 0)
     compacted.until(lambda: leader.runtime.snapshot_bytes_sent(new.id) > 0)
     restart(new)
     compacted.cut()
-    compacted.settle()
-    assert transfers(leader) == 2
+    compacted.until(lambda: new.runtime.applied_index == leader.runtime.applied_index, 5_000)
 
 
 @pytest.mark.parametrize("disk_bytes", [2**40, 12 * INTERVAL_BYTES])
@@ -169,6 +168,46 @@ def test_slow_syncs_cause_no_election(cluster: Cluster, leaders_ms: int, others_
     cluster.run(200)
     assert leader.write(incr()) == [2] and first == [1]
     assert leader.leads and leader.runtime.term == term
+
+
+def keep_writing(cluster: Cluster, node: Node, count: int, every_ms: int) -> None:
+    for _ in range(count):
+        if node.leads:
+            node.propose(incr())
+        cluster.run(every_ms)
+
+
+@pytest.mark.parametrize("every_ms", [230, 3_100, 9_000])
+@pytest.mark.parametrize(("others_ms", "keeps_leading"), [(1, False), (2_500, True), (3_000, True)])
+def test_a_leader_whose_disk_stays_slow_steps_down_only_for_faster_ones(
+    cluster: Cluster, others_ms: int, keeps_leading: bool, every_ms: int
+) -> None:
+    leader = cluster.leader()
+    term = leader.runtime.term
+    for node in cluster:
+        node.write_us = (3_000 if node is leader else others_ms) * MS
+    keep_writing(cluster, leader, 90_000 // every_ms, every_ms)
+    assert (leader.runtime.term == term) is leader.leads is keeps_leading
+
+
+def test_a_stall_of_all_disks_that_reaches_the_leader_first_causes_no_election(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    leader.write_us = 15 * ELECTION_MS * MS
+    results = leader.propose(incr())
+    cluster.run(200)
+    for node in cluster:
+        node.write_us = leader.write_us
+    cluster.until(lambda: bool(results))
+    assert results == [1] and leader.leads
+
+
+@pytest.mark.parametrize("sync_ms", [1_250, 4_000])
+def test_an_election_succeeds_although_a_sync_outlasts_its_timeout(cluster: Cluster, sync_ms: int) -> None:
+    leader = cluster.leader()
+    for node in cluster:
+        node.write_us = sync_ms * MS
+    leader.end()
+    cluster.until(lambda: any(node.leads for node in cluster), 10 * sync_ms)
 
 
 @pytest.mark.parametrize("election_ms", [100, 400, 1_000])

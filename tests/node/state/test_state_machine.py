@@ -523,6 +523,12 @@ def test_dirty_pages_are_written_back_in_steps_after_enough_writes(host: Host, m
     assert ranges == [(offset, 4 * MIB) for offset in range(0, data.stat().st_size, 4 * MIB)]
 
 
+def test_each_small_record_counts_as_a_dirty_page(host: Host) -> None:
+    machine = host.begun()
+    write(machine, ("set_many", 0, [(b"%d" % number, val(b"v")) for number in range(1_024)], None))
+    assert machine.store.dirtied_bytes >= pacing.STEP_BYTES
+
+
 def test_a_failed_write_back_counts_as_a_failed_sync(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: int) -> bool:
         raise OSError(errno.EIO, "Input/output error")
@@ -534,18 +540,31 @@ def test_a_failed_write_back_counts_as_a_failed_sync(host: Host, monkeypatch: py
     assert machine.store.folder.has_failed_sync()
 
 
-@pytest.mark.parametrize("is_slow", [False, True])
-def test_a_stopping_member_cancels_only_a_slow_snapshot(
-    host: Host, monkeypatch: pytest.MonkeyPatch, is_slow: bool
+@pytest.mark.parametrize("slow_step", [None, "copy", "verify", "install"])
+def test_a_stopping_member_cancels_only_slow_work_on_snapshots(
+    host: Host, monkeypatch: pytest.MonkeyPatch, slow_step: str | None
 ) -> None:
-    def build() -> None:
-        await_condition(lambda: not is_slow or copy._copy._cancelled)
-        snapshots.build(Snapshot(copy.index, 1, MEMBERS), copy)
+    def begin(step: str) -> None:
+        if step == slow_step:
+            reached.set()
+            snapshots.cancelled.wait(WAIT_S)
 
-    monkeypatch.setattr(served_member, "SNAPSHOT_GRACE_S", 0 if is_slow else WAIT_S)
-    (machine, _), snapshots, scheduler = inflated(host), SnapshotStore(host.disk()), LoopScheduler(Mock())
-    with machine.copy() as copy:
-        scheduler.in_thread(served_member.SNAPSHOT_THREAD, build, lambda _: None)
-        served_member.ServedMember._stop_threads(Mock(machine=machine), scheduler)
-        assert copy._copy._cancelled is is_slow
-    assert len(host.disk().list(snapshots.folder)) == (0 if is_slow else 1)
+    def pieces(copy: Any) -> Iterator[bytes]:
+        begin("copy")
+        yield from copy
+        begin("verify")
+
+    def work() -> None:
+        with machine.copy() as copy:
+            snapshots.build(Snapshot(copy.index, 1, MEMBERS), pieces(copy))
+        begin("install")
+        machine.install(snapshots, snapshots.latest)
+
+    monkeypatch.setattr(served_member, "SNAPSHOT_GRACE_S", 0 if slow_step else WAIT_S)
+    machine, snapshots, scheduler = host.begun(), SnapshotStore(host.disk()), LoopScheduler(Mock())
+    reached = threading.Event()
+    scheduler.in_thread(served_member.SNAPSHOT_THREAD, work, lambda _: None)
+    assert not slow_step or reached.wait(WAIT_S)
+    served_member.stop_threads(scheduler, snapshots)
+    assert len(host.disk().list(snapshots.folder)) == (0 if slow_step in ("copy", "verify") else 1)
+    assert machine.generation == (1 if slow_step else 2)

@@ -66,8 +66,12 @@ def test_compaction_also_with_a_default_timeout_for_sockets(store: Store, tmp_pa
     assert steps_in_mib(synced) == [4, 4]
 
 
-def test_compaction_needs_no_thread_under_gevent(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "threads_are_greenlets", lambda: True)
+@pytest.mark.parametrize("patched", ["threads", "sockets"])
+def test_compaction_needs_no_thread_under_gevent(store: Store, patched: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if patched == "threads":
+        monkeypatch.setattr(compaction, "threads_are_greenlets", lambda: True)
+    else:
+        monkeypatch.setattr(socket, "socket", type("socket", (socket.socket,), {}))
     monkeypatch.delattr(compaction, "DaemonThread")
     path = Path(store.path, "copy")
     assert compaction.copy_data(store._opened(), str(path)) and path.stat().st_size > 10 * MIB

@@ -119,3 +119,17 @@ def test_clear_leaves_exactly_the_other_databases_deadlines_pieces_and_pages(
     store.write(*(("atomic", (), (call,)) if in_block else call))
     assert rows() == before
     store.shutdown()
+
+
+@pytest.mark.parametrize(("max_bytes", "free_bytes"), [(8 * 2**20, 2**40), (2**30, 2**20)])
+def test_clear_copies_no_neighbor_that_the_file_or_the_disk_lacks_room_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_bytes: int, free_bytes: int
+) -> None:
+    store = Store(str(tmp_path), small_options(max_bytes=max_bytes))
+    for number in range(50):
+        store.write("set", int(number < 20), b"%d" % number, val(bytes(100_000)), None, "always")
+    monkeypatch.setattr(shared_table, "free_disk_bytes", lambda path: free_bytes)
+    before = store.read("status")["file_bytes"]
+    assert store.write("clear", 0, False) == 30
+    assert store.read("status")["file_bytes"] < before + 2**20
+    store.shutdown()
