@@ -9,7 +9,10 @@ from shop.apps import held_since_startup
 caches["records"].delete("order")
 SEEN_ON_IMPORT = cache.get("page")
 SPELLED_OUT = copy.deepcopy(settings.CACHES)
-SPELLED_OUT["default"] |= {"LOCATION": f"embedded:{settings.BASE_DIR}/shop/../cache", "OPTIONS": {"max_bytes": "8M"}}
+SPELLED_OUT["default"] |= {
+    "LOCATION": f"embedded:{settings.BASE_DIR}/shop/../var/cache",
+    "OPTIONS": {"max_bytes": "8M"},
+}
 
 
 class PlainTests(unittest.TestCase):
