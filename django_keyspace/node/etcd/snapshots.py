@@ -76,6 +76,8 @@ class SnapshotMaker:
 
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
+        if self._snapshots.cancelled.is_set():
+            return
         if isinstance(room, Exception):
             self._handle_error("The free disk space could not be measured", room)
         else:
@@ -92,7 +94,7 @@ class SnapshotMaker:
     def _prepared(self, room: Room | Exception) -> None:
         self._measured(room)
         self._is_making = False
-        if not isinstance(room, Exception) and not self.is_installing:
+        if not isinstance(room, Exception) and not self.is_installing and not self._snapshots.cancelled.is_set():
             self._copy()
 
     def _copy(self) -> None:
@@ -123,6 +125,8 @@ class SnapshotMaker:
 
     def _handle_error(self, what: str, error: Exception) -> None:
         """Log a temporary error such as a full disk. Stop the node on any other."""
+        if self._snapshots.cancelled.is_set():
+            return
         if isinstance(error, KeyspaceError) and not isinstance(error, DiskFailed):
             logger.warning("%s: %s Retrying.", what, error)
         else:

@@ -72,9 +72,9 @@ Compaction
 What the core decides by itself
 -------------------------------
 
-All queues are bounded: see :class:`Config`. A leader steps down if it has not heard from a majority, or from its own disk,
-for an election timeout. A node grants no vote within an election timeout of its start. A leader whose own removal is
-committed transfers leadership and becomes a follower.
+All queues are bounded: see :class:`Config`. A leader steps down if it has not heard from a majority for an election
+timeout, or if its disk holds the cluster up (``slow_disks.py``). A node grants no vote within an election timeout of its start.
+A leader whose own removal is committed transfers leadership and becomes a follower.
 """
 
 from .config import Config

@@ -13,7 +13,7 @@ from .errors import BadMessage
 from .membership import NODE_CHARACTERS_MAX, Membership, membership_from_bytes, membership_from_wire
 
 NOOP: Final = 0
-"""An entry without data, with which a leader begins its term."""
+"""An entry without data, with which a leader begins its term or tests the other voters' disks."""
 COMMANDS: Final = 1
 """An entry with the driver's commands, which the core does not interpret."""
 CHANGE: Final = 2
