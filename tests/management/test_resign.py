@@ -175,3 +175,16 @@ def test_a_folder_that_refuses_to_open(settings: Any, tmp_path: Path) -> None:
     assert status.code == 1 and "'records' cannot be read" in status.out and "keyspace_salvage" in status.out
     for words in (("--alias", "records"), ("--location", folder), ("--data", folder)):
         assert f"mv {folder} {folder}.old" in str(run("keyspace_restore", tmp_path / "backup", *words).error)
+
+
+def test_an_item_with_an_unknown_signature_is_not_signed(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES, settings.SECRET_KEY = {"default": alias_at(tmp_path)}, "another site's key"
+    cache.hset("carts", "foreign", [1])
+    settings.SECRET_KEY = OLD
+    cache.hset("carts", "own", [2])
+    settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = NEW, [OLD]
+    run("keyspace_resign")
+    settings.SECRET_KEY_FALLBACKS = []
+    assert cache.hget("carts", "own") == [2]
+    settings.SECRET_KEY = "another site's key"
+    assert cache.hget("carts", "foreign") == [1]

@@ -182,13 +182,15 @@ def test_appended_text_must_be_utf8_and_within_the_limit() -> None:
 # ------------------------------------------------------------------------------------------------------ signatures
 
 
-class Bomb:
-    """Unpickling this leaves a trace."""
-
-    exploded: list[int] = []
+class Trap:
+    """Unpickling this fails the test, with an exception that ``except Exception`` does not catch."""
 
     def __reduce__(self) -> Any:
-        return Bomb.exploded.append, (1,)
+        return spring_trap, ()
+
+
+def spring_trap() -> None:
+    pytest.fail("The pickle was loaded.")
 
 
 def forged(payload: bytes, *, signature: bytes = b"", compressed: bool = False) -> bytes:
@@ -198,12 +200,42 @@ def forged(payload: bytes, *, signature: bytes = b"", compressed: bool = False) 
 
 @pytest.mark.parametrize("serializer", VALUES)
 def test_a_pickle_that_this_site_did_not_sign_is_never_loaded(serializer: str) -> None:
-    payload = pickle.dumps(Bomb())
+    payload = pickle.dumps(Trap())
     one = codec(serializer=serializer)
     for bad in (forged(payload), forged(payload, signature=b"\0" * 16), forged(payload, signature=b"short")):
         with pytest.raises(Unreadable):
             one.decode(bad)
-    assert Bomb.exploded == []
+        assert one.decode_many(["k"], [bad], [b"k"]) == {}
+
+
+@pytest.mark.parametrize("padding_bytes", [0, 20_000])
+def test_other_serializers_do_not_load_even_a_signed_pickle(padding_bytes: int) -> None:
+    signed = record(codec().encode([Trap(), bytes(padding_bytes)]))
+    with pytest.raises(Unreadable, match="another serializer"):
+        codec(serializer="json").decode(signed)
+    with pytest.raises(pytest.fail.Exception):
+        codec().decode(signed)
+
+
+def test_the_signature_covers_the_compression_flag() -> None:
+    value_type, flags, payload = codec().encode([1])
+    with pytest.raises(Unreadable, match="signature"):
+        codec().decode(record((value_type, flags | Flag.COMPRESSED, payload)))
+
+
+def test_a_verified_pickle_is_not_returned_for_a_newer_record() -> None:
+    one = codec()
+    for value in ([1], [1], [1], [2]):
+        assert one.decode_many(["k"], [record(one.encode(value))], [b"k"]) == {"k": value}
+
+
+def test_a_verified_pickle_is_forgotten_with_its_secret_key() -> None:
+    one = codec()
+    signed = record(one.encode([1]))
+    for _ in range(3):
+        assert one.decode(signed, b"k") == [1]
+    with override_settings(SECRET_KEY="another"), pytest.raises(Unreadable, match="signature"):
+        one.decode(signed, b"k")
 
 
 def test_any_flipped_bit_of_a_signed_record_is_detected(caplog: pytest.LogCaptureFixture) -> None:
