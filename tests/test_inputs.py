@@ -205,3 +205,7 @@ def test_values_in_messages_are_short_and_printable() -> None:
     assert shown("redis://:word@host/0?password=word2&x=1") == "'redis://***@host/0?password=***&x=1'"
     assert printable("red\x1b[31m\nline\r\ttwo") == r"red\x1b[31m line \ttwo"
     assert len(printable("x" * 10**7)) < 2_100
+
+
+def test_a_password_is_hidden_in_a_shortened_value() -> None:
+    assert shown("redis://:word@host/" + "x" * 1000).startswith("'redis://***@host/")

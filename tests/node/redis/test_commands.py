@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import socket
@@ -9,6 +10,7 @@ import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,9 +18,11 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.redis.connection import RedisConnection
 from django_keyspace.store.record import ValueType
 from django_keyspace.testing import RunningNode, running_node
 from tests.node.redis.helpers import address_of
+from tests.waiting import until
 
 redis = pytest.importorskip("redis")
 pytestmark = pytest.mark.node
@@ -310,9 +314,23 @@ def test_the_password_is_the_secret() -> None:
         for protocol in (2, 3):
             with redis.Redis.from_url(url, password=SECRET, protocol=protocol) as client:
                 assert client.set("a", 1)
+        # redis-py gives up at its first error, so these commands are sent without it.
+        for command in (b"GET a", b"FLUSHALL", b"HELLO 3"):
+            assert say(node, command + b"\r\n").startswith(b"-NOAUTH")
+        assert say(node, b"AUTH other '%b'\r\n" % SECRET.encode()).startswith(b"-WRONGPASS")
+        assert b"+RESET\r\n-NOAUTH" in say(node, b"AUTH '%b'\r\nRESET\r\nGET a\r\n" % SECRET.encode())
         assert b"unauthenticated" in say(node, b"*11\r\n")
         behind_auth = b"AUTH '%b'\r\n*11\r\n$6\r\nEXISTS\r\n" % SECRET.encode() + b"$1\r\na\r\n" * 10
         assert say(node, behind_auth) == b"+OK\r\n:10\r\n"
+
+
+async def test_a_client_that_never_authenticates_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_keyspace.node.redis.connection.HANDSHAKE_TIMEOUT_S", 0.01)
+    service, listener, transport = mock.MagicMock(draining=False), mock.MagicMock(), mock.MagicMock()
+    transport.get_extra_info.return_value = None
+    RedisConnection(service, listener, asyncio.get_running_loop(), 0).connection_made(transport)
+    assert not transport.abort.called
+    await until(lambda: transport.abort.called)
 
 
 def test_off_loopback_the_node_needs_a_secret() -> None:

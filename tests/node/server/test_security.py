@@ -16,15 +16,19 @@ import pytest
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import AuthenticationFailed, KeyspaceError, NoConnection, ProtocolError
+from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
+from django_keyspace.node.server.leader_forwarding import Forwarder
+from django_keyspace.node.single_to_cluster import _waiting_room
 from django_keyspace.protocol.addresses import parse_location
-from django_keyspace.protocol.frames import HELLO_BYTES_MAX, ClientHello
+from django_keyspace.protocol.frames import HELLO_BYTES_MAX, ClientHello, NodeHello
+from django_keyspace.protocol.link import Link
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.protocol.shared_secret import PROOF, client_proof, new_nonce
 from django_keyspace.testing import RunningNode, running_node
 from tests.certificates import Certificates
 from tests.node.conftest import RawClient
-from tests.waiting import await_condition
+from tests.waiting import await_condition, until
 
 SECRET = "correct horse battery staple"
 OTHER = "another secret of that length"
@@ -108,7 +112,7 @@ def last_words(client: RawClient) -> tuple[int, str, str]:
 def test_a_request_before_the_proof_is_refused(guarded: RunningNode) -> None:
     client, _ = greeted(guarded, new_nonce())
     client.send((1, "get", 0, b"k"))
-    assert last_words(client)[:2] == (0, "authentication-failed")
+    assert last_words(client) == (0, "authentication-failed", "The client sent a request before it had authenticated.")
 
 
 @pytest.mark.parametrize("proof", [b"", b"x" * 32, "text", None, 5])
@@ -152,10 +156,36 @@ def test_replayed_or_reflected_proof_is_refused(guarded: RunningNode) -> None:
     assert last_words(third)[:2] == (0, "authentication-failed")
 
 
+def test_a_client_refuses_the_replayed_hello_of_a_node(guarded: RunningNode) -> None:
+    (endpoint,) = parse_location(guarded.location).endpoints
+    first, second = (Link(endpoint, secret=SECRET.encode()) for _ in range(2))
+    client, hello = greeted(guarded, first._nonce)
+    client.close()
+    first._check(NodeHello.parse(hello))
+    with pytest.raises(AuthenticationFailed):
+        second._check(NodeHello.parse(hello))
+
+
+def test_the_socket_is_private(guarded: RunningNode) -> None:
+    assert Path(guarded.data, "node.sock").stat().st_mode & 0o777 == 0o600
+
+
+def test_the_socket_is_private_while_a_node_becomes_a_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # the full path may be too long for a socket
+    with _waiting_room("node.sock"):
+        assert Path("node.sock").stat().st_mode & 0o777 == 0o600
+
+
+def test_credentials_stay_out_of_reprs() -> None:
+    assert SECRET not in repr(security())
+    assert SECRET not in repr(NodeConfig("n1", "127.0.0.1", 0, "data", http_token=SECRET))
+
+
 def test_unauthenticated_client_may_not_send_large_frames(guarded: RunningNode) -> None:
     client, _ = greeted(guarded, new_nonce())
     client.socket.sendall((HELLO_BYTES_MAX + 1).to_bytes(4, "big"))
-    assert last_words(client)[:2] == (0, "protocol")
+    _, code, message = last_words(client)
+    assert code == "protocol" and f"{HELLO_BYTES_MAX:,}" in message  # a timeout has the same code
 
 
 # --- TLS
@@ -192,6 +222,14 @@ def test_many_calls_on_one_tls_connection(encrypted: RunningNode, certificates: 
 
     assert asyncio.run(together()) == [True] * 200
     found.close()
+
+
+async def test_a_follower_forwards_over_tls(encrypted: RunningNode, certificates: Certificates) -> None:
+    forwarder = Forwarder("n2", SECRET.encode, security(tls={"ca": certificates.ca}).context)
+    results: list[Any] = []
+    with contextlib.closing(forwarder):
+        forwarder.forward(encrypted.address, ("set", 0, b"k", VALUE, None, "always"), results.extend)
+        assert await until(lambda: results) == [True]
 
 
 def test_untrusted_certificate_is_refused(encrypted: RunningNode, certificates: Certificates) -> None:
