@@ -20,6 +20,7 @@ from django.test import Client, override_settings
 from django.urls import reverse
 from django.utils.safestring import mark_safe
 
+from django_keyspace.dashboard.masking import mask
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import note_in_folder
 from tests.management.conftest import KINDS, Place, alias_at, one_node, place_of, three_nodes
@@ -258,6 +259,10 @@ def test_session_ids_are_masked(pattern: str, tmp_path: Path) -> None:
         assert "no longer exists" in client.get(link, follow=True).content.decode()
 
 
+def test_a_session_id_of_any_form_is_masked_after_its_prefix() -> None:
+    assert mask("django.contrib.sessions.cacheAb-9Custom_Id") == "django.contrib.sessions.cacheAb-9********"
+
+
 def test_breadcrumbs_have_the_markup_of_the_admin(tmp_path: Path) -> None:
     with caches_at(str(tmp_path)):
         client = client_of(superuser=True)
@@ -283,6 +288,12 @@ def test_permissions(tmp_path: Path) -> None:
         strict = Client(enforce_csrf_checks=True)
         strict.force_login(User.objects.create(username="eve", is_staff=True, is_superuser=True))
         assert strict.post(pages[2]).status_code == 403 and caches["default"].get("cart") == 1
+
+
+def test_not_even_a_superuser_may_add_or_change_a_store() -> None:
+    (app,) = client_of(superuser=True).get("/admin/django_keyspace/").context["app_list"]
+    (store,) = app["models"]
+    assert store["perms"] == {"add": False, "change": False, "delete": True, "view": True}
 
 
 def test_an_outage_is_shown() -> None:
