@@ -244,9 +244,10 @@ told = [str(worker.confine(control)), str(os.geteuid() == 0)]
 for attempt in (
     os.fork,
     lambda: os.execv(sys.executable, [sys.executable, "-c", ""]),
-    lambda: os.open("/etc/passwd", os.O_RDONLY),
+    lambda: os.open(sys.argv[3], os.O_RDONLY),
     socket.socket,
-    lambda: os.kill(os.getppid(), 0),
+    lambda: os.kill(os.getpid(), 0),
+    lambda: resource.prlimit(0, resource.RLIMIT_CORE, (0, 0)),
 ):
     try:
         attempt()
@@ -259,13 +260,14 @@ os.write(1, " ".join(told).encode())
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the filter is Linux's")
 @pytest.mark.parametrize("how", ["with a filter", "without a filter"])
-def test_code_that_escaped_lua_cannot_spawn_or_open_even_as_root(how: str) -> None:
+def test_code_that_escaped_lua_cannot_spawn_or_open_even_as_root(how: str, tmp_path: Path) -> None:
     folder = str(Path(pool.__file__).parent)
-    told = subprocess.run([sys.executable, "-c", TRIES, folder, how], capture_output=True, text=True, timeout=60)
+    command = [sys.executable, "-c", TRIES, folder, how, str(tmp_path)]
+    told = subprocess.run(command, capture_output=True, text=True, timeout=60)
     words = told.stdout.split()
     assert words[:2] == ["True", "False"], told
     if how == "with a filter":
-        assert words[2:] == ["PermissionError"] * 5
+        assert words[2:] == ["PermissionError"] * 6
     else:
         assert words[2] == "BlockingIOError"
 

@@ -19,6 +19,7 @@ from django_keyspace.operations.steps import run_steps
 from django_keyspace.testing import running_node
 from tests.node.redis.helpers import address_of
 from tests.node.redis.test_differential import DUMP, Client, outcome, pipelined, real  # noqa: F401
+from tests.scripting.hostile import UNREACHABLE
 
 pytestmark = pytest.mark.node
 needs_redis = pytest.mark.skipif(not which("redis-server"), reason="needs redis-server")
@@ -170,9 +171,9 @@ def test_blocking_pops_do_not_wait(ours: Client) -> None:
 
 
 def test_lua_5_1_has_no_way_out(ours: Client) -> None:
-    names = "io debug package require module load loadstring loadfile dofile getfenv setfenv newproxy python print"
-    source = f"return {{{' or '.join(names.split())} or string.dump or os.execute or getmetatable(''), _VERSION}}"
-    assert ours.send(["RESET"], ["EVAL", source, "0"])[1] == ["$-1", b"Lua 5.1"]
+    reachable = " or ".join([*UNREACHABLE, "getmetatable('')", "getmetatable(_G)"])
+    source = f"return {{tostring({reachable}), _VERSION}}"  # a function itself would arrive as nil
+    assert ours.send(["RESET"], ["EVAL", source, "0"])[1] == [b"false", b"Lua 5.1"]
     for source in ("local s = 'x' while true do s = s .. s end", "end error({}) function f()", "type = nil return {}"):
         assert ours.send(["EVAL", source, "0"])[0].startswith("-ERR")
 
