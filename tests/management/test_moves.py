@@ -100,8 +100,7 @@ def test_from_folder_to_node_to_cluster_to_backup_to_folder(settings: Any, tmp_p
     assert ids[-1] > lost
 
 
-@pytest.mark.parametrize("is_cluster", [False, True])
-@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_cluster", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
 def test_a_new_store_reuses_no_token_revision_or_id(is_cluster: bool, settings: Any, tmp_path: Path) -> None:
     settings.CACHES, members = {"default": alias_at(tmp_path / "old")}, member_model().objects
 
@@ -120,6 +119,15 @@ def test_a_new_store_reuses_no_token_revision_or_id(is_cluster: bool, settings: 
             node.start()
         settings.CACHES = {"default": alias_at(node.location if is_cluster else tmp_path / "new")}
         assert all(new > old for new, old in zip(issue(), last, strict=True))
+
+
+def test_a_copy_into_a_node_reuses_no_token(settings: Any, tmp_path: Path) -> None:
+    with running_node() as node:
+        settings.CACHES = {"default": alias_at(tmp_path / "old"), "new": alias_at(node.location)}
+        cache.set("key", 1)
+        last = max(token() for _ in range(50))
+        succeed("keyspace_copy", "default", "new")
+        assert token("new") > last
 
 
 def test_a_copy_into_a_folder_reuses_no_revision(settings: Any, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from django_keyspace.exceptions import MissingKey, UnknownOutcome, ValueTooLarge
 from django_keyspace.protocol.frames import FRAME_OVERHEAD_BYTES
 from django_keyspace.store.deduplication import SESSION_BYTES_MAX, encode
-from django_keyspace.store.replies import size_of
+from django_keyspace.store.replies import ReplyBudget, size_of
 from tests.store.helpers import MIB
 from tests.store.logged import Logged, Make, once, set_call, write
 from tests.store.logged import make as make
@@ -72,3 +72,10 @@ def test_a_read_stops_at_the_limit(make: Make) -> None:
     for call in (many, ("at", "safe", 0, None, ("batch", [many])), ("at", "safe", 0, None, ("batch", [GET] * 100_000))):
         with pytest.raises(ValueTooLarge, match="Nothing was changed"):
             store.read(*call)
+
+
+def test_no_part_of_a_reply_is_made_after_the_limit() -> None:
+    results = iter([bytes(600)] * 5)
+    with pytest.raises(ValueTooLarge):
+        ReplyBudget(1000).collect(results)
+    assert len(list(results)) == 3

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -80,3 +82,17 @@ def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     for store in stores:
         store.shutdown()
     assert fast
+
+
+@pytest.mark.parametrize("group_size", [1, 2])
+def test_both_paths_know_a_write_that_another_process_has_applied(tmp_path: Path, group_size: int) -> None:
+    store = Store(str(tmp_path), small_options())
+    session = clock.wall_ms().to_bytes(8, "big") + bytes(16)
+    first, second = (("once", session, number, 1, True, ("incr", 0, b"n", 1, 0, None, 0), None) for number in (1, 2))
+    program = f"from tests.store.helpers import *; Store({str(tmp_path)!r}, small_options()).write{second!r}"
+    try:
+        assert store.write(*first) == 1
+        subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+        assert store.write_many([second] * group_size) == [2] * group_size
+    finally:
+        store.shutdown()

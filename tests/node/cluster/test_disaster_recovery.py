@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
 import pytest
+from django.core.management import call_command
 
+from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.exceptions import ConfigurationError, DamagedJournal, NotSupported
+from django_keyspace.management.commands import keyspace_recover
 from django_keyspace.node.cluster.disaster_recovery import Findings, Recovery
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.identity import Identity, addresses_of, member_info, read_identity
@@ -230,3 +234,11 @@ def test_large_logs_are_copied_in_batches(tmp_path: Path, monkeypatch: pytest.Mo
     started = Started(tmp_path / "new")
     assert started.count == total(60)
     started.close()
+
+
+def test_fencing_tokens_continue_above_those_of_lost_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace_recover, "_ask_others", lambda findings, options: [])
+    old = make_node(tmp_path / "old", last=5, commit=5, applied=5)
+    call_command("keyspace_recover", "--data", str(old), "--to", str(tmp_path / "new"), "--yes")
+    with closing(Started(tmp_path / "new")) as node:
+        assert int(payload(node.machine.read(0, "get", *TOKEN_COUNTER))) > LOG_MS * 1000

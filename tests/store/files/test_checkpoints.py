@@ -321,3 +321,18 @@ def test_a_sync_makes_the_withdrawal_of_the_checkpoint_durable(tmp_path: Path, m
     store.sync()
     assert synced == [str(tmp_path)]
     store.shutdown()
+
+
+def test_revisions_continue_from_the_clock_however_many_commits_were_lost(store: Store) -> None:
+    before_us = clock.wall_ms() * 1000
+    cut_power(store)
+    assert store.read("status")["revision"] > before_us
+
+
+def test_revisions_are_not_reused_if_the_clock_is_behind_them(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clock, "revision_floor", lambda log_ms=0: 0)
+    for _ in range(5):
+        put(store, b"lost", kept=True)
+    revision = store.read("status")["revision"]
+    cut_power(store)
+    assert store.read("status")["revision"] > revision

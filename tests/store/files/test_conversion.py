@@ -109,3 +109,13 @@ def test_another_program_s_file_is_not_converted(tmp_path: Path) -> None:
     with pytest.raises(ForeignStore):
         got(store, b"k")
     assert engine_of(tmp_path) == 0
+
+
+def test_a_converted_file_is_private(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    with as_on_windows():
+        put(store, b"k")
+        store.shutdown()
+    assert got(store, b"k") == b"v"
+    store.shutdown()
+    assert (tmp_path / DATA_FILE).stat().st_mode & 0o777 == 0o600

@@ -14,6 +14,7 @@ import pytest
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.store import Store
 from django_keyspace.store.files import file_ownership
+from django_keyspace.store.stats import incidents
 from tests.store.helpers import got, put, small_options
 
 SITE = 65534
@@ -129,6 +130,30 @@ def test_files_are_private_in_any_other_folder(tmp_path: Path) -> None:
         tmp_path.chmod(mode)
         os.close(file_ownership.create_file(str(tmp_path / f"{mode:o}")))
         assert stat.S_IMODE((tmp_path / f"{mode:o}").stat().st_mode) == 0o600
+
+
+def test_a_store_is_private_in_a_folder_that_others_can_read(tmp_path: Path) -> None:
+    tmp_path.chmod(0o755)
+    store = Store(str(tmp_path), small_options(durability="interval"))
+    put(store, b"k", kept=True)
+    store.shutdown()
+    assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()} == {0o600}
+
+
+def test_a_hard_link_in_a_shared_folder_is_not_opened_to_the_group(tmp_path: Path) -> None:
+    tmp_path.chmod(0o2770)
+    (tmp_path / "target").touch(0o600)
+    os.link(tmp_path / "target", tmp_path / "link")
+    file_ownership.give_to_owner(str(tmp_path / "link"))
+    assert stat.S_IMODE((tmp_path / "target").stat().st_mode) == 0o600
+
+
+def test_incidents_are_not_written_through_a_link(tmp_path: Path) -> None:
+    (tmp_path / "target").touch()
+    (tmp_path / incidents.INCIDENTS_FILE).symlink_to("target")
+    incidents.watch(str(tmp_path))
+    incidents.count(str(tmp_path), "damaged")
+    assert (tmp_path / "target").read_bytes() == b""
 
 
 def test_new_folders_are_private(tmp_path: Path) -> None:
