@@ -18,7 +18,7 @@ import contextlib
 import logging
 import ssl
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 from time import monotonic
 from typing import Any, Final, Protocol
@@ -82,7 +82,7 @@ class Credentials:
         tls: for connections that this node opens; None without TLS.
     """
 
-    secret: bytes | None = None
+    secret: bytes | None = field(default=None, repr=False)
     tls: ssl.SSLContext | None = None
 
 
