@@ -225,7 +225,8 @@ def test_queries_and_test_helpers_have_examples() -> None:
 @pytest.mark.parametrize("path", MODEL_EXAMPLES)
 def test_examples_of_models(path: str, store_folder: Path, settings: Any) -> None:
     """Each example starts with the guide's model, and with the objects from the example of ``QuerySet``."""
-    settings.CACHES = our_cache(store_folder) | {"archive": our_cache(store_folder, database=1)["default"]}
+    aliases = enumerate(["default", "records", "archive"])
+    settings.CACHES = {alias: our_cache(store_folder, database=number)["default"] for number, alias in aliases}
     namespace = {"__name__": "shop.models"}
     model, objects = next(blocks(read("docs/models.md"))), next(blocks(described("kv.QuerySet")))
     for example in (model.text, objects.text, MODEL_EXAMPLES[path]):

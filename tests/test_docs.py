@@ -87,6 +87,12 @@ def our_cache(folder: Path | str, **options: Any) -> dict[str, Any]:
     return {"default": entry}
 
 
+def site_caches(folder: Path) -> dict[str, Any]:
+    """The aliases that the pages assume: a cache, and the durable store ``records``."""
+    records = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": str(folder / "records")}
+    return our_cache(folder / "default") | {"records": records}
+
+
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """An installed app ``shop``, in whose ``models.py`` the pages' models stand; nobody knows them afterwards."""
@@ -107,8 +113,8 @@ def test_blocks_run(name: str, store_folder: Path, loop: asyncio.AbstractEventLo
     namespace: dict[str, Any] = {"__name__": "shop.models", "BASE_DIR": store_folder}
     compared = ran = 0
     with contextlib.ExitStack() as stack:
-        namespace["CACHES"] = our_cache(store_folder / "default")  # a page may add an alias, or replace them all
-        stack.enter_context(configured(our_cache(store_folder / "default")))
+        namespace["CACHES"] = site_caches(store_folder)  # a page may add an alias, or replace them all
+        stack.enter_context(configured(site_caches(store_folder)))
         for block in blocks(read(name)):
             if block.language != "python" or block.left_out:
                 continue
@@ -128,7 +134,7 @@ def test_blocks_run(name: str, store_folder: Path, loop: asyncio.AbstractEventLo
             if "OPTIONS" in namespace:
                 make_config(str(store_folder), namespace.pop("OPTIONS"))
     assert ran or "<!-- not run: " in read(name)
-    if name in ("README.md", "docs/cache.md", "docs/keyspace-and-kyoto.md", "docs/models-tutorial.md"):
+    if name in ("README.md", "docs/cache.md", "docs/keyspace-and-kyoto.md", "docs/models.md"):
         assert compared >= 5
 
 
