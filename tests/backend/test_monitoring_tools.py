@@ -14,7 +14,7 @@ import pytest
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 
-PAGE = Path(__file__).parents[2] / "docs" / "howto" / "tracing.md"
+PAGE = Path(__file__).parents[2] / "docs" / "deployment.md"
 SITE = """
 import asyncio, json, sys, django
 from django.conf import settings
@@ -68,7 +68,8 @@ asyncio.run(view())
 def test_the_recipes_of_the_docs(
     program: str, block: int, backend: str, expected: list[str], store_folder: Path
 ) -> None:
-    recipe = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[block]
+    _, section = PAGE.read_text(encoding="utf-8").split("\n## Tracing\n")
+    recipe = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[block]
     source = SITE + program % recipe + "print(json.dumps(seen))"
     done = subprocess.run([sys.executable, "-c", source, store_folder, backend], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
