@@ -176,16 +176,16 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
     clients = {
         "Keyspace": (keyspace.Client, KEYSPACE_OPERATIONS.split()),
         "Kyoto|Tycoon": (kyoto.KyotoTycoon, KYOTO),
-        "Kyoto|Tyrant$": (kyoto.TokyoTyrant, TOKYO),
+        "Kyoto|Tyrant": (kyoto.TokyoTyrant, TOKYO),
         "Embedded": (kyoto.EmbeddedServer, ["run", "stop", "client"]),
     }
     rows = table_rows(read("docs/keyspace-and-kyoto.md"), "Client method")
     for label, (client, documented) in clients.items():
-        listed = [name for cells in rows if re.search(label, cells[1]) for name in codes(cells[0])]
+        listed = [name for original, _, _ in rows if re.search(label, original) for name in codes(original)]
         assert sorted(listed) == sorted(documented), label
         for name in listed:
             assert hasattr(keyspace.Result if "." in name else client, name.removeprefix("result.")), name
-    assert [name for cells in rows for name in codes(cells[2]) if not hasattr(KeyspaceCache, name)] == []
+    assert [name for _, on_cache, _ in rows for name in codes(on_cache) if not hasattr(KeyspaceCache, name)] == []
 
 
 # --- docs/limits.md ---------------------------------------------------------------------------------------------------
