@@ -116,7 +116,7 @@ def flags_of(name: str) -> set[str]:
 def test_flags() -> None:
     known = set().union(*map(flags_of, ALL_COMMANDS), {"--deploy", "--format"})
     text = "".join(
-        read(f"docs/{page}.md") for page in ("cluster", "failures", "operating", "node", "migrate", "models")
+        read(f"docs/{page}.md") for page in ("cluster", "failures", "operating", "node", "howto/switch", "models")
     )
     text = re.sub(r"(?:scripts/\w+|useradd|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))

@@ -315,5 +315,5 @@ def test_bad_input(cache, source: str, options: dict, words: str) -> None:
 
 
 def test_every_source_is_documented() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "migrate.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "howto" / "switch.md").read_text()
     assert [scheme for scheme in SOURCES if f"`{scheme}://`" not in page] == []
