@@ -188,7 +188,7 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
     assert [name for _, on_cache, _ in rows for name in codes(on_cache) if not hasattr(KeyspaceCache, name)] == []
 
 
-# --- docs/limits.md ---------------------------------------------------------------------------------------------------
+# --- docs/failures.md -------------------------------------------------------------------------------------------------
 
 # For each operation, a cache method that uses it, and the method's arguments.
 OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
@@ -211,7 +211,7 @@ OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
 
 def outage_answers() -> dict[str, str]:
     """The page's answer for each method."""
-    return {name: cells[1] for cells in table_rows(read("docs/limits.md"), "Methods") for name in codes(cells[0])}
+    return {name: cells[1] for cells in table_rows(read("docs/failures.md"), "Methods") for name in codes(cells[0])}
 
 
 def test_every_operation_documents_its_outage_behavior() -> None:
