@@ -27,6 +27,7 @@ html_copy_source = False
 html_static_path = ["_static"]
 html_css_files = ["tables.css", "reference.css"]
 html_js_files = ["tables.js"]
+html_search_scorer = "search_scorer.js"
 highlight_language = "text"  # of blocks that name none: what a terminal shows
 
 
