@@ -24,7 +24,7 @@ from django.core.management.base import BaseCommand
 
 import django_keyspace
 from django_keyspace.backend import DjangoRedisCache, DurableCache, KeyspaceCache
-from django_keyspace.backend.collections.methods import CollectionMethods
+from django_keyspace.backend.collections.methods import METHOD_NAMES, CollectionMethods
 from django_keyspace.status_codes import Status
 
 PACKAGE = django_keyspace.__name__
@@ -50,6 +50,12 @@ BORROWED = {
     "kt": "exists get_bulk set_bulk remove_bulk replace seize incr_double match_prefix match_regex match_similar report size",
 }
 """The cache's methods for ported code, by library."""
+
+SAME_IN_DJANGO_REDIS = {"add", "get", "get_many", "has_key", "incr_version", "decr_version", *METHOD_NAMES}
+"""Methods that ``DjangoRedisCache`` overrides only for what its page says of all methods, such as the argument ``client``."""
+
+SHARED_FLAGS = "--alias --location --secret-file --tls-ca --tls-cert --tls-key --database --yes --json"
+"""Flags that are described once, as ``keyspace_delete`` has them. A command with other help for one describes it again."""
 
 INTERNAL = {
     "Model": {"key_bytes"},
@@ -168,9 +174,10 @@ def cache_page() -> Iterator[Part]:
 
 def django_redis_page() -> Iterator[Part]:
     path = "backend.DjangoRedisCache"
-    names = [name for name in own_members(DjangoRedisCache) if name in vars(DjangoRedisCache)]
+    same = SAME_IN_DJANGO_REDIS | {f"a{name}" for name in SAME_IN_DJANGO_REDIS}
+    names = [name for name in own_members(DjangoRedisCache) if name in vars(DjangoRedisCache) and name not in same]
     yield Entry(path, DjangoRedisCache)
-    yield "## Methods"
+    yield "## Methods with other arguments or results"
     for method in members_of(path, DjangoRedisCache, names):
         method.text = docstring_of(method).partition("\nExample:")[0]  # an inherited example is KeyspaceCache's
         yield method
@@ -241,38 +248,75 @@ def errors_page() -> Iterator[Part]:
 
 def commands_page() -> Iterator[Part]:
     folder = Path(django_keyspace.__file__).with_name("management")
+    model = load_command_class(PACKAGE, "keyspace_delete").create_parser("", "")
+    shared = {flag: model._option_string_actions[flag] for flag in SHARED_FLAGS.split()}
+    yield "## Shared flags"
+    yield "Many commands take these flags. Each command below names the ones that it takes."
+    yield flag_table(shared.values())
     for name in sorted(name for name in find_commands(str(folder)) if name.startswith("keyspace_")):
         command = load_command_class(PACKAGE, name)
         yield f"## {name}"
         yield escaped(command.help)
         if command.example:
             yield f"```sh\npython manage.py {command.example}\n```"
-        yield from flag_tables(name, command.create_parser("manage.py", name))
+        yield from arguments_of(name, command.create_parser("manage.py", name), shared)
 
 
-def flag_tables(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
-    """Yield a table for each group of a parser's arguments, then its subcommands. Django's standard flags are left out."""
-    standard = BaseCommand().create_parser("", "")._option_string_actions
-    subcommands = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+def arguments_of(name: str, parser: argparse.ArgumentParser, shared: dict[str, argparse.Action]) -> Iterator[str]:
+    """Yield a command's arguments, then its named groups of arguments, then its subcommands."""
     positional, optional, *named = parser._action_groups
-    groups = [("", positional._group_actions + optional._group_actions)]
-    for title, actions in groups + [(group.title or "", group._group_actions) for group in named]:
-        rows = [
-            flag_row(action)
-            for action in actions
-            if action not in subcommands
-            and action.help != argparse.SUPPRESS
-            and not standard.keys() & action.option_strings
-        ]
-        if rows and title:
-            yield f"### {name}: {title}"
-        if rows:
-            yield "\n".join(["| Argument | Meaning |", "|---|---|", *rows])
-    for group in subcommands:
-        for choice in group._choices_actions:
-            yield f"### {name} {choice.dest}"
-            yield escaped(choice.help or "")
-            yield from flag_tables(f"{name} {choice.dest}", group.choices[choice.dest])
+    yield from flag_section(listed(positional._group_actions + optional._group_actions), shared)
+    for group in named:
+        if actions := listed(group._group_actions):
+            yield f"### {name}: {group.title}"
+            yield from flag_section(actions, shared)
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            yield from subcommands_of(name, action, shared)
+
+
+def subcommands_of(name: str, group: argparse._SubParsersAction, shared: dict[str, argparse.Action]) -> Iterator[str]:
+    """Yield the flags that all subcommands take, then each subcommand with its other arguments."""
+    arguments = {word: listed(parser._actions) for word, parser in group.choices.items()}
+    first, *others = arguments.values()
+    common = [action for action in first if all(is_among(action, actions) for actions in others)]
+    yield "Every subcommand takes these flags:"
+    yield from flag_section(common, shared)
+    for choice in group._choices_actions:
+        yield f"### {name} {choice.dest}"
+        yield escaped(choice.help or "")
+        yield from flag_section([action for action in arguments[choice.dest] if not is_among(action, common)], shared)
+
+
+def listed(actions: Iterable[argparse.Action]) -> list[argparse.Action]:
+    """Return the arguments other than subcommands, hidden flags and Django's standard flags, positional ones first."""
+    standard = BaseCommand().create_parser("", "")._option_string_actions
+    return [
+        action
+        for action in sorted(actions, key=lambda action: bool(action.option_strings))
+        if not isinstance(action, argparse._SubParsersAction)
+        and action.help != argparse.SUPPRESS
+        and not standard.keys() & action.option_strings
+    ]
+
+
+def is_among(action: argparse.Action, others: Iterable[argparse.Action]) -> bool:
+    """Return True if one of the other arguments has the same flags and the same help."""
+    return any(
+        set(other.option_strings) == set(action.option_strings) and other.help == action.help for other in others
+    )
+
+
+def flag_section(actions: list[argparse.Action], shared: dict[str, argparse.Action]) -> Iterator[str]:
+    """Yield a table of the arguments that are not shared, and a line that names the shared ones."""
+    if own := [action for action in actions if not is_among(action, shared.values())]:
+        yield flag_table(own)
+    if names := [f"`{flag}`" for flag, action in shared.items() if is_among(action, actions)]:
+        yield f"[Shared flags](#shared-flags): {', '.join(names)}."
+
+
+def flag_table(actions: Iterable[argparse.Action]) -> str:
+    return "\n".join(["| Argument | Meaning |", "|---|---|", *map(flag_row, actions)])
 
 
 def flag_row(action: argparse.Action) -> str:

@@ -26,7 +26,7 @@ from django_keyspace.node.cli import add_arguments
 from django_keyspace.status_codes import Status
 from django_keyspace.testing import running_cluster, running_node
 from docs import api_reference
-from tests.doc_pages import blocks, codes, read, run_block
+from tests.doc_pages import blocks, codes, read, run_block, table_rows
 from tests.test_docs import our_cache
 from tests.test_docs import shop as shop
 
@@ -88,9 +88,17 @@ def test_every_public_method_is_listed(path: str, cls: type, declared: list[str]
     assert names == {name.removeprefix(f"{path}.") for name in declared if name.startswith(f"{path}.")}
 
 
-def test_the_backend_for_django_redis_lists_what_it_overrides(declared: list[str]) -> None:
+def test_the_backend_for_django_redis_lists_each_method_that_differs(declared: list[str]) -> None:
+    def arguments(method: Any) -> list[tuple[str, Any]]:
+        parameters = inspect.signature(method).parameters
+        return [(name, parameter.default) for name, parameter in parameters.items() if name != "client"]
+
     names = {name for name, member in vars(DjangoRedisCache).items() if inspect.isfunction(member) and name[0] != "_"}
-    assert {f"backend.DjangoRedisCache.{name}" for name in names} <= set(declared)
+    left_out = {name for name in names if f"backend.DjangoRedisCache.{name}" not in declared}
+    assert "zadd" in left_out and "incr" not in left_out
+    for name in left_out:
+        assert f"backend.KeyspaceCache.{name}" in declared
+        assert arguments(getattr(DjangoRedisCache, name)) == arguments(getattr(KeyspaceCache, name)), name
 
 
 @pytest.mark.parametrize("module", ["tags", "kv", "testing", "kyoto"])
@@ -270,10 +278,14 @@ def flags_of(parser: argparse.ArgumentParser) -> set[str]:
 
 def test_every_command_is_listed_with_its_flags() -> None:
     sections = dict(section.split("\n", 1) for section in page("commands").split("\n## ")[1:])
+    shared = [cell for cell, _ in table_rows(sections.pop("Shared flags"), "Argument")]
     assert set(sections) == {name for name in get_commands() if name.startswith("keyspace_")}
     standard = flags_of(BaseCommand().create_parser("", ""))
     for name, section in sections.items():
         rows = "".join(re.findall(r"^\| (.+?) \|", section, flags=re.MULTILINE))
+        for flag in codes("".join(re.findall(r"^\[Shared flags\].+", section, flags=re.MULTILINE))):
+            (row,) = (cell for cell in shared if f"`{flag}" in cell)
+            rows += row
         flags = flags_of(load_command_class("django_keyspace", name).create_parser("manage.py", name))
         assert set(re.findall(r"`(-[\w-]+)", rows)) == flags - standard, name
 
