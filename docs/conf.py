@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Any
 
 from docutils import nodes
@@ -27,7 +28,7 @@ html_copy_source = False
 html_static_path = ["_static"]
 html_css_files = ["tables.css", "reference.css"]
 html_js_files = ["tables.js"]
-html_search_scorer = "search_scorer.js"
+html_search_scorer = str(Path(__file__).with_name("search_scorer.js"))
 highlight_language = "text"  # of blocks that name none: what a terminal shows
 
 
