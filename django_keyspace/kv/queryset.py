@@ -105,7 +105,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """The alias in ``CACHES``.
 
         Example:
-            Visit.objects.all().db  # -> 'default'
+            Visit.objects.all().db  # -> 'records'
         """
         return self._using or self.model._meta.using
 

@@ -17,7 +17,7 @@ from django.core.cache import caches
 from django.test import override_settings
 
 from django_keyspace.management import targets
-from django_keyspace.management.output.tables import csv_line, plain, table
+from django_keyspace.management.output.tables import counted, csv_line, plain, table
 from tests.management.conftest import Place, run
 from tests.management.samples import HOSTILE
 
@@ -122,6 +122,11 @@ def test_values_stay_text(place: Place) -> None:
     assert [json.loads(line)["key"] for line in outputs[2].out.splitlines()] == sorted(
         names, key=lambda n: n.encode("utf-8", "surrogateescape")
     )
+
+
+def test_the_noun_takes_the_plural() -> None:
+    assert [counted(number, "evictable record") for number in (1, 4)] == ["1 evictable record", "4 evictable records"]
+    assert [counted(2000, noun) for noun in ("key", "expiry")] == ["2,000 keys", "2,000 expiries"]
 
 
 def test_table_and_csv_cells() -> None:

@@ -146,7 +146,7 @@ def health_of_store(name: str, figures: dict[str, Any]) -> Verdict:
     is_low = free_bytes < DISK_FREE_BYTES_MIN
     content = counted(figures["records"], "record")
     if models := sum(figures.get("model_records_by_database", ())):
-        content += f" and {counted(models, 'record for models')}"
+        content += f" and {counted(models, 'record')} for models"
     sentence = f"{name}; {content}; {size(free_bytes)} free on disk"
     sentence += ": a full disk stops writes." if is_low else "."
     if figures.get("kept_bytes") and not figures["max_bytes"]:

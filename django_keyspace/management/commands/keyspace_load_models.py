@@ -70,7 +70,9 @@ class Command(KeyspaceCommand):
             if loader.tally[reason]:
                 self.stdout.write(f"Left out {loader.tally[reason]:,}: {reason}.")
         for name, number in loader.unknown.items():
-            self.stdout.write(printable(f"Left out {name} of {number:,} objects: the model has no such field."))
+            self.stdout.write(
+                printable(f"Left out {name} of {counted(number, 'object')}: the model has no such field.")
+            )
 
     def _load(self, name: str, loader: Loader, marks: _Marks, bar: Progress) -> None:
         where = "the input" if name == "-" else name

@@ -172,7 +172,7 @@ class Command(KeyspaceCommand):
             figures = restore_folder(options["file"], data, progress.advance, options["skip_ids"])
         models = sum(figures["model_records_by_database"])
         content = counted(figures["records"], "record") + (
-            f" and {counted(models, 'record for models')}" if models else ""
+            f" and {counted(models, 'record')} for models" if models else ""
         )
         facts = {"data": data, "records": figures["records"], "model_records": models, "revision": figures["revision"]}
         sentence = f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node."

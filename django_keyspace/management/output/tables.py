@@ -98,8 +98,7 @@ def duration(milliseconds: float) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """``1 record``, ``2 records``: the plural of the noun's first word."""
-    first, _, rest = noun.partition(" ")
+    """Return ``1 record`` or ``2 records``. In a phrase, the last word takes the plural."""
     if number != 1:
-        first = f"{first[:-1]}ies" if first.endswith("y") and first[-2] not in "aeo" else f"{first}s"
-    return " ".join(filter(None, (f"{number:,}", first, rest)))
+        noun = f"{noun[:-1]}ies" if noun.endswith("y") and noun[-2] not in "aeo" else f"{noun}s"
+    return f"{number:,} {noun}"

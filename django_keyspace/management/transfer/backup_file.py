@@ -118,8 +118,8 @@ class Description:
 def content_of(description: Description) -> str:
     """Return the content of a backup as text for display."""
     parts = [counted(description.records, "record")]
-    parts += [counted(description.model_records, "record for models")] if description.model_records else []
-    parts += [counted(description.expiries, "expiry on keys")] if description.expiries else []
+    parts += [f"{counted(description.model_records, 'record')} for models"] if description.model_records else []
+    parts += [f"{counted(description.expiries, 'expiry')} on keys"] if description.expiries else []
     return ", ".join(parts)
 
 
