@@ -87,6 +87,12 @@ def our_cache(folder: Path | str, **options: Any) -> dict[str, Any]:
     return {"default": entry}
 
 
+def site_caches(folder: Path) -> dict[str, Any]:
+    """The aliases that the pages assume: a cache, and the durable store ``records``."""
+    records = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": str(folder / "records")}
+    return our_cache(folder / "default") | {"records": records}
+
+
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """An installed app ``shop``, in whose ``models.py`` the pages' models stand; nobody knows them afterwards."""
@@ -107,8 +113,8 @@ def test_blocks_run(name: str, store_folder: Path, loop: asyncio.AbstractEventLo
     namespace: dict[str, Any] = {"__name__": "shop.models", "BASE_DIR": store_folder}
     compared = ran = 0
     with contextlib.ExitStack() as stack:
-        namespace["CACHES"] = our_cache(store_folder / "default")  # a page may add an alias, or replace them all
-        stack.enter_context(configured(our_cache(store_folder / "default")))
+        namespace["CACHES"] = site_caches(store_folder)  # a page may add an alias, or replace them all
+        stack.enter_context(configured(site_caches(store_folder)))
         for block in blocks(read(name)):
             if block.language != "python" or block.left_out:
                 continue
@@ -128,7 +134,7 @@ def test_blocks_run(name: str, store_folder: Path, loop: asyncio.AbstractEventLo
             if "OPTIONS" in namespace:
                 make_config(str(store_folder), namespace.pop("OPTIONS"))
     assert ran or "<!-- not run: " in read(name)
-    if name in ("README.md", "docs/cache.md", "docs/keyspace-and-kyoto.md", "docs/models-tutorial.md"):
+    if name in ("README.md", "docs/cache.md", "docs/keyspace-and-kyoto.md", "docs/models.md"):
         assert compared >= 5
 
 
@@ -170,19 +176,19 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
     clients = {
         "Keyspace": (keyspace.Client, KEYSPACE_OPERATIONS.split()),
         "Kyoto|Tycoon": (kyoto.KyotoTycoon, KYOTO),
-        "Kyoto|Tyrant$": (kyoto.TokyoTyrant, TOKYO),
+        "Kyoto|Tyrant": (kyoto.TokyoTyrant, TOKYO),
         "Embedded": (kyoto.EmbeddedServer, ["run", "stop", "client"]),
     }
     rows = table_rows(read("docs/keyspace-and-kyoto.md"), "Client method")
     for label, (client, documented) in clients.items():
-        listed = [name for cells in rows if re.search(label, cells[1]) for name in codes(cells[0])]
+        listed = [name for original, _, _ in rows if re.search(label, original) for name in codes(original)]
         assert sorted(listed) == sorted(documented), label
         for name in listed:
             assert hasattr(keyspace.Result if "." in name else client, name.removeprefix("result.")), name
-    assert [name for cells in rows for name in codes(cells[2]) if not hasattr(KeyspaceCache, name)] == []
+    assert [name for _, on_cache, _ in rows for name in codes(on_cache) if not hasattr(KeyspaceCache, name)] == []
 
 
-# --- docs/limits.md ---------------------------------------------------------------------------------------------------
+# --- docs/failures.md -------------------------------------------------------------------------------------------------
 
 # For each operation, a cache method that uses it, and the method's arguments.
 OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
@@ -205,7 +211,7 @@ OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
 
 def outage_answers() -> dict[str, str]:
     """The page's answer for each method."""
-    return {name: cells[1] for cells in table_rows(read("docs/limits.md"), "Methods") for name in codes(cells[0])}
+    return {name: cells[1] for cells in table_rows(read("docs/failures.md"), "Methods") for name in codes(cells[0])}
 
 
 def test_every_operation_documents_its_outage_behavior() -> None:
