@@ -110,7 +110,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         adapt(cls)
-        cls._passes_location = any(map(needs_location, cls.__mro__[cls.__mro__.index(KeyspaceCache) + 1 :]))
+        cls._passes_location = needs_location(cls.__mro__[cls.__mro__.index(KeyspaceCache) + 1 :])
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
         arguments: tuple[Any, ...] = (location, params) if self._passes_location else (params,)

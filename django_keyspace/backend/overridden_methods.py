@@ -51,14 +51,26 @@ def adapt(cls: Any) -> None:
             setattr(cls, reread, getattr(cls, name))
 
 
-def needs_location(base: type) -> bool:
-    """Return whether a class is a whole backend, whose ``__init__`` takes a location before the ``params`` of ``BaseCache``."""
-    if issubclass(base, BaseCache) and "__init__" in vars(base):
-        try:
-            inspect.signature(vars(base)["__init__"]).bind("self", "params")
-        except TypeError:
-            return True
+def needs_location(bases: tuple[type, ...]) -> bool:
+    """Return whether the ``__init__`` of these bases takes a location before ``params``, as that of a whole backend does.
+
+    A base that accepts both forms is assumed to pass its arguments on to the next one.
+    """
+    for base in bases:
+        if init := vars(base).get("__init__"):
+            if not _accepts(init, "self", "location", "params"):
+                return False
+            if not _accepts(init, "self", "params"):
+                return True
     return False
+
+
+def _accepts(function: Any, *arguments: str) -> bool:
+    try:
+        inspect.signature(function).bind(*arguments)
+    except TypeError:
+        return False
+    return True
 
 
 def show_async_calls(cls: Cache) -> Cache:

@@ -26,6 +26,18 @@ class OnlyParams(BaseCache):
         self.is_initialized = True
 
 
+class SuppliesLocation:
+    def __init__(self, params: dict[str, Any]) -> None:
+        super().__init__("", params)
+        self.is_initialized = True
+
+
+class SkipsRedis(RedisCache):
+    def __init__(self, params: dict[str, Any]) -> None:
+        BaseCache.__init__(self, params)
+        self.is_initialized = True
+
+
 @pytest.mark.parametrize(
     "bases",
     [
@@ -33,6 +45,8 @@ class OnlyParams(BaseCache):
         (DjangoRedisCache, AnyArguments, RedisCache),
         (DjangoRedisCache, RedisCache, OnlyParams),
         (DjangoRedisCache, OnlyParams),
+        (DjangoRedisCache, SuppliesLocation, RedisCache),
+        (DjangoRedisCache, SkipsRedis),
     ],
 )
 def test_every_base_is_initialized(store_folder: Path, bases: tuple[type, ...]) -> None:
