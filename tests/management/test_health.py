@@ -247,6 +247,7 @@ def test_a_file_far_above_its_limit_is_a_warning(store_folder: Path, settings: A
             caches["default"].set("report", bytes(2**20))
     ran = run("keyspace_status", "--check")
     assert ran.code == 1 and "times max_bytes" in ran.out and "times max_bytes" in run("keyspace_status").out
+    assert "room for a copy" in ran.out
 
 
 @pytest.mark.parametrize(("file_bytes", "health"), [(13 * 10**8, Health.OK), (2 * 10**9, Health.WARNING)])
@@ -254,3 +255,4 @@ def test_the_file_of_each_member_is_checked(file_bytes: int, health: Health) -> 
     follower = status("n3", "follower") | {"store": {"file_bytes": file_bytes, "max_bytes": 10**9}}
     verdict = health_of_nodes(answers_of(leader(member("n2"), member("n3")), status("n2", "follower"), follower))
     assert verdict.health == health and ("n3: The data file" in verdict.sentence) == bool(health)
+    assert ("start them again" in verdict.sentence) == bool(health)

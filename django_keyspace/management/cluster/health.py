@@ -72,21 +72,19 @@ def about_files_of_nodes(answers: Answers) -> list[str]:
     return [
         f"{status['node']}: {warning}"
         for status in answers.statuses
-        for warning in about_file(status.get("store") or {}, is_member=answers.freshest is not None)
+        for warning in about_file(status.get("store") or {})
     ]
 
 
-def about_file(figures: dict[str, Any], *, is_member: bool = False) -> list[str]:
+def about_file(figures: dict[str, Any]) -> list[str]:
     """Return a warning if a store's data file is far larger than ``max_bytes``."""
     file_bytes, max_bytes = figures.get("file_bytes", 0), figures.get("max_bytes")
     if not max_bytes or file_bytes <= max(_FILE_SHARE_MAX * max_bytes, max_bytes + _FILE_EXCESS_BYTES_MIN):
         return []
-    remedy = (
-        "replace the member with a new one" if is_member else "stop all processes that open it, and start them again"
-    )
     return [
         f"The data file takes {size(file_bytes)}, {file_bytes / max_bytes:.1f} times max_bytes. Large non-evictable values or a "
-        f"frozen reader can cause that. To shrink the file, {remedy}."
+        "frozen reader can cause that. To shrink the file, make sure that the disk has room for a copy of the data, stop all "
+        "processes that open the file, and start them again."
     ]
 
 
