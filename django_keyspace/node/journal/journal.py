@@ -331,9 +331,11 @@ class Journal:
         )
         self._log.forget(index)
 
-    def compact(self) -> None:
+    def compact(self, files_max: int | None = None) -> None:
         """Make the last :meth:`forget` durable, and remove the segments that are no longer needed.
 
+        Arguments:
+            files_max: remove only this many now. :meth:`forgotten_segments` returns the rest.
         Raises:
             NoSpace, DiskFailed: as for :meth:`append`.
         """
@@ -342,7 +344,17 @@ class Journal:
         if base_index > self._durable_base:
             self._write([(Kind.BASE, PAIR.pack(base_index, base_term))], self._commit, may_use_reserve=True)
             self._durable_base = base_index
-        self._remove_forgotten()
+        self._remove_forgotten(files_max)
+
+    def forgotten_segments(self) -> list[int]:
+        """Return the segments before the current one whose entries have all been compacted. Safe on any thread."""
+        begins = self._begins.copy()
+        forgotten = []
+        for number, follower in pairwise(sorted(begins)):
+            if begins[follower] > self._durable_base + 1:
+                break
+            forgotten.append(number)
+        return forgotten
 
     def restore(self, meta: SnapshotMeta) -> None:
         """Continue from a snapshot that has been installed.
@@ -497,14 +509,8 @@ class Journal:
         self._end, self._previous = len(encoded.data), encoded.previous
         self._batch += 1
 
-    def _remove_forgotten(self) -> None:
-        """Remove the segments before the current one whose entries have all been compacted."""
-        numbers = sorted(self._begins)
-        forgotten = []
-        for number, follower in pairwise(numbers):
-            if self._begins[follower] > self._durable_base + 1:
-                break
-            forgotten.append(number)
+    def _remove_forgotten(self, files_max: int | None = None) -> None:
+        forgotten = self.forgotten_segments()[:files_max]
         for number in forgotten:
             del self._begins[number], self._sizes[number]
         try:

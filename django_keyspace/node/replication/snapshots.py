@@ -250,9 +250,19 @@ class SnapshotKeeper:
                 index = needed
         if index >= journal.first_index() and index <= min(journal.hard_state().commit, journal.snapshot().index):
             journal.forget(index)
-            self._write(journal.compact, lambda: None)
+            self._remove_segments()
         if not self._is_making and index < journal.first_index():
             self._drops_history = False
+
+    def _remove_segments(self) -> None:
+        """Remove one file at a time, so that entries are written in between. Freeing a gigabyte can take seconds."""
+
+        def removed() -> None:
+            if self._journal.forgotten_segments() and not self._driver.is_over:
+                self._remove_segments()
+
+        is_urgent = self._room.is_short or self._space.is_journal_full
+        self._write(lambda: self._journal.compact(None if is_urgent else 1), removed)
 
     def _write(self, work: Callable[[], None], then: Callable[[], None]) -> None:
         """Run `work` on the disk thread, and afterwards `then` on the loop."""

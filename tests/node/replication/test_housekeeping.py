@@ -80,6 +80,19 @@ def test_a_long_journal_stops_writes_only_if_the_disk_lacks_room(make_cluster: M
     assert node.runtime._keeper._is_making and results == ([1] if has_room else [])
 
 
+def test_entries_are_written_while_a_long_journal_is_removed(make_cluster: Make) -> None:
+    cluster = make_cluster(count=1, tail_entries=0)
+    node = cluster.start()
+    journal = node.runtime.parts.journal
+    write(cluster, 4 * INTERVAL_BYTES)
+    node.runtime._keeper.make()
+    write(cluster, INTERVAL_BYTES // 2)
+    node.runtime._keeper.make()
+    cluster.until(lambda: journal.first_index() > 1)
+    assert node.write(incr()) == [1] and len(journal.file_sizes) > 5
+    cluster.until(lambda: len(journal.file_sizes) <= 3, 100)
+
+
 # --- Joining ----------------------------------------------------------------------------------------------------------
 
 
