@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import shutil
@@ -17,6 +18,7 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.store import Store
+from tests.waiting import await_condition
 
 MIB = 1 << 20
 
@@ -228,3 +230,12 @@ def test_a_kept_write_that_the_disk_always_refuses_raises(
         patched.setattr(Store, "_commit", refuse_kept)
         kept.set("report", bytes(200_000))
     assert kept.get("report") is None and len(cache.list_keys("page")) > 200
+
+
+def test_the_state_file_can_be_written_on_a_full_disk(make: Any, disk: Path) -> None:
+    cache = make()
+    cache.set("k", 1)
+    await_condition((disk / "store" / "keyspace.reserve").exists)
+    fill(disk)
+    cache.shutdown()
+    assert json.loads((disk / "store" / "keyspace.json").read_text())["clean"] is True

@@ -23,8 +23,11 @@ from typing import Final
 import lmdb
 
 from django_keyspace._platform import (
+    NO_FOLLOW,
     REPLACES_OPEN_FILES,
+    free_disk_bytes,
     is_mounted_read_only,
+    open_file,
     read_boot_id,
     read_file,
     remove_file,
@@ -42,6 +45,7 @@ from django_keyspace.store.files.failed_sync import write_anew
 from django_keyspace.store.files.file_ownership import (
     create_file,
     give_to_owner,
+    ignore_os_errors,
     make_folders,
     occupy_standard_files,
     this_user,
@@ -74,6 +78,7 @@ _FILES: Final = (
 
 _CLOCK_SLACK_MS: Final = 60_000
 """By how much the wall clock may be corrected after the machine has started."""
+_STATE_ROOM_BYTES: Final = 8192
 _CHECK_S: Final = 0.5
 """A site waits while the pages of a checkpoint are checked, so the check of a large store is partial."""
 _RECOVERING: Final = "recovering"
@@ -507,6 +512,7 @@ class Folder:
         try:
             with contextlib.suppress(FileNotFoundError):
                 remove_file(temporary)  # left by a killed process, perhaps another user's
+            self._make_room_for_state()
             with open(create_file(temporary, os.O_WRONLY | os.O_CREAT, for_path=path), "w", encoding="utf-8") as file:
                 json.dump(asdict(state), file, indent=1)
                 file.write("\n")
@@ -519,6 +525,14 @@ class Folder:
             raise StorageError(
                 f"The state file {path} cannot be written: {error.strerror}. Nothing was changed. {advice(error.errno)}"
             ) from error
+
+    def _make_room_for_state(self) -> None:
+        """On a full disk, free a few blocks of the reserve: see ``disk_space.py``."""
+        with ignore_os_errors():
+            if free_disk_bytes(self.path) < _STATE_ROOM_BYTES:
+                with open(open_file(self.file(RESERVE_FILE), os.O_WRONLY | NO_FOLLOW), "wb") as reserve:
+                    if (found := os.fstat(reserve.fileno())).st_nlink == 1:  # root must not shorten a linked file
+                        reserve.truncate(max(found.st_size - _STATE_ROOM_BYTES, 0))
 
     def _read_state(self, has_data: bool) -> FolderState | None:
         path = self.file(STATE_FILE)
