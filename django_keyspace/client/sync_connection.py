@@ -172,11 +172,17 @@ class BlockingConnection:
         except (BlockingIOError, TimeoutError) as error:
             reraise_interrupt(error)
             return self._receive_rest(b"", deadline_at_s, probe_from_s=steady_s() + work_s((name, arguments)))
-        if size == HEADER_BYTES + length_at(self._buffer)[0]:
-            message = link.decode(self._buffer[HEADER_BYTES:size])
-            if type(message) is tuple and len(message) == 3 and message[0] == link.last_id and message[1] == OK:
-                self.usable = True  # the usual case
-                return message
+        (body_bytes,) = length_at(self._buffer)
+        if size == HEADER_BYTES + body_bytes:
+            try:
+                message = link.decode(self._buffer[HEADER_BYTES:size])
+            except ProtocolError as error:
+                raise link.named(error) from None
+            if type(message) is tuple and len(message) == 3:
+                request_id, status, _ = message
+                if request_id == link.last_id and status == OK:
+                    self.usable = True  # the usual case
+                    return message
             answer = link.understand(message)
             if answer is not None and answer[0] == link.last_id:
                 self.usable = True
@@ -278,7 +284,7 @@ class BlockingConnection:
             sent = self.sent and not isinstance(error, NoConnection | Overloaded)
             return Failure(self.link.ended_by, sent, reached=True)
         if isinstance(error, ProtocolError):
-            return Failure(self.link.named(error), self.sent, reached=True)
+            return Failure(error, self.sent, reached=True)
         if isinstance(error, KeyspaceError):
             return Failure(error, self.sent, reached=True, is_silent=self.is_silent)
         if isinstance(error, OSError):

@@ -191,8 +191,6 @@ class Link:
 
     def named(self, error: ProtocolError) -> ProtocolError:
         """Return the protocol error with the node's address added, which the decoder does not know."""
-        if str(self.endpoint) in str(error):
-            return error
         return ProtocolError(f"{self.endpoint} does not speak this protocol: {error}")
 
     def _not_ours(self, what: str) -> ProtocolError:

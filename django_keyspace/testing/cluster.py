@@ -16,7 +16,7 @@ from django_keyspace._platform.features import HAS_UNIX_SOCKETS, require_cluster
 from django_keyspace._platform.processes import KILL_SIGNAL
 from django_keyspace.client import remote
 from django_keyspace.exceptions import KeyspaceError, NoLeader
-from django_keyspace.node.process import NodeDidNotStart, RunningNode, option_flags, peer_flags
+from django_keyspace.node.process import NodeDidNotStart, RunningNode, is_free, option_flags, peer_flags
 from django_keyspace.node.process import free_ports as _free_ports
 from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint, parse_listen
 from django_keyspace.protocol.security import make_security
@@ -232,8 +232,10 @@ def running_cluster(
             try:
                 cluster.start()
                 break
-            except NodeDidNotStart as error:
-                if "Another program listens" not in str(error) or attempt == _ATTEMPTS - 1:
+            except NodeDidNotStart:
+                cluster.close()  # from now on, only another program can hold one of its ports
+                are_ports_free = all(is_free(*parse_listen(address)) for address in cluster.addresses.values())
+                if are_ports_free or attempt == _ATTEMPTS - 1:
                     raise
         cluster.leader()
         yield cluster

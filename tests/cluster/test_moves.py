@@ -187,6 +187,20 @@ def test_a_whole_cluster_moves(cluster: RunningCluster, tmp_path: Path) -> None:
     )
 
 
+def test_a_node_with_other_store_settings_is_not_told_to_remove_its_namesake(
+    cluster: RunningCluster, tmp_path: Path
+) -> None:
+    members = ",".join(cluster.addresses.values())
+    twin = at(elsewhere(), tmp_path / "twin", follower(cluster).node_id, f"--join={members}", "--databases=3")
+    try:
+        twin.launch()
+        assert twin.wait(30) == 2
+        assert "refused the request to join" in twin.errors()
+        assert "To remove it" not in twin.errors()
+    finally:
+        twin.close()
+
+
 def test_second_machine_with_a_members_name_is_refused(cluster: RunningCluster, tmp_path: Path) -> None:
     node = follower(cluster)
     name = node.node_id

@@ -38,15 +38,14 @@ from django_keyspace.node.cluster.connect import connect
 from django_keyspace.node.cluster.handshake import OutgoingHandshake, PeerHello
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.cluster.peers import Answer, Credentials
-from django_keyspace.node.identity import Identity, member_info, name_of, new_cluster_id
+from django_keyspace.node.cluster.settings_agreement import require_same_store
+from django_keyspace.node.identity import Identity, address_of, member_info, name_of, new_cluster_id
 from django_keyspace.node.raft import BadMessage, Membership, make_membership, membership_from_bytes
 
 logger = logging.getLogger("django_keyspace.node")
 
 STATE: Final = "state"
 JOIN: Final = "join"
-REMOVE_FIRST: Final = "remove it first, and start this one again"
-"""The advice for a new node whose name is taken. The new node recognizes it, and adds the command."""
 ASK_TIMEOUT_S: Final = 5.0
 JOIN_TIMEOUT_S: Final = 15.0
 ASK_AGAIN_S: Final = 0.2
@@ -145,7 +144,14 @@ class _Request:
             self.answer.set_exception(error or NoConnection("The connection closed before the reply arrived."))
 
 
-async def ask(seeker: Applicant, address: str, frame: tuple[Any, ...], timeout_s: float = ASK_TIMEOUT_S) -> Any:
+async def ask(
+    seeker: Applicant,
+    address: str,
+    frame: tuple[Any, ...],
+    timeout_s: float = ASK_TIMEOUT_S,
+    *,
+    same_store: bool = False,
+) -> Any:
     """Send one request to a node, and return the reply.
 
     Arguments:
@@ -153,6 +159,7 @@ async def ask(seeker: Applicant, address: str, frame: tuple[Any, ...], timeout_s
         address: the other node's address.
         frame: the request's name and arguments.
         timeout_s: the total timeout.
+        same_store: whether the other node's store must have the same settings as this one's.
     Raises:
         KeyspaceError: the node did not answer, or returned an error.
     """
@@ -167,6 +174,8 @@ async def ask(seeker: Applicant, address: str, frame: tuple[Any, ...], timeout_s
     finally:
         link.abort()
         question.answer.cancel()
+    if same_store:
+        require_same_store(seeker.hello, link.peer)
     if type(answer) is tuple and len(answer) == 2 and answer[0] == "ok":
         return answer[1]
     if type(answer) is tuple and len(answer) >= 2 and all(isinstance(text, str) for text in answer[:2]):
@@ -345,6 +354,19 @@ def _log_bootstrap(identity: Identity) -> None:
 # --- Joining ----------------------------------------------------------------------------------------------------------
 
 
+async def _is_name_taken(seeker: Applicant, leader_address: str) -> bool:
+    """Return whether this node could join once a member with its name, at another address, is removed."""
+    try:
+        leader = State.from_fields(await ask(seeker, leader_address, (STATE,), same_store=True))
+    except KeyspaceError:
+        return False
+    return any(
+        name_of(member) == seeker.hello.name and address_of(leader.now, member) not in (None, seeker.hello.address)
+        for member in leader.now.members
+        if member != leader.node
+    )
+
+
 async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Identity], None]) -> Identity:
     """Join a cluster as a learner: ask until its leader has added this node.
 
@@ -367,7 +389,8 @@ async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Ide
             if not isinstance(answer, dict) or not isinstance(answer.get("cluster"), str):
                 raise ProtocolError("The reply is not from a keyspace node.")
         except (PeerRefused, ConfigurationError) as error:
-            remedy = f" To remove it, run:\n  {seeker.remove(addresses)}" if REMOVE_FIRST in str(error) else ""
+            is_taken = type(error) is PeerRefused and await _is_name_taken(seeker, address)
+            remedy = f" To remove it, run:\n  {seeker.remove(addresses)}" if is_taken else ""
             raise type(error)(f"The node at {address} refused the request to join. {error}{remedy}") from error
         except KeyspaceError as error:
             log.log(logging.WARNING, (address, type(error)), f"Cannot join through {address} yet: {error}")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from django_keyspace.exceptions import ChangeRefused, KeyspaceError, NodeRemoved, PeerRefused, ProtocolError
-from django_keyspace.node.cluster.bootstrap import JOIN, REMOVE_FIRST, STATE, State
+from django_keyspace.node.cluster.bootstrap import JOIN, STATE, State
 from django_keyspace.node.cluster.handshake import PeerHello
 from django_keyspace.node.cluster.peers import Answer, Peers
 from django_keyspace.node.identity import Identity, address_of, member_info, name_of
@@ -136,7 +136,9 @@ class JoinHandler:
         if member == self._identity.member_id:
             raise PeerRefused(f"{in_use}.")
         if known is not None and known != peer.address:
-            raise PeerRefused(f"{in_use}. If the member at {known} is permanently lost, {REMOVE_FIRST}.")
+            raise PeerRefused(
+                f"{in_use}. If the member at {known} is permanently lost, remove it first, and start this one again."
+            )
         if is_running:
             # The member's host may have gone down unnoticed. The new node will retry.
             raise ChangeRefused(f"{in_use}, or stop the member to replace it.")
