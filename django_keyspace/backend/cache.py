@@ -162,12 +162,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     # ------------------------------------------------------------------------------------------- operations
 
     def _execute(self, call: Call) -> Any:
+        name = call[0]
         try:
-            if call[0] in _PLANNED:
+            if name in _PLANNED:
                 answer = run_steps(self._plan(call), self._send_step)
             else:
                 answer = self._send_operation(*call)
-                if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
+                if name in self._unchecked and checking.has_tagged_values(call, answer):
                     answer = run_steps(self._checked(call, answer), self._send_step)
         except KeyspaceError as error:
             answer = self._failed(call, error)
@@ -176,12 +177,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         return answer
 
     async def _aexecute(self, call: Call) -> Any:
+        name = call[0]
         try:
-            if call[0] in _PLANNED:
+            if name in _PLANNED:
                 answer = await arun_steps(self._plan(call), self._asend_step)
             else:
                 answer = await self._asend_operation(*call)
-                if call[0] in self._unchecked and checking.has_tagged_values(call, answer):
+                if name in self._unchecked and checking.has_tagged_values(call, answer):
                     answer = await arun_steps(self._checked(call, answer), self._asend_step)
         except KeyspaceError as error:
             answer = self._failed(call, error)
@@ -208,13 +210,14 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     def _failed(self, call: Call, error: KeyspaceError) -> Any:
         """Raise an operation's error; or, with ``on_error="miss"``, make an outage a miss."""
         self._set_last_status(status_of_error(error))
+        name, arguments = call[0], call[1:]
         answers_misses = self._alias_state.config.on_error == "miss"
-        if isinstance(error, OUTAGES) and (answers_misses or call[0] == "invalidate"):
+        if isinstance(error, OUTAGES) and (answers_misses or name == "invalidate"):
             self._alias_state.pending.remember(call, error)
-        if not answers_misses or not isinstance(error, OUTAGES) or call[0] not in MISS_ANSWERS:
+        if not answers_misses or not isinstance(error, OUTAGES) or name not in MISS_ANSWERS:
             raise error
         self._alias_state.outages.note(self._alias_state.config.location, error)
-        return MISS_ANSWERS[call[0]](call[1:], error)
+        return MISS_ANSWERS[name](arguments, error)
 
     def _value(self, record: bytes | None, default: Any, full: bytes = b"") -> Any:
         """Return the value of a record that was read, or the default."""
@@ -873,7 +876,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         else:
             content = self._alias_state.codec.content(self._encode(old))
             condition = ("equal", full, old) if content is None else ("value", full, *content)
-        return (yield from ops.cas(self._database, condition, value, expire))[0]
+        swapped, _ = yield from ops.cas(self._database, condition, value, expire)
+        return swapped
 
     cas, acas = twins(_cas)
 

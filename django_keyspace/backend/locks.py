@@ -81,8 +81,13 @@ class Lease(Waiting):
             raise
         if not done:
             return 0
-        status, counted = results[2][0] if fencing else ("", 0)
-        return max(int(revision_of(results[1][0])[0]), counted if status == "ok" else 0)
+        if fencing:
+            _, (record, _), [(status, counted)] = results
+        else:
+            _, (record, _) = results
+            status, counted = "", 0
+        (revision,) = revision_of(record)
+        return max(int(revision), counted if status == "ok" else 0)
 
     def _drop(self, owner: bytes) -> Steps[bool]:
         """Delete the key if the owner still has it."""

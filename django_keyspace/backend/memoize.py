@@ -394,7 +394,8 @@ def _is_proxy_instance(value: Any) -> bool:
 def _evaluated(lazy: Any) -> object:
     """Return the object behind ``request.user``, or the result of a lazy function in the active language."""
     if isinstance(lazy, LazyObject):
-        return lazy.__reduce__()[1][0]
+        _, (wrapped, *_), *_ = lazy.__reduce__()
+        return wrapped
     return lazy._proxy____cast()
 
 

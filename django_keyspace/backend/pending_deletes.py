@@ -257,7 +257,7 @@ class InvalidatingEngine(EffectRunner):
         failure = _Failure(min(now_ms, getattr(error, "_began_ms", now_ms) + _IN_TRANSIT_MS))
         if self._remote is None:  # a folder can be read while writes fail
             with contextlib.suppress(KeyspaceError):
-                failure.revision = self.engine.read(*safe_read(("get_many", self._config.database, [])))[1]
+                _, failure.revision, _, _ = self.engine.read(*safe_read(("get_many", self._config.database, [])))
         return failure
 
     def _overflow(self, failure: _Failure) -> None:
@@ -386,7 +386,7 @@ class InvalidatingEngine(EffectRunner):
     def _release_leases(self) -> Steps[None]:
         for release, attempts in list(self._releases.items()):
             try:
-                is_done = (yield release)[0]
+                is_done, _ = yield release
             except LocalError:
                 is_done = True
             if is_done or attempts == 1:

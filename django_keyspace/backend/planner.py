@@ -62,7 +62,8 @@ def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Ste
     if not keys:
         return []
     call = ("at", level, 0, None, ("get_many", database, [*keys, UNCOUNTED_KEY]))
-    records: list[bytes | None] = (yield from checked(database, call, (yield call)))[0][:-1]
+    found, _, _, _ = yield from checked(database, call, (yield call))
+    records: list[bytes | None] = found[:-1]
     return records
 
 
@@ -305,7 +306,7 @@ def _last_result(answers: Sequence[tuple[str, Any]]) -> Any:
 
 
 def _merged(merge: Callable[[list[Any]], Any], answers: list[tuple[str, Any]]) -> tuple[str, Any]:
-    for answer in answers:
-        if answer[0] != OK:
-            return answer
+    for status, result in answers:
+        if status != OK:
+            return status, result
     return OK, merge([result for _, result in answers])

@@ -119,14 +119,16 @@ class RequestEngine:
         return self.engine.execute(*call)
 
     def _steps(self, call: Call) -> Steps[Any]:
-        if call[0] == "get" and call[1] == self._database:
-            return (yield from self._records([call[2]]))[0]
-        if call[0] == "get_many" and call[1] == self._database:
-            return (yield from self._records(call[2]))
-        if call[0] == "at" and call[1] == REQUEST:
-            return (yield from self._steps(call[4])), self._copy.position, 0, self._copy.node
-        if call[0] == "status" and (self._hits or self._misses):
-            yield from self._fetch([], self._needed_ns())  # reports them
+        match call:
+            case ("get", database, key, *_) if database == self._database:
+                (record,) = yield from self._records([key])
+                return record
+            case "get_many", database, keys if database == self._database:
+                return (yield from self._records(keys))
+            case "at", level, _, _, read if level == REQUEST:
+                return (yield from self._steps(read)), self._copy.position, 0, self._copy.node
+            case ("status", *_) if self._hits or self._misses:
+                yield from self._fetch([], self._needed_ns())  # reports them
         return (yield from self._bypass(call))
 
     def _bypass(self, call: Call) -> Steps[Any]:
@@ -164,8 +166,10 @@ class RequestEngine:
             if not (yield Wait(check, min(began_ns, check.began_ns) + self._wait_ns)):
                 break
             # The answer to an earlier check may be older than what this thread has already read.
-            if check.began_ns > began_ns and check.fetched and all(key in check.fetched[0] for key in keys):
-                return self._answer(keys, check.fetched)
+            if check.began_ns > began_ns and (fetched := check.fetched):
+                records_by_key, _ = fetched
+                if all(key in records_by_key for key in keys):
+                    return self._answer(keys, fetched)
         return self._from_memory(keys, needed_ns) or self._answer(keys, (yield from self._fetch(keys, needed_ns)))
 
     def _check(self, check: Check, keys: Sequence[bytes]) -> Steps[Fetched | None]:
@@ -185,8 +189,9 @@ class RequestEngine:
         """Return a read's part of a fetch, and count it."""
         if fetched is None:
             return None
-        records = [fetched[0][key] for key in keys]
-        self._note(fetched[1])
+        records_by_key, note = fetched
+        records = [records_by_key[key] for key in keys]
+        self._note(note)
         self._count(keys, len([record for record in records if record and not is_placeholder(record)]))
         return records
 
@@ -244,7 +249,8 @@ class RequestEngine:
             is_safe = copy.confirmed_ns <= needed_ns
             level = "safe" if running_requests.current() is None else self._check_level
             answer, _, _, node = yield from ops.at(level if is_safe else "dirty", 0, None, call)
-            if not is_safe and answer[0] != copy.identity:  # another node has answered
+            identity, _, _, _, _ = answer
+            if not is_safe and identity != copy.identity:  # another node has answered
                 is_safe = True
                 answer, _, _, node = yield from ops.at(level, 0, None, (*call[:-1], (0, 0, [])))
         except UnknownOperation:

@@ -89,10 +89,12 @@ class LoopConnection(asyncio.Protocol):
         self._has_heard = True
         try:
             for answer in self.link.receive(data):
-                entry = waiting.pop(answer[0], None)
-                # None means that the call has already timed out.
-                if entry is not None and not entry[0].done():
-                    entry[0].set_result(answer)
+                request_id = answer[0]
+                entry = waiting.pop(request_id, None)
+                if entry is not None:  # otherwise the call has already timed out
+                    future, _, _, _ = entry
+                    if not future.done():
+                        future.set_result(answer)
         except KeyspaceError as error:
             self._end(error)
             return
@@ -219,13 +221,13 @@ class LoopConnection(asyncio.Protocol):
         """Fail the calls that have timed out. Late replies to them are ignored."""
         # A timer may run a clock tick early.
         now_s = steady_s() + 0.001
-        overdue = [request_id for request_id, call in self._waiting.items() if call[1] <= now_s]
+        overdue = [request_id for request_id, (_, due_s, _, _) in self._waiting.items() if due_s <= now_s]
         error = time_is_over(self.link.endpoint, self._timeout_ms)
         for request_id in overdue:
-            future = self._waiting.pop(request_id)[0]
+            future, _, _, _ = self._waiting.pop(request_id)
             if not future.done():
                 future.set_result(Failure(error, request_id <= self._sent_id, reached=True))
-        self._set_timer(min((call[1] for call in self._waiting.values()), default=math.inf))
+        self._set_timer(min((due_s for _, due_s, _, _ in self._waiting.values()), default=math.inf))
 
     def _end(self, error: KeyspaceError) -> None:
         """Mark the connection as unusable, and fail all waiting calls."""

@@ -97,7 +97,8 @@ class BlockingCluster(_Driver[BlockingPool]):
             if ask is not None and (
                 done := route.took(ask, self._ask(ask, check_connection=name in CHANGES), steady_s())
             ):
-                return done[0]
+                (result,) = done
+                return result
             return carry_out(route.steps(), self._ask)
         finally:
             request.end()
@@ -116,7 +117,8 @@ class LoopCluster(_Driver[LoopConnections]):
         try:
             ask = route.first()
             if ask is not None and (done := route.took(ask, await self._ask(ask), steady_s())):
-                return done[0]
+                (result,) = done
+                return result
             return await acarry_out(route.steps(), self._ask)
         finally:
             request.end()

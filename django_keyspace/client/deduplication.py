@@ -130,7 +130,8 @@ class Sessions:
                 clock = self._clock
                 if clock is None:
                     return None
-                session = self._current = ClientSession(clock[0] + int((now_s - clock[1]) * 1000))
+                log_ms, reported_s = clock
+                session = self._current = ClientSession(log_ms + int((now_s - reported_s) * 1000))
             session.used_s = now_s
             sequence = session.out[holder]
             lowest = sequence if len(session.out) == 1 else session.lowest()  # usually no other write is outstanding

@@ -158,11 +158,13 @@ class RemoteEngine(Steppable):
         call = ("dirty", 0, None, (name, *arguments))
         if not isinstance(self._blocking, BlockingCluster):
             try:
-                return self._blocking.execute("at", call)[0]
+                result, _, _, _ = self._blocking.execute("at", call)
+                return result
             except ClusterMet:
                 self._become_cluster()
             return self.read_near_leader(name, *arguments)
-        return self._blocking.execute("at", call, prefers_leader=True)[0]
+        result, _, _, _ = self._blocking.execute("at", call, prefers_leader=True)
+        return result
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
@@ -297,7 +299,7 @@ def remote_engine(
         # A new engine opens nothing, so if several are created at once, all callers get the first and the rest are
         # dropped.
         engine = RemoteEngine(
-            key[0],
+            found.endpoints,
             timeout_ms=timeout_ms,
             leader_timeout_ms=leader_timeout_ms,
             security=security,

@@ -92,7 +92,8 @@ class LocalReplicaEngine:
         """
         replica = self.replica
         copy = replica.copy
-        if call[0] not in READABLE_HERE or not _may_read_locally(level, self.engine, replica):
+        name = call[0]
+        if name not in READABLE_HERE or not _may_read_locally(level, self.engine, replica):
             return None
         if copy is None:
             replica.missed()
@@ -100,14 +101,15 @@ class LocalReplicaEngine:
         try:
             if level == SESSION and not copy.is_standalone:
                 min_index = max(min_index, seen_index(copy.cluster))
-            found = copy.read(min_index, max_staleness_ms, call[0], call[1:])
+            found = copy.read(min_index, max_staleness_ms, name, call[1:])
         except LocalError:
             raise
         except Exception as error:
             replica.trouble(copy, error)
             return None
         if not copy.is_standalone:
-            note_seen(copy.cluster, found[1])
+            _, index, _, _ = found
+            note_seen(copy.cluster, index)
         replica.reads += 1
         return found
 

@@ -57,12 +57,12 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
             error.
         UnknownOutcome: some parts of a write were applied, and a later one got no reply.
     """
-    division = _division_of(call)
+    name, division = call[0], _division_of(call)
     if division is None or node is None:
         raise error
     parts = _parts(division.items)
     certainly_unsent = len(division.items) > BATCH_OPERATIONS_MAX or _size(division.items) > node.frame_bytes_max
-    if call[0] == "batch" and not (division.is_read or certainly_unsent):
+    if name == "batch" and not (division.is_read or certainly_unsent):
         raise error  # a node of 0.2.0 has applied it, and only its answer is too large
     if len(parts) == 1:
         if not division.is_read or not isinstance(error, ValueTooLarge) or len(division.items) == 1:
@@ -74,7 +74,7 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
         check_call(division.make(part), limits)
     answers = []
     try:
-        with PartialWrite(f"Items of {call[0]!r} processed") as progress:
+        with PartialWrite(f"Items of {name!r} processed") as progress:
             for part in parts:
                 answers.append((yield division.make(part)))
                 progress.done += 0 if division.is_read else len(part)
@@ -82,7 +82,7 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
         if not progress.done:
             raise
         raise UnknownOutcome(
-            f"Only {progress.done:,} of {len(division.items):,} items of {call[0]!r} were processed before the nodes "
+            f"Only {progress.done:,} of {len(division.items):,} items of {name!r} were processed before the nodes "
             f"stopped answering: {failed} Repeat the call."
         ) from failed
     return division.merge(answers)
@@ -90,22 +90,20 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
 
 def _division_of(call: Call) -> _Division | None:
     """Return how to split a call; None if it cannot be split."""
-    name, *arguments = call
-    if name == "at":
-        inner = _division_of(arguments[3])
-        return None if inner is None else _leveled(arguments[:3], inner)
-    if name in ("get_many", "set_many", "delete_many"):
-        database, items, *rest = arguments
-        merge = _joined if name == "get_many" else sum
-        return _Division(items, lambda part: (name, database, part, *rest), merge, is_read=name == "get_many")
-    if name != "batch":
-        return None
-    calls = arguments[0]
-    if len(calls) == 2 and calls[0][0] == "cull" and calls[1][0] == "set_many":
-        return _culling_division(*calls)
-    if len(calls) == 1 and (inner := _division_of(calls[0])) is not None:
-        return _batch_of_one(inner)
-    return _Division(calls, lambda part: (name, part), _joined, is_read=not any(part[0] in CHANGES for part in calls))
+    match call:
+        case "at", level, min_index, max_staleness_ms, read if (inner := _division_of(read)) is not None:
+            return _leveled([level, min_index, max_staleness_ms], inner)
+        case ("get_many" | "set_many" | "delete_many" as name, database, items, *rest):
+            merge = _joined if name == "get_many" else sum
+            return _Division(items, lambda part: (name, database, part, *rest), merge, is_read=name == "get_many")
+        case "batch", [("cull", *_) as cull, ("set_many", *_) as store]:
+            return _culling_division(cull, store)
+        case "batch", [only] if (inner := _division_of(only)) is not None:
+            return _batch_of_one(inner)
+        case "batch", calls:
+            is_read = not any(name in CHANGES for name, *_ in calls)
+            return _Division(calls, lambda part: ("batch", part), _joined, is_read=is_read)
+    return None
 
 
 def _leveled(level: Sequence[Any], inner: _Division) -> _Division:
@@ -128,11 +126,13 @@ def _batch_of_one(inner: _Division) -> _Division:
 def _culling_division(cull: Call, store: Call) -> _Division:
     """Split a write to a cache with ``MAX_ENTRIES``. Each part is preceded by a cull."""
 
+    _, database, pairs, *rest = store
+
     def make(part: Sequence[Any]) -> Call:
         keys = [pair[0] for pair in part]
-        return "batch", [(*cull[:2], keys, *cull[3:]), (*store[:2], part, *store[3:])]
+        return "batch", [(*cull[:2], keys, *cull[3:]), ("set_many", database, part, *rest)]
 
-    return _Division(store[2], make, lambda answers: _merge_batches(answers, [sum, sum]))
+    return _Division(pairs, make, lambda answers: _merge_batches(answers, [sum, sum]))
 
 
 def _joined(answers: Iterable[Iterable[Any]]) -> list[Any]:

@@ -299,10 +299,11 @@ class SingleNode:
                         raise failure.error  # probes are frequent, so they must not pause
                     continue
                 restarts.outage.end()
-                if outcome[1] != OK:
-                    failure = request.refused(outcome[1], outcome[2])
+                status, result = outcome[1], outcome[2]
+                if status != OK:
+                    failure = request.refused(status, result)
                 else:
-                    result = shape_result(request.name, request.arguments, outcome[2])
+                    result = shape_result(request.name, request.arguments, result)
                     if breaker is not None:
                         breaker.succeeded()
                     return result
@@ -351,8 +352,11 @@ class Route(RetryLimits):
         self._restarts = restarts
         self._now_s = self._asked_s = begin_s
         self._attempt_s = attempt_s(timeout_ms)
-        # A client's position refers to the leader's list of changes.
-        self._prefers_leader = prefers_leader or (request.name == "at" and request.arguments[3][0] == "changes")
+        self._prefers_leader = prefers_leader
+        if request.name == "at":
+            match request.arguments:
+                case _, _, _, ("changes", *_):  # a client's position refers to the leader's list of changes
+                    self._prefers_leader = True
         self._asked: set[Endpoint] = set()  # in this round
         self._errors: dict[Endpoint, KeyspaceError] = {}
 
@@ -510,10 +514,11 @@ class Route(RetryLimits):
         if type(outcome) is tuple:
             self._cluster.answered(endpoint, self._now_s)
             self._restarts.outage.end()
-            if outcome[1] == OK:
+            status, result = outcome[1], outcome[2]
+            if status == OK:
                 self._answer = outcome
                 return True
-            failure = self._request.refused(outcome[1], outcome[2])
+            failure = self._request.refused(status, result)
         elif isinstance(outcome, Failure):
             failure = outcome
         else:
@@ -577,12 +582,16 @@ class Route(RetryLimits):
         """Return the result of the call from a node's answer."""
         request, cluster = self._request, self._cluster
         result = shape_result(request.name, request.arguments, self._answer[2])
-        index = self._answer[3] if len(self._answer) > 3 else result[1] if request.name == "at" else 0
+        index = 0
+        if request.name == "at":
+            read_result, index, _, _ = result
+        if len(self._answer) > 3:
+            _, _, _, index = self._answer
         if type(index) is not int:
             raise ProtocolError(f"{endpoint} answered {request.name!r} without an index.")
         if index and cluster.id is not None:
             note_seen(cluster.id, index)
-        return result[0] if self._is_plain else result
+        return read_result if self._is_plain else result
 
     def _seen(self) -> int:
         return seen_index(self._cluster.id) if self._cluster.id is not None else 0

@@ -170,9 +170,10 @@ def _shape_status(_arguments: Sequence[Any], result: Any) -> Any:
 
 
 def _shape_batch(arguments: Sequence[Any], result: Any) -> Any:
+    (calls,) = arguments
     return [
         (status, _shape(call, answer) if status == OK else answer)
-        for call, (status, answer) in zip(arguments[0], result, strict=True)
+        for call, (status, answer) in zip(calls, result, strict=True)
     ]
 
 
@@ -187,9 +188,11 @@ def _shape_members(_arguments: Sequence[Any], result: Any) -> Any:
 
 
 def _shape_atomic(arguments: Sequence[Any], result: Any) -> Any:
-    if not result[0]:
+    done, answers = result
+    if not done:
         return result
-    return True, [_shape(call, answer) for call, answer in zip(arguments[1], result[1], strict=True)]
+    _, calls = arguments
+    return True, [_shape(call, answer) for call, answer in zip(calls, answers, strict=True)]
 
 
 SHAPES: Final[dict[str, Callable[[Sequence[Any], Any], Any]]] = {

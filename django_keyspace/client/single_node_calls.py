@@ -62,10 +62,11 @@ class BlockingSingleNode(BlockingPool):
                     if connection.usable:
                         connection.used_at_s = now_s
                         self._idle.append(connection)
-                    if answer[1] == OK:
-                        return shape_result(name, arguments, answer[2]) if name in SHAPES else answer[2]
+                    _, status, result = answer
+                    if status == OK:
+                        return shape_result(name, arguments, result) if name in SHAPES else result
             request = request or Request(self._sessions, name, arguments)
-            failure = failure if answer is None else request.refused(*answer[1:])
+            failure = failure if answer is None else request.refused(status, result)
             return carry_out(self._retries.steps(request, failure, steady_s(), deadline_at_s), self.ask)
         finally:
             if request is not None:
@@ -106,10 +107,12 @@ class LoopSingleNode(LoopConnections):
             if connection is not None:
                 sent_name, sent = (name, arguments) if request is None else request.parts()
                 answer = await connection.call(sent_name, sent, deadline_at_s)
-                if type(answer) is tuple and answer[1] == OK:
-                    return shape_result(name, arguments, answer[2])
+                if type(answer) is tuple:
+                    _, status, result = answer
+                    if status == OK:
+                        return shape_result(name, arguments, result)
             request = request or Request(self._sessions, name, arguments)
-            failure = request.refused(answer[1], answer[2]) if type(answer) is tuple else cast("Failure | None", answer)
+            failure = request.refused(status, result) if type(answer) is tuple else cast("Failure | None", answer)
             return await acarry_out(self._retries.steps(request, failure, steady_s(), deadline_at_s), self.ask)
         finally:
             if request is not None:

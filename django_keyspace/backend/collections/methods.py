@@ -584,7 +584,8 @@ class CollectionMethods(KeyMethods, Steppable):
                 ):
                     return None
                 raise error
-        return None if answers[0][1] is None else [answer for _, answer in answers]
+        (_, rank), (_, score) = answers
+        return None if rank is None else [rank, score]
 
     def _zrank(self, key: object, value: object, withscore: bool = False, version: Version = None) -> Steps[Any]:
         """Return a member's rank from 0 for the lowest score, or ``[rank, score]``. Returns None if it is missing.

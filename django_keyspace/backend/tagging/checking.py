@@ -87,20 +87,24 @@ def _replaced(call: Call, answer: Any, replace: _Replace) -> Any:
     if name == "get_many":
         return [replace(record) if record and record[TYPE_AT] == TAGGED else record for record in answer]
     if name == "cas":
-        return answer[0], _replaced(("get",), answer[1], replace)
+        swapped, old_record = answer
+        return swapped, _replaced(("get",), old_record, replace)
     match call:
         case "list", *_, with_values if with_values:
             rows, more = answer
             return [(key, _replaced(("get",), record, replace)) for key, record in rows], more
         case "at", _, _, _, read:
-            return _replaced(read, answer[0], replace), *answer[1:]
+            result, index, age_ms, node = answer
+            return _replaced(read, result, replace), index, age_ms, node
         case "batch", calls:
             return [
                 (status, _in_block(inner, result, replace) if status == "ok" else result)
                 for inner, (status, result) in zip(calls, answer, strict=True)
             ]
-        case "atomic", _, calls if answer[0]:
-            return True, [_in_block(inner, result, replace) for inner, result in zip(calls, answer[1], strict=True)]
+        case "atomic", _, calls:
+            done, results = answer
+            if done:
+                return True, [_in_block(inner, result, replace) for inner, result in zip(calls, results, strict=True)]
     return answer
 
 

@@ -27,16 +27,21 @@ def is_key_value_model(model: type) -> bool:
     return any(base.__module__ == "django_keyspace.kv.model" for base in model.__mro__)
 
 
+def _dispatch_uid(entry: tuple[Any, ...]) -> object:
+    (dispatch_uid, _), *_ = entry
+    return dispatch_uid
+
+
 def connect_first(signal: Signal, receiver: Callable[..., None], sender: type) -> None:
     """Connect a receiver, and if others precede it, also ahead of them.
 
     One of those may raise, which skips the rest although the change is committed. It may also change the row again.
     """
     name = f"{__name__}.{id(receiver.__self__)}"  # type: ignore[attr-defined]
-    if signal.has_listeners(sender) and all(entry[0] != (name, id(sender)) for entry in signal.receivers):
+    if signal.has_listeners(sender) and all(key != (name, id(sender)) for key, *_ in signal.receivers):
         signal.connect(receiver, sender, dispatch_uid=(first := f"{name}.first"))
         with signal.lock:
-            signal.receivers.sort(key=lambda entry: entry[0][0] != first)
+            signal.receivers.sort(key=lambda entry: _dispatch_uid(entry) != first)
             signal.sender_receivers_cache.clear()
     signal.connect(receiver, sender, dispatch_uid=name)
 

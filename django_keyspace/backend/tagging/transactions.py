@@ -155,7 +155,10 @@ def open_savepoints(connection: Any) -> frozenset[str]:
 
 def first_commit_hook(connection: Any) -> object:
     """Return the function that will run first after a commit, or None."""
-    return connection.run_on_commit[0][1] if connection.run_on_commit else None
+    if not connection.run_on_commit:
+        return None
+    _, hook, *_ = connection.run_on_commit[0]
+    return hook
 
 
 def on_commit_first(connection: Any, hook: Callable[[], None], savepoints: frozenset[str]) -> None:
