@@ -204,7 +204,10 @@ def unwrap(call: Call) -> Call:
 
 def write_id_of(call: Call) -> WriteId | None:
     """Return the id of a ``once``, and None for any other call."""
-    return (call[1], call[2], call[3], call[4]) if call[0] == "once" else None
+    if call[0] != "once":
+        return None
+    _, session, sequence, lowest, again, _, _ = call
+    return session, sequence, lowest, again
 
 
 def is_retry(call: Call) -> bool:
@@ -219,14 +222,23 @@ def presence_of(call: Call) -> str | None:
 
 def compared_key(call: Call) -> bytes:
     """Return the key of a ``cas``, which is part of its condition."""
-    key: bytes = call[2][1]
+    _, _, condition, _, _ = call
+    key: bytes = condition[1]
     return key
 
 
 def payload_bytes_of(call: Call) -> int:
     """Return the size of the payload in a write with one value. Returns 0 for any other call."""
     value = call[3] if call[0] in WITH_VALUE else None
-    return 0 if value is None else len(value[2])
+    if value is None:
+        return 0
+    _, _, payload = value
+    return len(payload)
+
+
+def _created_by_incr(call: Call) -> list[bytes]:
+    _, _, key, _, default, _, _ = call
+    return [] if default is None else [key]
 
 
 def _created_by_cas(call: Call) -> list[bytes]:
@@ -238,8 +250,8 @@ _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
     "set": lambda call: [] if presence_of(call) == "present" else [call[2]],
     "set_tagged": lambda call: [] if presence_of(call) == "present" else [call[2]],
     "set_many": lambda call: [key for key, _ in call[2]],
-    "incr": lambda call: [] if call[4] is None else [call[2]],
-    "incr_float": lambda call: [] if call[4] is None else [call[2]],
+    "incr": _created_by_incr,
+    "incr_float": _created_by_incr,
     "append": lambda call: [call[2]],
     "collection_write": collections.created_keys,
     "cas": _created_by_cas,
@@ -252,7 +264,8 @@ BLOCKS: Final = frozenset({"batch", "atomic"})
 def changes_data(call: Call) -> bool:
     """Return whether a call may change data. A block of reads does not."""
     call = unwrap_once(call)
-    return any(map(changes_data, call[-1])) if call[0] in BLOCKS else call[0] in CHANGES
+    name = call[0]
+    return any(map(changes_data, call[-1])) if name in BLOCKS else name in CHANGES
 
 
 def named_keys(call: Call) -> list[bytes] | None:
@@ -269,7 +282,8 @@ def named_keys(call: Call) -> list[bytes] | None:
             keys += inner
         return keys
     if name in ("get_many", "delete_many"):
-        return list(call[2])
+        _, _, given_keys = call
+        return list(given_keys)
     if name == "set_many":
         return [key for key, _ in call[2]]
     if name == "rename":
@@ -732,9 +746,10 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
     """
     if not isinstance(call, list | tuple) or not call or not isinstance(call[0], str):
         raise UnknownOperation(f"An operation must be a list that starts with its name, not {call!r:.80}.")
-    operation = OPERATIONS.get(call[0]) or (None if nesting else CONTROLS.get(call[0]))
+    name = call[0]
+    operation = OPERATIONS.get(name) or (None if nesting else CONTROLS.get(name))
     if operation is None or (operation.name in _INTERNAL and not internal):
-        raise UnknownOperation(f"There is no operation {call[0]!r:.80}. Is the other side a newer release?")
+        raise UnknownOperation(f"There is no operation {name!r:.80}. Is the other side a newer release?")
     if nesting and (operation.runs or operation.of_node or operation.name in _ALONE):
         raise InvalidArgument(f"The operation {operation.name} cannot be part of a batch.")
     # No fingerprint inside blocks: they go into the log, which nodes of earlier releases also apply.
@@ -742,12 +757,12 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         arguments.check_prefix("held", call[3], limits)
         call = call[:3]
     if len(call) - 1 != len(operation.parameters):
-        wanted = ", ".join(name for name, _ in operation.parameters) or "no arguments"
+        wanted = ", ".join(parameter for parameter, _ in operation.parameters) or "no arguments"
         raise InvalidArgument(f"Operation {operation.name} takes {wanted}, but got {len(call) - 1} arguments.")
-    for (name, check), argument in zip(operation.parameters, call[1:], strict=True):
+    for (parameter, check), argument in zip(operation.parameters, call[1:], strict=True):
         if check is not None:
-            check(name, argument, limits)
-        elif name == "calls":
+            check(parameter, argument, limits)
+        elif parameter == "calls":
             _check_calls(argument, limits, nesting)
         else:
             check_call(argument, limits)
@@ -759,8 +774,9 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
 
 
 def _check_once(call: Sequence[Any]) -> None:
-    if call[0] not in CHANGES or call[0] == "once":
-        raise InvalidArgument(f"Operation {call[0]} cannot be sent in a session, because it is safe to repeat.")
+    name = call[0]
+    if name not in CHANGES or name == "once":
+        raise InvalidArgument(f"Operation {name} cannot be sent in a session, because it is safe to repeat.")
 
 
 def _check_at(call: Sequence[Any]) -> None:

@@ -167,25 +167,29 @@ def check_pairs(name: str, pairs: Any, limits: Limits) -> None:
     for pair in pairs:
         if not isinstance(pair, list | tuple) or len(pair) != 2:
             raise _fail(name, pair, "a list of (key, value)")
-        check_key(name, pair[0])
-        check_value(name, pair[1], limits)
+        key, value = pair
+        check_key(name, key)
+        check_value(name, value, limits)
 
 
 def check_expire(name: str, expire: Any, limits: Limits) -> None:
     if expire is None or expire == KEEP:
         return
-    if isinstance(expire, list | tuple) and len(expire) == 2 and expire[0] == "at":
-        check_integer(name, expire[1], 0, DEADLINE_MS_MAX)
-    else:
-        check_integer(name, expire, 0, DEADLINE_MS_MAX)
+    if isinstance(expire, list | tuple):
+        match expire:
+            case "at", deadline_ms:
+                expire = deadline_ms
+    check_integer(name, expire, 0, DEADLINE_MS_MAX)
 
 
 def check_kept_expire(name: str, expire: Any, limits: Limits) -> None:
     """Check the ``expire`` of an operation that keeps a record's deadline by default."""
-    if isinstance(expire, list | tuple) and len(expire) == 2 and expire[0] == "set":
-        if expire[1] == KEEP:
-            raise _fail(name, expire, "('set', a deadline)")
-        expire = expire[1]
+    if isinstance(expire, list | tuple):
+        match expire:
+            case "set", new_expire:
+                if new_expire == KEEP:
+                    raise _fail(name, expire, "('set', a deadline)")
+                expire = new_expire
     check_expire(name, expire, limits)
 
 
@@ -267,9 +271,10 @@ def check_uses(name: str, uses: Any, limits: Limits) -> None:
     """Check a client's report of the reads that it has answered itself."""
     if not isinstance(uses, list | tuple) or len(uses) != 3:
         raise _fail(name, uses, "(hits, misses, keys)")
-    check_integer(name, uses[0], 0, REPORTED_READS_MAX)
-    check_integer(name, uses[1], 0, REPORTED_READS_MAX)
-    check_keys(name, uses[2], limits)
+    hits, misses, keys = uses
+    check_integer(name, hits, 0, REPORTED_READS_MAX)
+    check_integer(name, misses, 0, REPORTED_READS_MAX)
+    check_keys(name, keys, limits)
 
 
 def check_level(name: str, level: Any, limits: Limits) -> None:
@@ -337,13 +342,14 @@ def check_condition(name: str, condition: Any, limits: Limits) -> None:
     if not isinstance(kind, str) or len(condition) != _CONDITIONS.get(kind, -1):
         raise _fail(name, condition, "a condition: absent, present, revision or value, and its key")
     check_key(name, condition[1])
-    if condition[0] == "revision":
-        check_integer("revision", condition[2], 0, 2**64 - 1)
-    elif condition[0] == "value":
-        if condition[2] is not None:
-            check_integer("value_type", condition[2], 0, 255)
-        if type(condition[3]) is not bytes:
-            raise _fail("payload", condition[3], "bytes")
+    match condition:
+        case "revision", _, revision:
+            check_integer("revision", revision, 0, 2**64 - 1)
+        case "value", _, value_type, payload:
+            if value_type is not None:
+                check_integer("value_type", value_type, 0, 255)
+            if type(payload) is not bytes:
+                raise _fail("payload", payload, "bytes")
 
 
 def check_conditions(name: str, conditions: Any, limits: Limits) -> None:
@@ -352,11 +358,12 @@ def check_conditions(name: str, conditions: Any, limits: Limits) -> None:
     for item in conditions:
         if not isinstance(item, list | tuple) or len(item) != 2:
             raise _fail(name, item, "a list of (database, condition)")
-        check_database("database", item[0], limits)
-        if isinstance(item[1], list | tuple) and len(item[1]) == 4 and item[1][0] == "range":
-            _check_range(name, item[1])
+        database, condition = item
+        check_database("database", database, limits)
+        if isinstance(condition, list | tuple) and len(condition) == 4 and condition[0] == "range":
+            _check_range(name, condition)
         else:
-            check_condition(name, item[1], limits)
+            check_condition(name, condition, limits)
 
 
 def _check_range(name: str, condition: Any) -> None:
@@ -373,8 +380,9 @@ def check_addresses(name: str, addresses: Any, limits: Limits) -> None:
     for item in addresses:
         if not isinstance(item, list | tuple) or len(item) != 2:
             raise _fail(name, item, "a list of (database, key)")
-        check_database("database", item[0], limits)
-        check_key(name, item[1])
+        database, key = item
+        check_database("database", database, limits)
+        check_key(name, key)
 
 
 def check_session(name: str, session: Any, limits: Limits) -> None:
@@ -408,9 +416,10 @@ def check_sources(name: str, sources: Any, limits: Limits) -> None:
     for source in sources:
         if not isinstance(source, list | tuple) or len(source) != 2 or not all(type(part) is str for part in source):
             raise _fail(name, source, "a list of (name, Lua source)")
-        if not 0 < len(source[0]) <= 100 or not source[0].isprintable():
-            raise _fail(name, source[0], "sources with names of 1 to 100 printable characters")
-        characters += len(source[1])
+        source_name, text = source
+        if not 0 < len(source_name) <= 100 or not source_name.isprintable():
+            raise _fail(name, source_name, "sources with names of 1 to 100 printable characters")
+        characters += len(text)
     if characters > SCRIPT_SOURCE_CHARACTERS_MAX:
         raise InvalidArgument(
             f"The scripts have {characters:,} characters and the limit is {SCRIPT_SOURCE_CHARACTERS_MAX:,}. Nothing was "

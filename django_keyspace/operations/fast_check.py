@@ -45,12 +45,12 @@ def passes_fast_check(call: Any, limits: Limits) -> bool:
 
 def _is_of_key(call: Any, limits: Limits) -> bool:
     """Check a call with a database and a key."""
+    _, database, key = call
     return (
-        len(call) == 3
-        and type(call[1]) is int
-        and 0 <= call[1] < limits.databases
-        and type(call[2]) is bytes
-        and 0 < len(call[2]) <= KEY_BYTES_MAX
+        type(database) is int
+        and 0 <= database < limits.databases
+        and type(key) is bytes
+        and 0 < len(key) <= KEY_BYTES_MAX
     )
 
 
@@ -66,7 +66,8 @@ def _is_get(call: Any, limits: Limits) -> bool:
 
 def _is_of_keys(call: Any, limits: Limits) -> bool:
     """Check a call with a database and a list of keys."""
-    return len(call) == 3 and type(call[1]) is int and 0 <= call[1] < limits.databases and _are_keys(call[2])
+    _, database, keys = call
+    return type(database) is int and 0 <= database < limits.databases and _are_keys(keys)
 
 
 def _are_keys(keys: Any) -> bool:
@@ -106,9 +107,9 @@ def _is_set_tagged(call: Any, limits: Limits) -> bool:
 
 
 def _is_set_many(call: Any, limits: Limits) -> bool:
-    if len(call) != 4 or not (type(call[1]) is int and 0 <= call[1] < limits.databases):
+    _, database, pairs, expire = call
+    if not (type(database) is int and 0 <= database < limits.databases):
         return False
-    _, _, pairs, expire = call
     if expire is not None and not (type(expire) is int and 0 <= expire <= DEADLINE_MS_MAX):
         return False
     if type(pairs) is not tuple or not 0 < len(pairs) <= BATCH_OPERATIONS_MAX:

@@ -87,7 +87,11 @@ class RangeScan:
         """Return the rows of an answer, and advance the scan past them."""
         page, self.more = answer
         if page:
-            self._start, self._skip = (page[-1][0] if self._with_values else page[-1]), AFTER
+            if self._with_values:
+                self._start, _ = page[-1]
+            else:
+                self._start = page[-1]
+            self._skip = AFTER
             if self._left is not None:
                 self._left -= len(page)
         return page

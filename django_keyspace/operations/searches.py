@@ -43,7 +43,8 @@ def match_similar(
         nearest += [(edits, key) for key, edits in found]
         if found and limit is not None and 0 < limit <= len(nearest):
             nearest = sorted(nearest)[:limit]
-            distance = nearest[-1][0] - 1  # a later key must be closer to replace one of these
+            most_edits, _ = nearest[-1]
+            distance = most_edits - 1  # a later key must be closer to replace one of these
             if distance < 0:
                 break
     return sorted(nearest)

@@ -87,16 +87,18 @@ def apply(context: WriteContext, call: Call) -> Any:
     Raises:
         LocalError: the stored data does not allow the operation; nothing was changed.
     """
-    write = WRITES.get(call[0])
+    name, arguments = call[0], call[1:]
+    write = WRITES.get(name)
     if write is not None:
         if context.partial_commits is not None:
             context.partial_commits.between_operations(context)
         if context.environment.changes.is_wanted:
             context.environment.changes.note(context.revision, call)
-        return write(context, *call[1:])
-    arguments = (*call[1:], True) if context.is_old_entry and call[0] in _READS_WITH_OLD_RULES else call[1:]
-    read = READS[call[0]]
-    if not context.uses_pieces and call[0] in _READS_OF_VALUES:
+        return write(context, *arguments)
+    if context.is_old_entry and name in _READS_WITH_OLD_RULES:
+        arguments = (*arguments, True)
+    read = READS[name]
+    if not context.uses_pieces and name in _READS_OF_VALUES:
         read = partial(read, uses_pieces=False)
     try:
         return read(context.txn, context.environment, context.log_time_ms, *arguments)
@@ -363,8 +365,9 @@ def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tu
     """Return whether a condition holds, and the result of :meth:`WriteContext.find` for its key."""
     kind, key = condition[0], condition[1]
     if kind == "range":
-        found = range_digest(context.txn, context.environment, context.log_time_ms, database, key, condition[2])
-        return found == condition[3], None, None
+        _, low, high, digest = condition
+        found = range_digest(context.txn, context.environment, context.log_time_ms, database, low, high)
+        return found == digest, None, None
     stored, live = context.find(database, key)
     if kind == "absent":
         holds = live is None
@@ -373,10 +376,13 @@ def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tu
     elif kind == "present":
         holds = True
     elif kind == "revision":
-        holds = revision_of(live)[0] == condition[2]
+        _, _, expected_revision = condition
+        (revision,) = revision_of(live)
+        holds = revision == expected_revision
     else:
         record = context.whole(database, live)
-        holds = condition[2] in (None, unpack_header(record)[0]) and record[HEADER_BYTES:] == condition[3]
+        _, _, value_type, payload = condition
+        holds = value_type in (None, unpack_header(record)[0]) and record[HEADER_BYTES:] == payload
     return holds, stored, live
 
 
@@ -387,12 +393,13 @@ def cas(
     live = live and context.whole(database, live)
     if not holds:
         return False, live
+    key = condition[1]
     if value is not None:
         value_type, flags, payload = value
-        deadline_ms = context.new_deadline(expire, database, condition[1], live)
-        context.put(database, condition[1], value_type, flags, payload, deadline_ms, stored)
+        deadline_ms = context.new_deadline(expire, database, key, live)
+        context.put(database, key, value_type, flags, payload, deadline_ms, stored)
     elif stored is not None:
-        context.drop(database, condition[1], stored)
+        context.drop(database, key, stored)
     return True, live
 
 
@@ -450,7 +457,8 @@ def _clear_evictable(context: WriteContext, database: int) -> int:
     found = cursor.first()
     while found:
         record = cursor.value()
-        if unpack_header(record)[1] & _EVICTABLE:
+        _, flags, _, _, _, _ = unpack_header(record)
+        if flags & _EVICTABLE:
             records += 1
             context.account_drop(database, cursor.key(), record)
             found = cursor.delete() and cursor.key() != b""
@@ -519,14 +527,19 @@ def is_culling_write(calls: Sequence[Call]) -> bool:
 
     Then only evictable records count, and the eviction policy chooses among them. A ``cull`` elsewhere counts all records.
     """
-    if not 1 <= len(calls) <= 2 or calls[0][0] != "cull":
+    if not 1 <= len(calls) <= 2:
         return False
-    return len(calls) == 1 or (calls[0][1:2] == calls[1][1:2] and created_keys(calls[1]) in ([], list(calls[0][2])))
+    first, last = calls[0], calls[-1]
+    if first[0] != "cull":
+        return False
+    _, database, keys, _, _ = first
+    return len(calls) == 1 or (len(last) > 1 and last[1] == database and created_keys(last) in ([], list(keys)))
 
 
 def batch(context: WriteContext, calls: Sequence[Call]) -> list[tuple[str, Any]] | UnknownOutcome:
     if context.evictor is not None and is_culling_write(calls):
-        calls = [("evict", context.evictor.cull(context, *calls[0][1:])), *calls[1:]]
+        _, database, keys, records_max, frequency = calls[0]
+        calls = [("evict", context.evictor.cull(context, database, keys, records_max, frequency)), *calls[1:]]
     return apply_block(partial(_status_and_result, context), calls, context.environment.options.reply_bytes_max)
 
 
@@ -541,7 +554,8 @@ def atomic(
     context: WriteContext, conditions: Sequence[tuple[int, Sequence[Any]]], calls: Sequence[Call]
 ) -> tuple[bool, Any] | UnknownOutcome:
     for index, (database, condition) in enumerate(conditions):
-        if not _holds(context, database, condition)[0]:
+        holds, _, _ = _holds(context, database, condition)
+        if not holds:
             return False, index
     if context.partial_commits is not None and context.partial_commits.is_large(context, calls):
         results = context.partial_commits.apply_atomic(context, calls)

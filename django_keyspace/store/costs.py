@@ -239,10 +239,12 @@ class Estimate:
                 self.add_part(inner, txn, store)
 
     def _add_condition(self, database: int, condition: Sequence[Any], txn: Any, store: Environment) -> None:
-        if condition[0] == "range":
-            self._rehearse_scan("range", range_digest, (database, *condition[1:3]), txn, store)
-        else:
-            self._work(self._size((database, condition[1]), txn, store)[0] // _BYTES_PER_US)
+        match condition:
+            case "range", low, high, _:
+                self._rehearse_scan("range", range_digest, (database, low, high), txn, store)
+            case (_, key, *_):
+                record_bytes, _, _ = self._size((database, key), txn, store)
+                self._work(record_bytes // _BYTES_PER_US)
 
     def _rehearse_scan(self, name: str, read: Callable[..., Any], arguments: Call, txn: Any, store: Environment) -> Any:
         bound_us = _scan_us(arguments[0], txn, store)
@@ -255,7 +257,8 @@ class Estimate:
             self._work(_scan_us(database, txn, store))
         if OPERATIONS[name].bounds.stores == "copy":
             for key, _, _ in self._until_refused(expiry_by_name.entries(txn, store, database)):
-                self.copied_bytes += _EXPIRY_BYTES + self._size((database, key), txn, store)[0]
+                record_bytes, _, _ = self._size((database, key), txn, store)
+                self.copied_bytes += _EXPIRY_BYTES + record_bytes
 
     # --- records
 
@@ -263,16 +266,19 @@ class Estimate:
         row, database = OPERATIONS[call[0]], call[1]
         if row.bounds.reads == "records" and presence_of(call) != "always":
             for key in self._until_refused(named_keys(call) or ()):
-                record_bytes = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")[0]
+                record_bytes, _, _ = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")
                 self._work(record_bytes // _BYTES_PER_US)
                 self.reply_bytes += _RESULT_BYTES + record_bytes if row.bounds.returns == "records" else 0
         match call:
             case ("set" | "set_tagged", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
                 old = _MISSING if presence_of(call) == "always" else self._size((database, key), txn, store)
+                old_bytes, member_bytes, members = old
                 self._dirty[database, key] = HEADER_BYTES + len(payload)
-                self.written[database, key] = max(HEADER_BYTES + len(payload), old[0]), old[1], old[2]
+                self.written[database, key] = max(HEADER_BYTES + len(payload), old_bytes), member_bytes, members
             case "set_many", _, pairs, _:
-                self.written.update({(database, key): (HEADER_BYTES + len(value[2]), 0, 0) for key, value in pairs})
+                self.written.update(
+                    {(database, key): (HEADER_BYTES + len(payload), 0, 0) for key, (_, _, payload) in pairs}
+                )
             case ("delete" | "remove" | "delete_many", *_):
                 for key in named_keys(call) or ():
                     self._delete((database, key))
@@ -284,8 +290,8 @@ class Estimate:
                     self._results.pop((database, key), None)
                     self._copy((database, new_key), moved)
             case "append", _, key, (_, _, payload), _:
-                old_bytes = self._size((database, key), txn, store)[0] or HEADER_BYTES
-                self._copy((database, key), (old_bytes + len(payload), 0, 0))
+                old_bytes, _, _ = self._size((database, key), txn, store)
+                self._copy((database, key), ((old_bytes or HEADER_BYTES) + len(payload), 0, 0))
             case _, _, key, *_ if row.bounds.stores == "copy":
                 self._copy((database, key), self._size((database, key), txn, store))
 
@@ -294,10 +300,11 @@ class Estimate:
         self._dirty.pop(address, None)  # LMDB keeps the pages of a large record in memory, even after it is deleted
 
     def _copy(self, address: Address, size: _Size) -> None:
+        record_bytes, _, _ = size
         # LMDB overwrites a record in place if this transaction wrote it, and it needs no more pages.
-        if size[0] // _PAGE_BYTES > self._dirty.get(address, 0) // _PAGE_BYTES:
-            self.copied_bytes += size[0]
-        self.written[address], self._dirty[address] = size, size[0]
+        if record_bytes // _PAGE_BYTES > self._dirty.get(address, 0) // _PAGE_BYTES:
+            self.copied_bytes += record_bytes
+        self.written[address], self._dirty[address] = size, record_bytes
 
     def _size(self, address: Address, txn: Any, store: Environment, *, inflates: bool = False) -> _Size:
         """Return the size that a record has at this point of the call.
@@ -314,14 +321,17 @@ class Estimate:
     def _stored_size(self, address: Address, txn: Any, store: Environment, inflates: bool = False) -> _Size:
         if address in self._stored and not inflates:
             return self._stored[address]
-        record = txn.get(address[1], b"", store.databases[address[0]])
+        database, key = address
+        record = txn.get(key, b"", store.databases[database])
         if record and (inflates or self._decompresses):
-            record = pieces.whole(txn, store, address[0], record)
+            record = pieces.whole(txn, store, database, record)
         size = _size_of(record)
-        if record and not size[2] and record[FLAGS_AT] & Flag.COMPRESSED and (inflates or self._decompresses):
+        _, _, members = size
+        if record and not members and record[FLAGS_AT] & Flag.COMPRESSED and (inflates or self._decompresses):
             with suppress(KeyspaceError):  # the call itself will report it
                 size = len(plain_bytes(record, store.limits.value_bytes_max)), 0, 0
-            self.added_bytes += max(size[0] - len(record), 0) if inflates else 0
+            record_bytes, _, _ = size
+            self.added_bytes += max(record_bytes - len(record), 0) if inflates else 0
             self.has_decompressed |= not inflates
         self._stored[address] = size
         return size
@@ -474,7 +484,8 @@ class _Ranges(Estimate):
 
 
 def _is_large(size: _Size) -> bool:
-    return size[2] > _SMALL_RANGE_MEMBERS or size[1] > _SMALL_RANGE_BYTES
+    _, member_bytes, members = size
+    return members > _SMALL_RANGE_MEMBERS or member_bytes > _SMALL_RANGE_BYTES
 
 
 def _sum(sizes: Sequence[_Size]) -> _Size:
@@ -497,7 +508,8 @@ def _moves(command: commands.Command) -> bool:
 
 def _part_of(size: _Size, members: int) -> _Size:
     """Return the size of so many average members."""
-    return size[0], size[1] * members // max(size[2], 1), members
+    record_bytes, member_bytes, all_members = size
+    return record_bytes, member_bytes * members // max(all_members, 1), members
 
 
 def _part_read(call: Call, size: _Size) -> _Size:
@@ -509,23 +521,25 @@ def _part_read(call: Call, size: _Size) -> _Size:
         return size
     words = words[command.stores == "range" :]
     options = [word.lower() for word in words[3:]]
+    _, _, members = size
     with suppress(ValueError, IndexError):  # the command itself will report it
         if command.span == "count":
             has_count = len(words) > 1 if command.count_at is None else words[-2].lower() == b"count"
             count = int(words[1 if command.count_at is None else -1]) if has_count else 1
-            return _part_of(size, min(-count, commands.MEMBERS_PER_CALL_MAX) if count < 0 else min(count, size[2]))
+            return _part_of(size, min(-count, commands.MEMBERS_PER_CALL_MAX) if count < 0 else min(count, members))
         if options.count(b"limit") == 1:
             offset, count = (int(options[options.index(b"limit") + at]) for at in (1, 2))
-            return size if count < 0 else _part_of(size, min(abs(offset) + count, size[2]))
+            return size if count < 0 else _part_of(size, min(abs(offset) + count, members))
         if command.span == "ranks" and b"byscore" not in options and b"bylex" not in options:
-            start, stop = span_of(int(words[1]), int(words[2]), size[2])
+            start, stop = span_of(int(words[1]), int(words[2]), members)
             return _part_of(size, stop - start)
     return size
 
 
 def _time_us(size: _Size, *, compares: bool) -> int:
     """Return roughly how long it takes to read these members, or to compare them with others."""
-    return size[1] // _BYTES_PER_US + size[2] // (_MEMBERS_COMPARED_PER_US if compares else _MEMBERS_READ_PER_US)
+    _, member_bytes, members = size
+    return member_bytes // _BYTES_PER_US + members // (_MEMBERS_COMPARED_PER_US if compares else _MEMBERS_READ_PER_US)
 
 
 def _scan_us(database: int, txn: Any, store: Environment) -> int:

@@ -179,8 +179,9 @@ def is_kept(context: WriteContext, call: Call) -> bool:
     """Return whether an operation is a ``once`` that was already applied, and so needs no more space."""
     if call[0] != "once":
         return False
-    record = context.txn.get(call[1], db=context.environment.sessions)
-    return record is not None and call[2] in Session.unpack(record).small
+    _, session_id, sequence, _, _, _, _ = call
+    record = context.txn.get(session_id, db=context.environment.sessions)
+    return record is not None and sequence in Session.unpack(record).small
 
 
 def kept_answer(txn: Any, environment: Any, session_id: bytes, sequence: int) -> Any:

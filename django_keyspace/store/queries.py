@@ -332,7 +332,8 @@ def carry_out(
         )
     if call[0] != "batch":
         return read(*call)
-    calls = call[1] if limit_bytes == NO_LIMIT else _in_time(call[1])
+    _, reads = call
+    calls = reads if limit_bytes == NO_LIMIT else _in_time(reads)
     return ReplyBudget(limit_bytes).collect(_status_and_result(read, inner) for inner in calls)
 
 
@@ -366,10 +367,11 @@ def changes(
 ) -> Changes:
     """Return what has changed since a client's position, and the wanted records that the client lacks."""
     usage, revision = store.usage, store.read_meta(txn).revision
-    usage.hits += uses[0]
-    usage.misses += uses[1]
+    hits, misses, used_keys = uses
+    usage.hits += hits
+    usage.misses += misses
     if usage.scores is not None:
-        for key in uses[2]:
+        for key in used_keys:
             usage.note_read(database, key)
     changed = store.changes.since(identity, position, revision, database)
     outdated = set(changed or ())

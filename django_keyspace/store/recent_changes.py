@@ -48,19 +48,19 @@ class RecentChanges:
         ):  # scripts try their writes at revision 0
             return
         entries = self._entries
-        if entries and entries[-1][0] > revision:  # their transaction was aborted
+        if entries and _REVISION(entries[-1]) > revision:  # their transaction was aborted
             entries = self._entries = entries[: bisect_left(entries, revision, key=_REVISION)]
         # Evictions count, too: a later delete of the key changes nothing, so it may have no revision.
         if name == "evict":
             entries += [(revision, database, key) for database, key in call[1]]
-        elif call[1] < MODELS_BASE:
+        elif (database := call[1]) < MODELS_BASE:
             keys = named_keys(call)
             if keys is None or len(keys) > CHANGES_MAX:
-                entries.append((revision, call[1], None))
+                entries.append((revision, database, None))
             else:
-                entries += [(revision, call[1], key) for key in keys]
+                entries += [(revision, database, key) for key in keys]
         if len(entries) > 2 * CHANGES_MAX:
-            self._complete_after = max(self._complete_after, entries[-CHANGES_MAX - 1][0])
+            self._complete_after = max(self._complete_after, _REVISION(entries[-CHANGES_MAX - 1]))
             self._entries = entries[-CHANGES_MAX:]
 
     def commit(self, txn: Any, revision: int, is_only_writer: bool) -> None:

@@ -165,7 +165,8 @@ class ReplicatedStore(Store):
         txn_id = txn.id()
         meta = environment.read_meta(txn)
         context = WriteContext(txn, environment, meta.log_ms, meta.revision, bool(meta.flags & META_OVERLAY))
-        if self._last_commit[0] == txn_id:
+        expected_id, _ = self._last_commit
+        if expected_id == txn_id:
             context.sessions = self._sessions
         results: list[list[Any]] = []
         reply_bytes = 0

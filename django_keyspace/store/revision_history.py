@@ -23,11 +23,12 @@ class RevisionHistory:
     def note(self, log_ms: int, revision: int) -> None:
         """Record that the store has reached a revision."""
         samples = self._samples
-        if log_ms > samples[-1][0]:
+        last_ms, _ = samples[-1]
+        if log_ms > last_ms:
             samples.append((log_ms, revision))
             if len(samples) > _SAMPLES_MAX:
                 self._thin(log_ms)
-        elif log_ms == samples[-1][0]:
+        elif log_ms == last_ms:
             samples[-1] = (log_ms, revision)
 
     def revision_at(self, log_ms: int) -> int:
@@ -40,6 +41,7 @@ class RevisionHistory:
         """Thin the samples from newest to oldest, which keeps the last one before each pause in the writes."""
         kept = [self._samples[-1]]
         for sample in self._samples[-2::-1]:
-            if kept[-1][0] - sample[0] > (now_ms - sample[0]) // _PRECISION:
+            (kept_ms, _), (sample_ms, _) = kept[-1], sample
+            if kept_ms - sample_ms > (now_ms - sample_ms) // _PRECISION:
                 kept.append(sample)
         self._samples = kept[::-1]

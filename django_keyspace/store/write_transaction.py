@@ -118,7 +118,8 @@ class WriteContext:
             return 0
         if self.has_overlay:
             return expiry_by_name.own_deadline(self, database, key, live)
-        return int(deadline_of(live)[0])
+        (deadline_ms,) = deadline_of(live)
+        return int(deadline_ms)
 
     def new_deadline(self, expire: Expire, database: int, key: bytes, live: bytes | None) -> int:
         """Return the deadline for a write that replaces ``live``: the one given, or the old one for ``KEEP``."""

@@ -64,14 +64,17 @@ def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
 
     def leaves(node: Node, count: int, low: bytes, high: bytes | None) -> Iterator[Node]:
         if not is_branch(node):
-            is_placed = record[TYPE_AT] == LIST or (low <= node[0][0] and (high is None or node[0][-1] < high))
-            if len(node[0]) != count or not is_placed:
+            keys = node[0]
+            is_placed = record[TYPE_AT] == LIST or (low <= keys[0] and (high is None or keys[-1] < high))
+            if len(keys) != count or not is_placed:
                 raise LookupError
             yield node
             return
-        if sum(node[2]) != count:
+        separators, children, counts = node
+        if sum(counts) != count:
             raise LookupError
-        for start, end, number, below in zip([low, *node[0][1:]], [*node[0][1:], high], *node[1:], strict=True):
+        bounds = separators[1:]
+        for start, end, number, below in zip([low, *bounds], [*bounds, high], children, counts, strict=True):
             packed = checked_page(context.txn.get(pages.row_of(address, number), None, context.environment.pages))
             if packed is None or number in sizes:
                 raise LookupError

@@ -76,7 +76,8 @@ def _part(scope: Scope, collection: Collection, start: int, count: int) -> tuple
             if rows and (len(rows) >= count or size_bytes + row_bytes > _PART_BYTES):
                 if value_type == LIST:
                     return b"%d" % (start + len(rows)), rows
-                if len(separator := separator_between(rows[-1][0], row[0])) <= _CURSOR_BYTES_MAX:
+                (last_member, *_), (next_member, *_) = rows[-1], row
+                if len(separator := separator_between(last_member, next_member)) <= _CURSOR_BYTES_MAX:
                     return b"%d" % int.from_bytes(b"\1" + separator), rows
                 scope.count_reply(1, row_bytes)
             rows.append(row)

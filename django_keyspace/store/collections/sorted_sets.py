@@ -291,7 +291,8 @@ def _combine(name: str, scope: Scope, words: Words) -> int | list[Any]:
 def _aggregated(
     scope: Scope, weighted: list[tuple[Collection, float]], aggregate: _Aggregate, is_union: bool
 ) -> dict[bytes, float]:
-    scope.count_combined((source for source, _ in weighted), None if is_union else weighted[0][0].length)
+    sources = [source for source, _ in weighted]
+    scope.count_combined(sources, None if is_union else sources[0].length)
     scores: dict[bytes, float] = {}
     for turn, (source, weight) in enumerate(weighted):
         rows: Iterable[Any]

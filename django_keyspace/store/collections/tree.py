@@ -261,12 +261,13 @@ class Tree:
         node, path = self._root, []
         while len(node) == _BRANCH:
             at = 0
-            if position >= node[2][0]:
-                ends = list(accumulate(node[2]))
+            _, children, counts = node
+            if position >= counts[0]:
+                ends = list(accumulate(counts))
                 at = bisect_right(ends, position, 0, len(ends) - 1)
-                position -= ends[at] - node[2][at]
+                position -= ends[at] - counts[at]
             path.append((node, at))
-            node = self._pages.load(node[1][at])
+            node = self._pages.load(children[at])
         return node, position, path
 
     # ------------------------------------------------------------------------------------------------- storing
@@ -287,9 +288,10 @@ class Tree:
                 root = pages.load(number)
                 pages.write(number, None)
             else:
-                if not is_branch(root) and len(pieces[0][2]) <= PAGE_BYTES:
-                    _remember(pieces[0][2], root)
-                return pieces[0][2]
+                _, _, root_page = pieces[0]
+                if not is_branch(root) and len(root_page) <= PAGE_BYTES:
+                    _remember(root_page, root)
+                return root_page
 
     def _pack_paths(self, paths: list[_Path], pack: Callable[[Node], bytes]) -> bytes | None:
         """Fast path: do what :meth:`pack` does without searching the branches. Returns None if a page must split or merge."""
@@ -328,11 +330,16 @@ class Tree:
         pages, (separators, children, counts) = self._pages, branch
         at, node = children.index(number), pages.nodes[number]
         pieces = self._pieces(node, pack, pages.branches.get(number, b""))
-        if len(pieces) == 1 and len(pieces[0][2]) < min(_SPARSE_BYTES, pages.sizes[number]) and len(children) > 1:
+        is_sparse = False
+        if len(pieces) == 1:
+            _, _, packed = pieces[0]
+            is_sparse = len(packed) < min(_SPARSE_BYTES, pages.sizes[number])
+        if is_sparse and len(children) > 1:
             at = max(at - 1, 0)
             left, right = pages.load(children[at]), pages.load(children[at + 1])
             if len(right) == _BRANCH:
-                right[0][0] = separators[at + 1]
+                right_separators, _, _ = right
+                right_separators[0] = separators[at + 1]
             pages.write(children[at + 1], None)
             del separators[at + 1], children[at + 1], counts[at + 1]
             joined = [None if one is None else one + other for one, other in zip(left, right, strict=True)]

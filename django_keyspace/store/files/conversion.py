@@ -83,7 +83,8 @@ def _copy(folder: str, engine: int, path: str, names: list[bytes], size_bytes: i
     ):
         handles = {name: source.open_db(name, create=False) for name in names}
         with source.begin() as txn:
-            _write(target, None, [row for row in txn.cursor() if not row[0][0] and row[0] != STAMP_KEY])
+            rows = [(key, value) for key, value in txn.cursor() if key.startswith(b"\0") and key != STAMP_KEY]
+            _write(target, None, rows)
             for name, handle in handles.items():
                 for rows in _batches(_fitting(folder, name, txn.cursor(handle))):
                     _write(target, name, rows)

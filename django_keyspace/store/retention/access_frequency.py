@@ -191,7 +191,8 @@ class Usage:
         """
         if self.scores is None:
             return revision
-        figures, now = self._figures, self.scores[0][-1]
+        table, _ = self.scores
+        figures, now = self._figures, table[-1]
         if now >= figures[_GRACE_ENDS]:
             is_known = now < figures[_GRACE_ENDS] + TICKS // 2
             estimate = revision - min(records, revision) * _GRACE_TICKS // TICKS

@@ -106,8 +106,11 @@ class Admission:
         context.evictor = self._evictor
         limit, incoming = self._limit, 0  # another thread may lower the limit meanwhile; that applies to the next write
         for call in calls:
-            # Fast path: payload_bytes_of(), without the call
-            incoming += len(call[3][2]) if call[0] == "set" else incoming_bytes(call)
+            if call[0] == "set":  # Fast path: payload_bytes_of(), without the call
+                _, _, _, (_, _, payload), _, _ = call
+                incoming += len(payload)
+            else:
+                incoming += incoming_bytes(call)
         incoming += self._expansion_bytes(context, calls)
         if incoming < self.room_bytes:
             return None  # nearly every write returns here; needs_plan() has the same check
@@ -135,7 +138,8 @@ class Admission:
     def _settled(self, context: WriteContext, call: Call, ahead: Ahead) -> Call:
         name = call[0]
         if name == "once":
-            return (*call[:5], self._settled(context, call[5], ahead), *call[6:])
+            *head, write, answer = call
+            return (*head, self._settled(context, write, ahead), answer)
         if name not in BLOCKS:
             return call
         inner = call[-1]
@@ -210,8 +214,12 @@ class Admission:
 
     def _is_still_planned(self, context: WriteContext, address: Address) -> bool:
         """Return whether a record that was planned for eviction is still there, unchanged."""
-        stored = context.txn.get(address[1], None, context.databases[address[0]])
-        return stored is not None and unpack_header(stored)[3] <= self._planned_revision
+        database, key = address
+        stored = context.txn.get(key, None, context.databases[database])
+        if stored is None:
+            return False
+        _, _, _, revision, _, _ = unpack_header(stored)
+        return bool(revision <= self._planned_revision)
 
     def _measure_fill(self, context: WriteContext, incoming: int) -> int:
         """Return the store's fill in bytes, and note whether it leaves too little room."""
@@ -342,26 +350,33 @@ def culls(call: Call) -> bool:
 
 def grows(call: Call) -> bool:
     """Return whether an operation, or one inside of it, may need new space."""
-    if call[0] in BLOCKS:
+    name = call[0]
+    if name in BLOCKS:
         return any(grows(inner) for inner in call[-1])
-    if call[0] == "once":
+    if name == "once":
         return grows(unwrap_once(call))
-    if call[0] == "collection_write":
+    if name == "collection_write":
         return command_of(call).grows
-    return OPERATIONS[call[0]].grows and not (call[0] == "cas" and call[3] is None)  # releasing a lock frees space
+    if name == "cas":
+        _, _, _, value, _ = call
+        if value is None:  # releasing a lock frees space
+            return False
+    return OPERATIONS[name].grows
 
 
 def incoming_bytes(call: Call) -> int:
     """Estimate the bytes that an operation will add."""
     name = call[0]
     if name == "set_many":
-        return sum(map(len, map(_PAYLOAD, map(_VALUE, call[2])))) + _BESIDES_BYTES * len(call[2])
+        _, _, pairs, _ = call
+        return sum(map(len, map(_PAYLOAD, map(_VALUE, pairs)))) + _BESIDES_BYTES * len(pairs)
     if name in BLOCKS:
         return sum(incoming_bytes(inner) for inner in call[-1])
     if name == "once":
         return incoming_bytes(unwrap_once(call))
     if name == "collection_write" and command_of(call).grows:
-        return collections.incoming_bytes(call[2], call[3])
+        command, words = call[2], call[3]
+        return collections.incoming_bytes(command, words)
     return payload_bytes_of(call)
 
 
@@ -369,7 +384,8 @@ def written_keys(call: Call) -> int:
     """Return how many records an operation may write."""
     name = call[0]
     if name == "set_many":
-        return len(call[2])
+        _, _, pairs, _ = call
+        return len(pairs)
     if name in BLOCKS:
         return sum(written_keys(inner) for inner in call[-1])
     return written_keys(unwrap_once(call)) if name == "once" else 1

@@ -84,7 +84,8 @@ def calls_by_key(call: Any, is_missing: IsMissing) -> Iterator[tuple[int, bytes,
         return
     database, keys = describe(call)
     if name == "changes":  # the wanted keys, and those that the client has read from its memory
-        keys = [*(key for key, _ in call[4]), *call[5][2]]
+        _, _, _, _, wanted, (_, _, used_keys) = call
+        keys = [*(key for key, _ in wanted), *used_keys]
     if type(database) is not int or any(type(key) is not bytes for key in keys):
         return
     may_miss = name in _LOOKUPS and bool(keys) and (name == "changes" or not keys[-1].startswith(RESERVED_PREFIX))

@@ -109,7 +109,7 @@ def survey(store: Store, pause: Callable[[], None]) -> Contents:
                 contents.add(database, key, size_bytes)
             if len(rows) < SLICE_RECORDS:
                 break
-            after = rows[-1][0]
+            after, _ = rows[-1]
             pause()
     return contents
 
