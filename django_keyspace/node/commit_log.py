@@ -288,9 +288,12 @@ class LocalLog:
             return None
         blocks = []
         for call in calls:
-            inner = call[5] if call[0] == "once" else call
-            if inner[0] not in BY_KEY and not is_brief(inner):
-                blocks.append(inner)
+            name = call[0]
+            if name == "once":  # Fast path: unwrap_once(), without the call
+                _, _, _, _, _, call, _ = call
+                name = call[0]
+            if name not in BY_KEY and not is_brief(call):
+                blocks.append(call)
         if blocks and not _are_small_blocks(blocks):
             return None
         try:
@@ -344,16 +347,17 @@ def _are_small_blocks(calls: list[Call]) -> bool:
     parts, keys, costly = list(calls), 0, 0
     while parts:
         call = parts.pop()
-        if call[0] in BLOCKS:
-            conditions = call[1] if call[0] == "atomic" else ()
+        name = call[0]
+        if name in BLOCKS:
+            conditions = call[1] if name == "atomic" else ()
             if any(condition[0] == "range" for _, condition in conditions):
                 return False
             keys += len(conditions)
             parts += call[-1]
-        elif call[0] in BY_KEY or is_brief(call):
+        elif name in BY_KEY or is_brief(call):
             named = len(named_keys(call) or ()) or 1
             keys += named
-            costly += named if call[0] in _COSTLY else 0
+            costly += named if name in _COSTLY else 0
         else:
             return False
         if keys > INLINE_BLOCK_KEYS_MAX or costly > 1:

@@ -68,15 +68,16 @@ def joining_command(name: str, members: Sequence[str], options: Mapping[str, str
         options: the files for the new node: ``secret_file``, and ``tls_`` with ``ca``, ``cert`` and ``key``.
     """
     places = [parse_listen(member) for member in members]
+    first_host, first_port = places[0]
     words = ["-m", NODE_MODULE, "--id", name, "--join", ",".join(members)]
     words += _files(options)
     folder = f"keyspace-{name}"
     if all(is_loopback(host) for host, _ in places):
         python, data = shlex.quote(sys.executable or "python"), shlex.quote(os.path.abspath(folder))
-        listen = format_address(places[0][0], _free_port(places[0][0], max(port for _, port in places) + 1))
+        listen = format_address(first_host, _free_port(first_host, max(port for _, port in places) + 1))
     else:
         python, data = "python", f'"$HOME"/{shlex.quote(folder)}'
-        listen = f'"$(hostname -I | cut -d" " -f1):{places[0][1]}"'
+        listen = f'"$(hostname -I | cut -d" " -f1):{first_port}"'
     return f"{python} {shlex.join(words)} --data {data} --listen {listen}"
 
 

@@ -134,7 +134,8 @@ class Leadership:
         if answer.succeeded:
             self._begin_to_lead(lease, answer.revision, answer.found)
             return
-        lead = answer.found[0][0] if answer.found[0] else None
+        leads = answer.found[0]
+        lead = leads[0] if leads else None
         if lead is not None and lead.value == lead_value(self._node, lease):
             self._begin_to_lead(lease, lead.create_revision, answer.found[1:])
         else:

@@ -204,7 +204,8 @@ class Registration:
         if isinstance(answer, EtcdError):
             self._end(RETRY_MS)
             return
-        one = answer.found[0][0] if answer.found[0] else None
+        registrations = answer.found[0]
+        one = registrations[0] if registrations else None
         facts = read_node(one.value) if one is not None else None
         if facts is not None and facts.address != self._facts.address:
             self._wait_for(facts)

@@ -61,8 +61,11 @@ class Pruner:
         """Add applied entries to the log's size."""
         for entry in entries:
             self._bytes += entry.size_bytes
-            if not self._marks or self._bytes - self._marks[-1][1] >= STEP_BYTES:
-                self._marks.append((entry.index, self._bytes))
+            if self._marks:
+                _, marked_bytes = self._marks[-1]
+                if self._bytes - marked_bytes < STEP_BYTES:
+                    continue
+            self._marks.append((entry.index, self._bytes))
 
     def prune_if_due(self) -> None:
         """Prune the log if this node leads and the interval has passed."""
@@ -71,8 +74,11 @@ class Pruner:
             return
         self._next_ms = now_ms + EVERY_MS
         index = min(self._covered_index(), self._tail_index())
-        while self._marks and self._marks[0][0] <= index:
-            self._kept_bytes = self._marks.popleft()[1]
+        while self._marks:
+            marked_index, _ = self._marks[0]
+            if marked_index > index:
+                break
+            _, self._kept_bytes = self._marks.popleft()
         if not self._driver.term:
             return
         if self._bytes - self._kept_bytes > LONG_BYTES:

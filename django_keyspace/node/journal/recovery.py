@@ -85,7 +85,7 @@ class Recovery:
             for records in found.batches:
                 for offset, record in records:
                     self._replay(number, offset, record)
-                self._state.closed = records[0][1].kind == Kind.CLOSED
+                self._state.closed = _first_record(records).kind == Kind.CLOSED
             previous, batch = found.previous, found.batch
             self._state.tail = found
         self._at = "In the journal as a whole"
@@ -110,11 +110,11 @@ class Recovery:
     def _require_whole(self, found: Scan, size_bytes: int, *, is_last: bool) -> None:
         if found.damage is not None:
             raise self.damaged(found.damage)
-        if not found.batches or found.batches[0][0][1].kind != Kind.SEGMENT:
+        if not found.batches or (head := _first_record(found.batches[0])).kind != Kind.SEGMENT:
             raise self.damaged("the file has no segment header")
         if found.torn and not is_last:
             raise self.damaged(f"the data after byte {found.end:,} is incomplete, though a later file exists")
-        expected_bytes = SegmentHead.unpack(found.batches[0][0][1].body).size_bytes
+        expected_bytes = SegmentHead.unpack(head.body).size_bytes
         if size_bytes < expected_bytes:
             raise self.damaged(f"the file has {size_bytes:,} bytes instead of {expected_bytes:,}")
 
@@ -190,7 +190,13 @@ class Recovery:
         used = used_bytes(data)
         if used > tail.end:
             file.write_at(tail.end, bytes(used - tail.end))
-        begin = tail.batches[-1][0][0]
+        last_batch = tail.batches[-1]
+        begin, _ = last_batch[0]
         file.write_at(begin, data[begin : tail.end])
         file.sync()
         self._segments.sync()
+
+
+def _first_record(batch: list[tuple[int, Record]]) -> Record:
+    _, record = batch[0]
+    return record

@@ -262,8 +262,12 @@ class Log:
         if index > self.handed:
             require(False, f"Entry {index} was reported as applied, and {self.handed} was the last one handed out.")
         self.applied = max(self.applied, index)
-        while self._handed_sizes and self._handed_sizes[0][0] <= index:
-            self._handed_bytes -= self._handed_sizes.popleft()[1]
+        while self._handed_sizes:
+            last_index, size_bytes = self._handed_sizes[0]
+            if last_index > index:
+                break
+            self._handed_sizes.popleft()
+            self._handed_bytes -= size_bytes
 
     def can_take_committed(self, bytes_max: int) -> bool:
         """Return whether :meth:`take_committed` would return something."""

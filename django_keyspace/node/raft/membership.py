@@ -167,6 +167,11 @@ def membership_from_bytes(data: bytes) -> Membership:
         raise BadMessage(f"The data of a membership entry is damaged: {error}.") from None
 
 
+class _Step(NamedTuple):
+    since: int
+    membership: Membership
+
+
 class History:
     """The memberships of a log, by the index from which each holds.
 
@@ -178,22 +183,22 @@ class History:
     __slots__ = ("_steps",)
 
     def __init__(self, index: int, membership: Membership) -> None:
-        self._steps: list[tuple[int, Membership]] = [(index, membership)]
+        self._steps = [_Step(index, membership)]
 
     @property
     def latest(self) -> Membership:
         """The current membership."""
-        return self._steps[-1][1]
+        return self._steps[-1].membership
 
     @property
     def latest_index(self) -> int:
         """The index of the current membership's entry."""
-        return self._steps[-1][0]
+        return self._steps[-1].since
 
     @property
     def previous(self) -> Membership:
         """The previous membership, or the current one if no earlier one is known."""
-        return self._steps[-2 if len(self._steps) > 1 else -1][1]
+        return self._steps[-2 if len(self._steps) > 1 else -1].membership
 
     def at(self, index: int) -> Membership:
         """Return the membership at an index. Raises :class:`Refused` if that index has been compacted."""
@@ -205,18 +210,18 @@ class History:
     def append(self, index: int, membership: Membership) -> None:
         """Record a membership entry that was appended to the log."""
         require(index > self.latest_index, "Membership entries must be appended in order.")
-        self._steps.append((index, membership))
+        self._steps.append(_Step(index, membership))
 
     def truncate_from(self, index: int) -> None:
         """Drop the memberships from `index` on."""
-        while len(self._steps) > 1 and self._steps[-1][0] >= index:
+        while len(self._steps) > 1 and self._steps[-1].since >= index:
             self._steps.pop()
 
     def restart(self, index: int, membership: Membership) -> None:
         """Start over from a snapshot that has replaced the log."""
-        self._steps = [(index, membership)]
+        self._steps = [_Step(index, membership)]
 
     def compact(self, index: int) -> None:
         """Drop the memberships that only apply below `index`."""
-        while len(self._steps) > 1 and self._steps[1][0] <= index:
+        while len(self._steps) > 1 and self._steps[1].since <= index:
             del self._steps[0]

@@ -132,8 +132,12 @@ class Progress:
         """Record that the peer's log is durable and matches up to `index`. Replies may be late or duplicated."""
         self.match = max(self.match, index)
         self.next_index = max(self.next_index, self.match + 1)
-        while self._inflight and self._inflight[0][0] <= index:
-            self._inflight_bytes -= self._inflight.popleft()[1]
+        while self._inflight:
+            last_index, size_bytes = self._inflight[0]
+            if last_index > index:
+                break
+            self._inflight.popleft()
+            self._inflight_bytes -= size_bytes
         self.probing = False
 
     def is_stale_rejection(self, rejected_index: int) -> bool:

@@ -15,7 +15,8 @@ ticks, so the driver has to deliver the ticks that are due before it asks (see t
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from .errors import Overloaded
 from .messages import Heartbeat, HeartbeatResponse
@@ -24,6 +25,8 @@ from .quorum import majority, reached_by_majority
 
 if TYPE_CHECKING:
     from .state import State
+
+_TICK: Final = itemgetter(0)
 
 
 class ReadState(NamedTuple):
@@ -136,9 +139,9 @@ def begin_round(state: State, only: list[str] | None = None) -> None:
     state.round += 1
     if only is None:
         reads.regular_round, reads.quickest = state.round, []
-    if not reads.starts or reads.starts[-1][0] != state.ticks:
+    if not reads.starts or _TICK(reads.starts[-1]) != state.ticks:
         reads.starts.append((state.ticks, state.round, state.log_time_ms))
-        while reads.starts[0][0] < state.ticks - state.config.election_ticks:
+        while _TICK(reads.starts[0]) < state.ticks - state.config.election_ticks:
             reads.starts.popleft()
     if state.has_committed_in_term:
         # Until then, a new leader may not know of the latest commits (rule 19).

@@ -157,8 +157,12 @@ def advance_commit(state: State) -> None:
     if index <= state.log.commit or not may_commit(state, index):
         return
     state.log.commit_to(index)
-    while state.uncommitted and state.uncommitted[0][0] <= index:
-        state.uncommitted_bytes -= state.uncommitted.popleft()[1]
+    while state.uncommitted:
+        entry_index, size_bytes = state.uncommitted[0]
+        if entry_index > index:
+            break
+        state.uncommitted.popleft()
+        state.uncommitted_bytes -= size_bytes
 
 
 def retire(state: State) -> None:

@@ -155,7 +155,8 @@ class Persistence:
 
     def _install(self) -> None:
         """Replace the store with a received snapshot, and then restart the log after it."""
-        wanted = self._held_back[0][0].snapshot
+        ready, _ = self._held_back[0]
+        wanted = ready.snapshot
         last_index = wanted.index if wanted is not None else 0
         snapshot = next((one for one in self._snapshots.kept if one.last_index == last_index), None)
         if snapshot is None:

@@ -34,7 +34,7 @@ from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.scripts import SLICED
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
-from django_keyspace.operations import CONTROLS, RUNS, WRITES, changes_data, check_call, unwrap_once
+from django_keyspace.operations import CONTROLS, RUNS, WRITES, changes_data, check_call, unwrap, unwrap_once
 from django_keyspace.operations.collections import REPLY_BYTES_MAX, is_brief
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.protocol.frames import (
@@ -149,7 +149,8 @@ class ClientConnection(BaseConnection):
                 check_call(call, self._limits)
             name = call[0]
             if name == "once":
-                name = call[5][0]  # Fast path: unwrap_once(), without the call
+                _, _, _, _, _, write, _ = call  # Fast path: unwrap_once(), without the call
+                name = write[0]
             requests = self._requests
             requests[name] = number = requests[name] + 1
             if name == "get" and number & _UNTIMED_GETS != 1 and self._reads is None:
@@ -158,7 +159,8 @@ class ClientConnection(BaseConnection):
             pending = request_id, len(body), call, perf_counter()
             if name in _PROPOSED:
                 if is_alone and (done := self._log.write_at_once(call, len(body), id(self))) is not None:
-                    return self._answer_write(pending, done[0])
+                    (result,) = done
+                    return self._answer_write(pending, result)
                 self._propose(name, pending)
                 return None
             if name in _SPECIAL:
@@ -182,32 +184,37 @@ class ClientConnection(BaseConnection):
             estimate = self._service.admission.estimate(call)
             pending = request_id, size_bytes + estimate.total_bytes, call, began_s
             self._service.admission.propose(call, size_bytes, estimate, partial(self._written, pending))
+        _, held_bytes, _, _ = pending
         self._in_flight += 1
-        self._in_flight_bytes += pending[1]
+        self._in_flight_bytes += held_bytes
 
     def _answer_read(self, pending: PendingRequest, result: Any, took: Callable[..., None]) -> bytes:
         """Return the answer to a read that did not have to wait."""
-        frame = self._answer(pending[0], OK, result)
-        took(pending[2], perf_counter() - pending[3], self)
+        request_id, _, call, began_s = pending
+        frame = self._answer(request_id, OK, result)
+        took(call, perf_counter() - began_s, self)
         return frame
 
     def _serve_special(self, pending: PendingRequest) -> bytes | None:
         """Serve an operation of :data:`_SPECIAL`."""
         service, (request_id, size_bytes, call, _) = self._service, pending
-        if call[0] == "members":
+        name = call[0]
+        if name == "members":
             return self._answer(request_id, OK, service.members())
-        if call[0] == "at":
+        if name == "at":
             if self._reads is None:
-                return self._answer_read(pending, (*self._read(*call)[:3], service.hello.node), self._took)
-            is_long = call[4][0] != "get" and is_long_combination(call, service.store)
-            view = None if is_long else self._reads.at_once(*call[1:4])
+                result, index, age_ms, _ = self._read(*call)
+                return self._answer_read(pending, (result, index, age_ms, service.hello.node), self._took)
+            _, level, min_index, max_staleness_ms, read = call
+            is_long = read[0] != "get" and is_long_combination(call, service.store)
+            view = None if is_long else self._reads.at_once(level, min_index, max_staleness_ms)
             if view is not None:
-                return self._answer_read(pending, view.answer(call[4]), self._took)
+                return self._answer_read(pending, view.answer(read), self._took)
             self._in_flight += 1
             ready = self._long_read(pending) if is_long else partial(self._readable, pending)
-            self._reads.read(call[1], ready, call[2], call[3])
+            self._reads.read(level, ready, min_index, max_staleness_ms)
             return None
-        if call[0] in CONTROLS:
+        if name in CONTROLS:
             service.control.answer(call, partial(self._ran, pending))
         elif service.scripts is None:
             raise NotSupported("This node does not run scripts.")
@@ -222,18 +229,19 @@ class ClientConnection(BaseConnection):
 
     def _long_read(self, pending: PendingRequest) -> Ready:
         """Return the callback that runs a read on a thread. Until then, its reply's size holds back further requests."""
-        call, reads = pending[2], cast(Reads, self._reads)
+        request_id, _, call, began_s = pending
+        name, reads = call[0], cast(Reads, self._reads)
 
         def done(result: Any) -> None:
             self.reserve(-REPLY_BYTES_MAX)
             self._in_flight -= 1
-            self._took(call, perf_counter() - pending[3], self)
+            self._took(call, perf_counter() - began_s, self)
             if isinstance(result, KeyspaceError):
-                self._put(self._refuse(pending[0], result))
+                self._put(self._refuse(request_id, result))
             elif isinstance(result, Exception):
-                self._put(self._answer_fault(pending[0], str(call[0]), result))
+                self._put(self._answer_fault(request_id, name, result))
             else:
-                self._put(self._answer(pending[0], OK, result))
+                self._put(self._answer(request_id, OK, result))
             self.group_done()
 
         def ready(view: View | KeyspaceError) -> None:
@@ -241,7 +249,7 @@ class ClientConnection(BaseConnection):
                 self.reserve(-REPLY_BYTES_MAX)
                 self._readable(pending, view)
             else:
-                read = partial(view.answer, call[4]) if call[0] == "at" else partial(view.read, *call)
+                read = partial(view.answer, unwrap(call)) if name == "at" else partial(view.read, *call)
                 reads.in_thread(partial(unless_stopping, self._service, read), done)
 
         self.reserve(REPLY_BYTES_MAX)
@@ -254,7 +262,11 @@ class ClientConnection(BaseConnection):
         try:
             if isinstance(view, KeyspaceError):
                 raise view
-            found = view.answer(call[4]) if call[0] == "at" else view.read(*call)
+            if call[0] == "at":
+                _, _, _, _, read = call
+                found = view.answer(read)
+            else:
+                found = view.read(*call)
             parts = self._service.outputs.large_answer(request_id, OK, found) or [self._answer(request_id, OK, found)]
         except KeyspaceError as error:
             parts = [self._refuse(request_id, error)]
@@ -274,8 +286,9 @@ class ClientConnection(BaseConnection):
 
     def _written(self, pending: PendingRequest, results: list[Any]) -> None:
         """Send the result of a write, or queue it until the rest of its commit group is answered."""
+        _, held_bytes, _, _ = pending
         self._in_flight -= 1
-        self._in_flight_bytes -= pending[1]
+        self._in_flight_bytes -= held_bytes
         frame = self._answer_write(pending, results[0])
         if self._in_flight or self._output or self._backlog or self._reading_paused or self._input_ended:
             self._put(frame)

@@ -46,7 +46,7 @@ class WriteAdmission:
 
     def estimate(self, call: Call, *, decompresses: bool = False) -> Estimate:
         """Estimate the costs of a call, from this node's copy of the store."""
-        if is_retry(call) and (admitted := self._admitted.get((call[1], call[2]))) is not None:
+        if is_retry(call) and (admitted := self._admitted.get(_session_and_sequence(call))) is not None:
             return admitted  # a new estimate would count the first attempt too
         estimate = Estimate(self._service.hello.frame_bytes_max, self._pending, decompresses=decompresses)
 
@@ -83,12 +83,17 @@ class WriteAdmission:
         log.propose((call,), size_bytes + estimate.total_bytes, partial(self._finish, call, estimate, done))
         self._pending.update(dict.fromkeys(estimate.written, estimate))
         if call[0] == "once":
-            self._admitted[call[1], call[2]] = estimate
+            self._admitted[_session_and_sequence(call)] = estimate
 
     def _finish(self, call: Call, estimate: Estimate, done: Done, results: list[Any]) -> None:
         if call[0] == "once":
-            self._admitted.pop((call[1], call[2]), None)
+            self._admitted.pop(_session_and_sequence(call), None)
         for address in estimate.written:
             if self._pending.get(address) is estimate:
                 del self._pending[address]
         done(results)
+
+
+def _session_and_sequence(once: Call) -> tuple[bytes, int]:
+    _, session, sequence, _, _, _, _ = once
+    return session, sequence

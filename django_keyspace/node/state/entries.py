@@ -96,9 +96,10 @@ def _require_known(entry: Entry) -> None:
 def version_needed(call: Call) -> int:
     """Return the entry version that a validated call needs, including the calls inside it."""
     call = unwrap(call)
-    if call[0] in BLOCKS:
+    name = call[0]
+    if name in BLOCKS:
         return max(map(version_needed, call[-1]), default=ENTRY_VERSION_OLDEST)
-    return collections.command_of(call).since if call[0] in collections.OPERATIONS else OPERATIONS[call[0]].since
+    return collections.command_of(call).since if name in collections.OPERATIONS else OPERATIONS[name].since
 
 
 def version_of_entry(entry: Entry) -> int:

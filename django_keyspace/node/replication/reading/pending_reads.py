@@ -110,8 +110,12 @@ class WaitingReads:
 
     def applied(self, index: int) -> None:
         """Answer the reads that were waiting for `index` or an earlier one."""
-        while self._unapplied and self._unapplied[0][0] <= index:
-            self._answer(heappop(self._unapplied)[2])
+        while self._unapplied:
+            awaited_index, _, batch = self._unapplied[0]
+            if awaited_index > index:
+                break
+            heappop(self._unapplied)
+            self._answer(batch)
 
     def give_up(self, batch: Batch) -> None:
         """Cancel a batch. Cancelled batches are purged once they make up most of the heap."""

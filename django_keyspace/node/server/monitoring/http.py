@@ -164,7 +164,7 @@ def http_socket(config: NodeConfig) -> socket.socket:
         raise ConfigurationError("There is no address for HTTP: give one with --http HOST:PORT.")
     host, port = config.http
     try:
-        family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        family, *_ = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         listening = socket.create_server((host, port), family=family, backlog=CONNECTIONS_MAX)
     except OSError as error:
         raise ConfigurationError(
