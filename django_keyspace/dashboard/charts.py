@@ -43,8 +43,8 @@ def polylines(points: Sequence[tuple[int, float]]) -> tuple[str, ...]:
     """
     if len(points) < 2:
         return ()
-    begin_ms = points[0][0]
-    span_ms = max(points[-1][0] - begin_ms, 1)
+    (begin_ms, _), (end_ms, _) = points[0], points[-1]
+    span_ms = max(end_ms - begin_ms, 1)
     parts: list[list[str]] = [[]]
     last_ms = begin_ms
     for at_ms, share in points:

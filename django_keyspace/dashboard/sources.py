@@ -106,7 +106,8 @@ def charts_of(target: Target) -> list[Chart]:
     begin, end = _local_time(lines[0]["at_ms"]), _local_time(lines[-1]["at_ms"])
     charts = []
     if len(points := fill(lines)) > 1:
-        charts.append(Chart("Fill", polylines(points), f"{points[-1][1]:.0%}", f"at {end}", begin, end))
+        _, share = points[-1]
+        charts.append(Chart("Fill", polylines(points), f"{share:.0%}", f"at {end}", begin, end))
     if len(points := hit_ratio(lines)) > 1:
         at_ms, ratio = points[-1]
         since_ms = next(before["at_ms"] for before, after in pairwise(lines) if after["at_ms"] == at_ms)

@@ -72,20 +72,29 @@ def _pieces(execute: Execute, calls: Sequence[Call], reads: bool) -> Iterator[Se
             yield from _fitting(piece, _sizes(execute, piece, names))
 
 
+def _sent_bytes(call: Call) -> int:
+    if not is_pair(call):
+        return payload_bytes_of(call)
+    _, (_, _, payload) = call
+    return len(payload)
+
+
 def _sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence[int]:
     """Estimate the bytes that each write sends and receives."""
     if names == {""}:
-        sizes = [len(value[2]) for _, value in piece]
+        sizes = [len(payload) for _, (_, _, payload) in piece]
     else:
-        sizes = [len(call[1][2]) if is_pair(call) else payload_bytes_of(call) for call in piece]
+        sizes = [_sent_bytes(call) for call in piece]
     if names & _RETURNS:
         returning = [index for index, call in enumerate(piece) if call[0] in _RETURNS]
         lengths = [("length", piece[index][1], key_of(piece[index])) for index in returning]
         for index, (_, length) in zip(returning, execute("batch", lengths) if lengths else (), strict=True):
             length = length if type(length) is int else 0  # a missing key, or the error for a collection
             sizes[index] += length
-            if piece[index][0] == "cas" and _COMPRESSED_BYTES_MIN <= length < len(piece[index][2][3]):
-                sizes[index] += PIECE_BYTES  # perhaps compressed: send it alone, so that execute_write() can compare it
+            match piece[index]:
+                case "cas", _, (_, _, _, expected), _, _ if _COMPRESSED_BYTES_MIN <= length < len(expected):
+                    # Perhaps compressed: send it alone, so that execute_write() can compare it.
+                    sizes[index] += PIECE_BYTES
     return sizes
 
 
@@ -103,7 +112,8 @@ def _do(execute: Execute, piece: Sequence[Call], reads: bool, database: int, ans
     """Run a piece, and append its answers. Raises if any part was not answered."""
     try:
         if reads:
-            answers += execute("get_many", piece[0][1], [call[2] for call in piece])
+            _, read_database, _ = piece[0]
+            answers += execute("get_many", read_database, [key for _, _, key in piece])
         else:
             answers += _write(execute, piece, database)
         return

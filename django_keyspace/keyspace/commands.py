@@ -116,7 +116,8 @@ def _sparing_objects(execute: Callable[..., Any], calls: Sequence[Call]) -> list
         return list(calls)
     written = {key for call in calls if call[0] != "remove" for key in named_keys(call) or ()}
     keys = [key for _, _, key in removes]
-    records = zip(keys, execute("get_many", removes[0][1], [*keys, UNCOUNTED_KEY]), strict=False)
+    _, database, _ = removes[0]
+    records = zip(keys, execute("get_many", database, [*keys, UNCOUNTED_KEY]), strict=False)
     spared = {key for key, record in records if record and not _is_plain(record)} - written
     return [("get", *call[1:]) if call[0] == "remove" and call[2] in spared else call for call in calls]
 

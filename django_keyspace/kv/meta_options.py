@@ -62,6 +62,11 @@ Names = tuple[str, ...]
 _DJANGO_FORMS: Final = (("indexes", models.Index), ("constraints", models.UniqueConstraint))
 
 
+def _ordering_name(label: str, item: Any) -> str:
+    [(name, *_)] = _names("ordering", label, [item])
+    return name
+
+
 def _names(option: str, label: str, value: Any) -> list[Names]:
     """``["a", ("b", "c")]`` as a list of tuples of names."""
     if isinstance(value, str) or (option == "unique_together" and value and isinstance(value[0], str)):
@@ -124,7 +129,7 @@ class Options(OptionsBase):
         self.prefix = self._prefix(given.get("prefix", self.label_lower))
         ordering = given.get("ordering", ())
         self.ordering: tuple[Any, ...] = tuple(
-            item if is_expression(item) else _names("ordering", self.label, [item])[0][0]
+            item if is_expression(item) else _ordering_name(self.label, item)
             for item in (ordering if isinstance(ordering, list | tuple) else [ordering])
         )
         self.get_latest_by: str | Sequence[str] = given.get("get_latest_by", ())

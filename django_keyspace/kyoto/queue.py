@@ -179,10 +179,11 @@ class Queue:
         while True:
             record = self._client._run_read("get", self._database, self._key)
             _, condition = self._counter(record)
-            answers = self._client._run_write(
+            done, results = self._client._run_write(
                 "atomic",
                 [(self._database, condition)],
                 [("prune", self._database, self._prefix), ("delete", self._database, self._key)],
             )
-            if answers[0]:
-                return int(answers[1][0])
+            if done:
+                pruned, _ = results
+                return int(pruned)

@@ -70,7 +70,7 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
         if monotonic() > end_s:
             counts.is_complete = False
             break
-        kept = [row for row in rows if not row[1][1] & Flag.EVICTABLE]
+        kept = [(key, record) for key, record in rows if not record[FLAGS_AT] & Flag.EVICTABLE]
         counts.fallback += len(_outdated(kept, counts))
         for key, record in kept:
             if record[TYPE_AT] in _WITH_ITEMS and not _Items(database, key, record).count(counts, end_s):

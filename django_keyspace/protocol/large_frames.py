@@ -51,8 +51,8 @@ class LongFrame:
 def long_frame(frame: tuple[Any, ...]) -> LongFrame | None:
     """Return the frame for a message with a single large entry, and None for any other message."""
     for field in frame:
-        if type(field) is tuple and len(field) == 1 and type(field[0]) is tuple:
-            data = field[0][-1]
+        if type(field) is tuple and len(field) == 1 and type(entry := field[0]) is tuple:
+            data = entry[-1]
             if type(data) is bytes and len(data) >= LONG_BYTES:
                 return LongFrame(packed_parts(frame))
     return None

@@ -198,8 +198,10 @@ class _Script:
         self.order = b"" if self.is_builtin else encode([all_sources, library, self.function]) + self.arguments
         is_eval = (library, self.function) == ("redis", "_redis_eval")
         self.is_redis_command = is_eval or (library == "redis" and self.is_builtin)
-        if is_eval and own_sources and not needs_lua54(own_sources[-1][1]):
-            self.order = LUA51 + self.order
+        if is_eval and own_sources:
+            _, text = own_sources[-1]
+            if not needs_lua54(text):
+                self.order = LUA51 + self.order
 
     def wait_until_s(self) -> float:
         """Return how long to wait for a worker. The script's own time begins when it has one."""

@@ -350,9 +350,10 @@ def _merged(spans: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     """Sort spans, and merge those that overlap."""
     merged: list[tuple[bytes, bytes]] = []
     for low, high in sorted(spans):
-        if merged and (not merged[-1][1] or low <= merged[-1][1]):
+        if merged:
             last_low, last_high = merged[-1]
-            merged[-1] = last_low, max(high, last_high) if high and last_high else b""
-        else:
-            merged.append((low, high))
+            if not last_high or low <= last_high:
+                merged[-1] = last_low, max(high, last_high) if high and last_high else b""
+                continue
+        merged.append((low, high))
     return merged

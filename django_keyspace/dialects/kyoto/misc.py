@@ -114,9 +114,11 @@ class MiscCommands:
         rows: list[Row] = []
         if self._iterator is not None:
             rows, _ = yield from ops.list_page(self._database, b"", *self._iterator, True, 1, True)
-        self._iterator = (rows[0][0], AFTER) if rows else None
         if not rows:
+            self._iterator = None
             raise Refused(_NO_RECORD)
+        key, _ = rows[0]
+        self._iterator = key, AFTER
         return self._flatten(rows)
 
     def _vanish(self, arguments: Words) -> Steps[None]:

@@ -258,7 +258,8 @@ class Writer:
         calls: list[Call] = [("delete_many", database, sorted(gone))] if gone else []
         calls += [("set_many", database, sorted(written), expire) for expire, written in pairs.items()]
         if self.on_stored is not None:  # for the new revision and deadline; an entry is smaller than its record
-            calls.append(("get_many", database, [written[-1][0] for written in pairs.values()]))
+            last_pairs = [written[-1] for written in pairs.values()]
+            calls.append(("get_many", database, [key for key, _ in last_pairs]))
         return "atomic", conditions, calls
 
     def _report(self, writes: list[Write], samples: list[bytes | None]) -> None:

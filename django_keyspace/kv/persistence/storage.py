@@ -326,7 +326,10 @@ class Storage(EffectRunner):
     def load(self, key: bytes) -> Steps[Any]:
         """Return the object with a key, or None."""
         found = yield from self.find([key])
-        return self.instance(found[0][1]) if found else None
+        if not found:
+            return None
+        _, record = found[0]
+        return self.instance(record)
 
     def find(self, keys: Sequence[bytes]) -> Steps[list[Found]]:
         """Return the records of those objects that exist."""
@@ -366,7 +369,10 @@ class Storage(EffectRunner):
         rows, more = yield from ops.list_page(
             self.database, prefix, last or b"", AFTER if last else False, True, PAGE_ROWS, True
         )
-        return rows, rows[-1][0] if more else None
+        if not more:
+            return rows, None
+        last_key, _ = rows[-1]
+        return rows, last_key
 
     def pages(self, prefix: bytes) -> Iterator[list[Found]]:
         """Yield all keys and records with a prefix."""

@@ -167,7 +167,7 @@ class Walk:
         call = "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
         rows, more = (yield from self.moves.read(*call)) if self.moves else (yield call)
         if rows:
-            self._start = rows[-1][0]
+            self._start, _ = rows[-1]
             if forward and wanted.high is not None and self._start >= wanted.high:
                 rows, more = [row for row in rows if row[0] < wanted.high], False
             elif not forward and self._start < wanted.low:
@@ -211,7 +211,10 @@ class _Top:
             rows = self._rows
             rows += map(self._keyed, page)
             if most is not None and len(rows) >= most:
-                if not plan.sort or rows[most - 1][0] != rows[-1][0]:
+                if not plan.sort:
+                    break
+                (presorted_at_limit, _, _), (presorted_at_end, _, _) = rows[most - 1], rows[-1]
+                if presorted_at_limit != presorted_at_end:
                     break
                 if plan.presorted and len(rows) > 2 * most + _FIRST_ROWS:
                     return (yield from self._split_tie(most))
@@ -247,7 +250,7 @@ class _Top:
 
     def _split_tie(self, most: int) -> Steps[list[Found]]:
         """The slice ends inside a long run of equal values: ask for the best of that run with a query of its own."""
-        _, record = self._rows[-1][2]
+        _, _, (_, record) = self._rows[-1]
         row = self._read(self._storage.current_data(record))
         equal = _equal_to({name: row[name] for name in fields_of(sort.term for sort in self._plan.presorted)})
         rest = Cursor(self._storage, joined(self._where, *equal), self._order, 0, most, self.walk.moves)

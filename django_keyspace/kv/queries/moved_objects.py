@@ -62,7 +62,9 @@ class MoveTracker:
         Arguments:
             end: the key up to which a listing has covered its range; None for the end of the prefix.
         """
-        self._bytes += len(rows) * (len(rows[-1][0]) + len(rows[-1][1])) if rows else 0
+        if rows:
+            key, record = rows[-1]
+            self._bytes += len(rows) * (len(key) + len(record))
         if call[0] == "list":
             _, database, prefix, start_key, skip, forward, _, _ = call
             row_limit = min(len(rows) * 5 // 4 + _SPARE_ROWS, PAGE_ROWS_MAX)
@@ -104,8 +106,10 @@ class MoveTracker:
             if call[0] == "list":
                 *_, forward, _, _ = call
                 rows, more = answer
-                if more and (end is None or (rows[-1][0] < end if forward else rows[-1][0] > end)):
-                    return None
+                if more:
+                    last_key, _ = rows[-1]
+                    if end is None or (last_key < end if forward else last_key > end):
+                        return None
             else:
                 _, _, read_keys = call
                 rows = zip(read_keys, answer, strict=True)

@@ -194,7 +194,10 @@ class Results:
         storage, (column,) = self._storage, reduction.children
         where = joined(self.where, Condition(str(column), "isnull", False))
         found = yield from Cursor(storage, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1).all()
-        return storage.evaluator(column)(storage.current_data(found[0][1])) if found else reduction.aggregate.default
+        if not found:
+            return reduction.aggregate.default
+        _, record = found[0]
+        return storage.evaluator(column)(storage.current_data(record))
 
 
 def _identities(values: list[Any]) -> Iterable[Hashable]:

@@ -328,7 +328,8 @@ class Command(KeyspaceCommand):
                 one.require_small_values()
                 one.warnings += plan_warnings(source, target, plan, is_explicit=job["database"] is not None)
                 replacements.append(one)
-        if not jobs[0][1]["force"]:
+        _, first_job = jobs[0]
+        if not first_job["force"]:
             for one in replacements:
                 _require_own(one)
         require_room(replacements)

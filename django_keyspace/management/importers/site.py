@@ -146,7 +146,8 @@ class SiteKeys:
             has_celery = has_celery or bool(_CELERY_KEY.search(key))
         if not others:
             return self.has_client and has_celery, None
-        return False, others.most_common(1)[0][0].decode(errors="replace")
+        [(prefix, _)] = others.most_common(1)
+        return False, prefix.decode(errors="replace")
 
 
 class SiteImporter:

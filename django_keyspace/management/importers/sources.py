@@ -98,10 +98,10 @@ class RedisSource:
             if not self._client.info("cluster").get("cluster_enabled"):
                 return []
             masters = {
-                f"{slots[2][0].decode()}:{slots[2][1]}"
-                for slots in self._client.execute_command("CLUSTER SLOTS", keys=[])
+                f"{host.decode()}:{port}"
+                for _, _, (host, port, *_), *_ in self._client.execute_command("CLUSTER SLOTS", keys=[])
             }
-        except (self._refusal, AttributeError, IndexError, KeyError, TypeError):
+        except (self._refusal, AttributeError, LookupError, TypeError, ValueError):
             return []
         if len(masters) < 2:
             return []

@@ -150,8 +150,10 @@ class Loader:
             self.flush()
             raise InvalidEntry(entry, error) from error
         stored = False
-        if self._waiting and self._waiting[0][1].storage is not item.storage:
-            stored = self.flush()
+        if self._waiting:
+            _, first_item = self._waiting[0]
+            if first_item.storage is not item.storage:
+                stored = self.flush()
         self._waiting.append((entry, item))
         self._bytes += len(entry.content) if isinstance(entry.content, bytes) else BLOCK_BYTES // BLOCK_OBJECTS
         if len(self._waiting) >= BLOCK_OBJECTS or self._bytes >= BLOCK_BYTES:
@@ -176,7 +178,8 @@ class Loader:
             self.tally.update({LOADED: stored, KEPT: len(alive) - stored, EXPIRED: len(waiting) - len(alive)})
         for _, item in waiting:
             self.unknown.update(f"{item.storage.meta.label}.{name}" for name in item.unknown)
-        self.done = waiting[-1][0].number
+        last_entry, _ = waiting[-1]
+        self.done = last_entry.number
         return True
 
     def _store_block(self, items: list[Dumped]) -> int | None:

@@ -166,7 +166,7 @@ class RecordCopy:
             self._copy_collections(source, target, [key for key, record in values if is_collection(record)])
             if self.copies_locks:
                 target.put(locks, self._count, keeps_existing=True)  # never take a lock from its holder
-            self._mark.key = rows[-1][0]
+            self._mark.key, _ = rows[-1]
             self.marks.write(self._mark)
 
     def _copy_collections(self, source: Database, target: Database, keys: list[bytes]) -> None:
