@@ -32,8 +32,6 @@ class NodeReads(LogReads):
         machine, clock, log_clock, scheduler, settings: parts of the node.
     """
 
-    _driver: RaftDriver
-
     def __init__(
         self,
         driver: RaftDriver,
@@ -44,12 +42,13 @@ class NodeReads(LogReads):
         settings: RuntimeSettings,
     ) -> None:
         super().__init__(driver, machine, log_clock, scheduler, settings)
+        self._raft_driver = driver  # mypyc does not let a subclass narrow the type of _driver
         self._freshness = Freshness(clock)
 
     def _leased_view(self) -> StoreView | None:
         """Return the view for a lease read, if the lease is valid and the store has applied all committed entries."""
-        self._driver.pass_time()  # first, since the lease may have expired while this process slept
-        lease = self._driver.raft.lease
+        self._raft_driver.pass_time()  # first, since the lease may have expired while this process slept
+        lease = self._raft_driver.raft.lease
         if lease is None or lease.index > self._machine.applied_index:
             return None
         if lease.log_time_ms > self._floor_ms:  # Fast path: otherwise reading the clock would change nothing
@@ -57,12 +56,12 @@ class NodeReads(LogReads):
         return self._view(self._floor_ms, 0)
 
     def _refusal(self) -> KeyspaceError | None:
-        return None if self._driver.raft.role is consensus.Role.LEADER else self._driver.not_leader()
+        return None if self._raft_driver.raft.role is consensus.Role.LEADER else self._raft_driver.not_leader()
 
     @property
     def age_ms(self) -> int | None:
         """See :attr:`LogReads.age_ms`."""
-        raft = self._driver.raft
+        raft = self._raft_driver.raft
         if raft.role is consensus.Role.LEADER:
             return raft.quorum_contact_ticks * self._settings.tick_ms
         return self._freshness.age_ms(self._machine.applied_index)
@@ -76,7 +75,7 @@ class NodeReads(LogReads):
         """Ask a majority to confirm that this node leads, with one request for all queued reads."""
         if not self._gathering:
             return
-        raft = self._driver.raft
+        raft = self._raft_driver.raft
         gathering, self._gathering = self._gathering, {}
         for is_lease, batch in gathering.items():
             if not is_lease:
@@ -84,19 +83,19 @@ class NodeReads(LogReads):
             try:
                 self._waiting.ask(raft.read_index(lease=is_lease), batch)
             except consensus.Refused as error:
-                self._refuse(batch, self._driver.public(error))
+                self._refuse(batch, self._raft_driver.public(error))
 
     def take(self, ready: consensus.Ready) -> None:
         """Process the confirmed and refused reads of a `Ready`."""
         for read in ready.reads:
             self._waiting.confirmed(read.read_id, read.index)
         for read_id in ready.refused_reads:
-            self._waiting.refuse(read_id, self._driver.not_leader())
+            self._waiting.refuse(read_id, self._raft_driver.not_leader())
         self._waiting.applied(self._machine.applied_index)
 
     def _answer(self, batch: Batch) -> None:
         if batch.is_confirmed:
-            view = self._confirmed_view(batch.came_ms, self._driver.raft.confirmed_log_time_ms)
+            view = self._confirmed_view(batch.came_ms, self._raft_driver.raft.confirmed_log_time_ms)
         else:
             view = self._view(self._log_clock.now_ms(), self.age_ms)
         self._give(batch, view)
