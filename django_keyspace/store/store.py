@@ -105,11 +105,17 @@ def _single_bytes(name: str, arguments: Sequence[Any]) -> int:
     For other writes, return more than any store's room.
     """
     if name == "once":
-        name, arguments = arguments[4][0], arguments[4][1:]
+        _, _, _, _, write, _ = arguments
+        name, arguments = write[0], write[1:]
     if name in _WITH_VALUE:
-        return 0 if arguments[2] is None else len(arguments[2][2])
-    if name == "collection_write" and arguments[1] not in COMBINING:
-        return collections.incoming_bytes(arguments[1], arguments[2])
+        if (value := arguments[2]) is None:
+            return 0
+        _, _, payload = value
+        return len(payload)
+    if name == "collection_write":
+        command, words = arguments[1], arguments[2]
+        if command not in COMBINING:
+            return collections.incoming_bytes(command, words)
     return 0 if name in _SINGLE_WRITES else 2**63
 
 
@@ -496,7 +502,7 @@ class Store:
         """
         result = self._write_one(name, arguments)
         if result is _NOT_DONE:
-            result = self._write_calls(((name, *arguments),), self._lock_wait_s if wait_s is None else wait_s)[0]
+            (result,) = self._write_calls(((name, *arguments),), self._lock_wait_s if wait_s is None else wait_s)
         if isinstance(result, KeyspaceError):
             raise result
         return result
@@ -512,8 +518,10 @@ class Store:
         Raises:
             LockTimeout, StorageError: no operation was applied.
         """
-        if len(calls) == 1 and (result := self._write_one(calls[0][0], calls[0][1:])) is not _NOT_DONE:
-            return [result]
+        if len(calls) == 1:
+            (call,) = calls
+            if (result := self._write_one(call[0], call[1:])) is not _NOT_DONE:
+                return [result]
         return self._write_calls(calls, self._lock_wait_s if wait_s is None else wait_s)
 
     def _write_one(self, name: str, arguments: Sequence[Any]) -> Any:
@@ -526,9 +534,11 @@ class Store:
         context, lock, active, ident = self._plain_context, handle.lock, self._active, get_ident()
         if context is None or lock is None or ident in active or handle.pid != process_id() or lock.is_mine():
             return _NOT_DONE
-        if (
-            0 if name == "incr" or (name == "once" and arguments[4][0] == "incr") else _single_bytes(name, arguments)
-        ) >= self._admission.room_bytes:
+        write_name = name
+        if name == "once":
+            _, _, _, _, write, _ = arguments
+            write_name = write[0]
+        if (0 if write_name == "incr" else _single_bytes(name, arguments)) >= self._admission.room_bytes:
             return _NOT_DONE
         if self._reads is not READS or not self._maintenance.is_running:
             return _NOT_DONE

@@ -159,7 +159,8 @@ class _Attempt:
         """Rewrite rows in small commits. The long ones go first, before short ones split the free ranges."""
         waiting = sorted(rows)
         while waiting:
-            count = max(_PAGES_PER_COMMIT // max(waiting[-1][0], 1), 1)
+            most_pages, _, _ = waiting[-1]
+            count = max(_PAGES_PER_COMMIT // max(most_pages, 1), 1)
             try:
                 self._transact(partial(_rewrite, waiting[-count:]))
             except NoSpace:
