@@ -128,7 +128,7 @@ class Maintenance(BackgroundThread):
             store.check_readers()
         self._ticks += 1
         if self._ticks % _READER_CHECK_TICKS == 0:
-            self.readers.check(*store.reader_table(), monotonic())
+            self.readers.check(*store.reader_table(), monotonic(), is_copying=bool(store.handle.copies))
         self._history.note_if_due()
 
     def _keep_durable(self) -> None:

@@ -18,7 +18,7 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.store import Store
-from tests.waiting import await_condition
+from tests.store import helpers
 
 MIB = 1 << 20
 
@@ -232,10 +232,11 @@ def test_a_kept_write_that_the_disk_always_refuses_raises(
     assert kept.get("report") is None and len(cache.list_keys("page")) > 200
 
 
-def test_the_state_file_can_be_written_on_a_full_disk(make: Any, disk: Path) -> None:
-    cache = make()
-    cache.set("k", 1)
-    await_condition((disk / "store" / "keyspace.reserve").exists)
+def test_the_state_file_can_be_written_on_a_full_disk(disk: Path) -> None:
+    store = Store(str(disk / "store"), helpers.small_options())
+    helpers.put(store, b"k")
+    store.fit_to_disk()
     fill(disk)
-    cache.shutdown()
+    store.folder.mark_clean()
     assert json.loads((disk / "store" / "keyspace.json").read_text())["clean"] is True
+    store.shutdown()

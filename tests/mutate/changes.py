@@ -65,7 +65,9 @@ def join_the_last_round(original: Any) -> Any:
     def begin_due_round(state: Any) -> None:
         if state.round and state.has_committed_in_term:
             waiting, state.reads.waiting = state.reads.waiting, []
-            state.reads.pending.extend(reads._Pending(read, state.log.commit, state.round) for read in waiting)
+            state.reads.pending.extend(
+                reads._Pending(read, state.log.commit, state.round, state.log_time_ms) for read in waiting
+            )
             reads.confirm_reads(state)
         original(state)
 
@@ -76,7 +78,7 @@ def lease_from_the_answer(original: Any) -> Any:
     def on_heartbeat_response(state: Any, message: Any) -> None:
         original(state, message)
         if state.is_leader:
-            state.reads.starts.append((state.ticks, message.round))
+            state.reads.starts.append((state.ticks, message.round, state.log_time_ms))
 
     return on_heartbeat_response
 

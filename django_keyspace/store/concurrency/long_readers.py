@@ -7,6 +7,7 @@ keeps its transaction open until it resumes.
 from __future__ import annotations
 
 import logging
+import os
 from typing import Final
 
 logger = logging.getLogger("django_keyspace.store")
@@ -31,17 +32,20 @@ class ReaderWatch:
         self._logged: set[tuple[str, str, str]] = set()
         self.oldest_s = 0.0
 
-    def check(self, table: str, last_transaction: int, now_s: float) -> None:
+    def check(self, table: str, last_transaction: int, now_s: float, *, is_copying: bool = False) -> None:
         """Check the reader table, and log transactions that have become too old.
 
         Arguments:
             table: as LMDB prints it: process, thread and transaction of each slot.
             last_transaction: id of the last commit. A reader of that state does not prevent page reuse.
             now_s: the monotonic clock.
+            is_copying: this process is making a snapshot or a backup, whose read may take minutes.
         """
         held = {}
         for line in table.splitlines()[1:]:
             process, thread, transaction = line.split()
+            if is_copying and process == str(os.getpid()):
+                continue
             if transaction.isdigit() and int(transaction) < last_transaction:
                 reader = process, thread, transaction
                 held[reader] = self._since.get(reader, now_s)

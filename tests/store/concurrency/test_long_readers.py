@@ -61,3 +61,11 @@ def test_reader_table_of_a_real_store(tmp_path: Path) -> None:
         assert upkeep.readers.oldest_s == 0 and store.oldest_reader_s == 0
     finally:
         forget_store(store)
+
+
+@pytest.mark.parametrize(("is_own", "is_copying", "age_s"), [(True, True, 0), (True, False, 100), (False, True, 100)])
+def test_a_long_snapshot_is_no_paused_reader(is_own: bool, is_copying: bool, age_s: int) -> None:
+    watch, table = ReaderWatch("store"), f"pid thread txnid\n{os.getpid() if is_own else 0} 7f 1"
+    for now_s in (0, 100):
+        watch.check(table, 2, now_s, is_copying=is_copying)
+    assert watch.oldest_s == age_s
