@@ -87,13 +87,13 @@ def preallocate(descriptor: int, size_bytes: int) -> bool:
     return True
 
 
-def read_ahead(path: str, offset: int, size_bytes: int) -> None:
+def read_ahead(descriptor: int, offset: int, size_bytes: int) -> None:
     """Ask the system to read a part of a file into the page cache. Raises OSError."""
     if not _IS_LINUX:
         return
-    with open(path, "rb", buffering=0) as file:
-        for start in range(offset, min(offset + size_bytes, os.fstat(file.fileno()).st_size), _READ_AHEAD_BYTES):
-            os.posix_fadvise(file.fileno(), start, _READ_AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+    end = offset + size_bytes
+    for start in range(offset, end, _READ_AHEAD_BYTES):
+        os.posix_fadvise(descriptor, start, min(_READ_AHEAD_BYTES, end - start), os.POSIX_FADV_WILLNEED)
 
 
 def disable_copy_on_write(descriptor: int) -> bool:

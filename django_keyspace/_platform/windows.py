@@ -151,7 +151,7 @@ def write_back_range(descriptor: int, offset: int, size_bytes: int) -> bool:
     return False
 
 
-def read_ahead(path: str, offset: int, size_bytes: int) -> None:
+def read_ahead(descriptor: int, offset: int, size_bytes: int) -> None:
     pass
 
 

@@ -44,6 +44,7 @@ from django_keyspace.store.collections import pages
 from django_keyspace.store.queries import READS, end_of_prefix, range_digest
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
+    FLAGS_AT,
     HEADER_BYTES,
     Flag,
     ValueType,
@@ -421,14 +422,20 @@ def rename(context: WriteContext, database: int, key: bytes, new_key: bytes) -> 
 def prune(context: WriteContext, database: int, prefix: bytes) -> int:
     cursor = context.txn.cursor(db=context.databases[database])
     end = end_of_prefix(prefix)
-    live = 0
+    live, paged = 0, []
     found = cursor.set_range(prefix) if prefix else cursor.first()
     while found and (end is None or cursor.key() < end):
         record = cursor.value()
         (deadline_ms,) = deadline_of(record)
         live += not deadline_ms or deadline_ms > context.log_time_ms
-        context.account_drop(database, cursor.key(), record)
+        if record[FLAGS_AT] >= _PAGED:
+            paged.append((cursor.key(), record))
+        else:
+            context.account_drop(database, cursor.key(), record)
         found = cursor.delete() and cursor.key() != b""
+    pages.read_ahead(context, database, [record for _, record in paged])
+    for key, record in paged:
+        context.account_drop(database, key, record)
     return live
 
 

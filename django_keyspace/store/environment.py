@@ -42,6 +42,7 @@ from django_keyspace.store.files.file_ownership import give_to_owner, ignore_os_
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
 from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
+from django_keyspace.store.files.row_read_ahead import RowReadAhead
 from django_keyspace.store.key_walk import VisibleCounts
 from django_keyspace.store.options import MAP_BYTES_LEAST, READERS_MAX, StoreOptions
 from django_keyspace.store.pieces import RecordCache
@@ -535,8 +536,18 @@ class Environment:
             path = self.folder.file(DATA_FILE)
             if size_bytes * _READ_AHEAD_SHARE >= (file_bytes := os.path.getsize(path)):
                 for offset in range(0, file_bytes, _READ_AHEAD_STEP_BYTES):
-                    read_ahead(path, offset, _READ_AHEAD_STEP_BYTES)
+                    with open(path, "rb", buffering=0) as file:
+                        read_ahead(file.fileno(), offset, min(_READ_AHEAD_STEP_BYTES, file_bytes - offset))
                     yield
+
+    def read_ahead_pages(self, prefixes: list[bytes]) -> None:
+        """Prepare for deleting the pieces or pages that have these prefixes. The caller is in a write transaction."""
+        with (
+            ignore_os_errors(),
+            contextlib.suppress(lmdb.CorruptedError),
+            RowReadAhead(self.folder.file(DATA_FILE)) as file,
+        ):
+            file.request(b"deadlines", sorted(prefixes))
 
     def is_mostly_free(self) -> bool:
         """Return whether a copy of the data would take much less room than the file does."""

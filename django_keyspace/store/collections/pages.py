@@ -32,6 +32,7 @@ OWNERS: Final = b"\xff\xff\xff\xff\xff\xfe"
 PAGES: Final = b"\xff\xff\xff\xff\xff\xff"
 ID_BYTES: Final = 8
 ADDRESS_BYTES: Final = 2 + ID_BYTES
+_READ_AHEAD_RECORDS_MIN: Final = 32
 _PAGED: Final = int(Flag.PAGED)
 _DATABASE: Final = struct.Struct(">H")
 
@@ -78,6 +79,12 @@ def set_owner(context: WriteContext, database: int, collection_id: bytes, key: b
 def without_pages(record: bytes) -> bytes:
     """Return a record's header without :attr:`Flag.PAGED`, so that replacing or dropping it frees nothing."""
     return bytes((record[TYPE_AT], record[FLAGS_AT] & ~_PAGED)) + record[2:HEADER_BYTES]
+
+
+def read_ahead(context: WriteContext, database: int, records: list[bytes]) -> None:
+    """Prepare for deleting the pages of many records. LMDB reads each page that it frees."""
+    if len(records) >= _READ_AHEAD_RECORDS_MIN:
+        context.environment.read_ahead_pages([PAGES + address_of(database, id_of(record)) for record in records])
 
 
 def free_record(context: WriteContext, database: int, key: bytes, record: bytes) -> None:

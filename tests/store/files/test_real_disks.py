@@ -111,6 +111,18 @@ def test_clear_does_not_read_the_larger_of_two_databases(on_disk: Path, cleared:
     store.shutdown()
 
 
+def test_prune_reads_ahead_only_the_pieces_that_it_deletes(on_disk: Path) -> None:
+    def prune() -> None:
+        assert bytes_read(store.write, "prune", 0, b"0") < 12 * MIB
+
+    store = make(on_disk, max_bytes=64 * MIB)
+    for number in range(600):
+        put(store, b"%d:%d" % (number % 4, number), bytes(50_000))
+    cool_down(store)
+    assert disk_reads(prune) < 200 and got(store, b"1:1") == bytes(50_000)
+    store.shutdown()
+
+
 def test_a_copy_of_a_cold_file_begins_before_all_of_it_is_read(on_disk: Path) -> None:
     def begin() -> None:
         with store.copy() as chunks:

@@ -1,0 +1,55 @@
+"""Reads ahead the pages of some rows, for work that needs too little of the file to read all of it.
+
+LMDB would fetch them from a cold file one page at a time. Asked for together, adjacent pages take one disk read, and the
+reads overlap.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import groupby
+
+from django_keyspace._platform import read_ahead
+from django_keyspace.store.files.page_check import _BRANCH, _DATABASE, _IN_OVERFLOW, _NO_PAGE, _NUMBER, LmdbFile
+
+
+class RowReadAhead(LmdbFile):
+    """A data file to which no process commits meanwhile."""
+
+    def request(self, table: bytes, prefixes: Sequence[bytes]) -> None:
+        """Request the rows whose keys begin with one of some sorted prefixes of equal length, level by level.
+
+        Raises:
+            OSError, lmdb.CorruptedError: the file cannot be read.
+        """
+        tables = {name.rstrip(b"\0"): record for name, record in self.main_records()}
+        _, _, depth, root = _DATABASE.unpack(tables[table])
+        level, wanted, length = [root] if root != _NO_PAGE else [], set(prefixes), len(prefixes[0])
+        for _ in range(depth):
+            below: list[int] = []
+            for kind, page in map(self._page, level):
+                if kind == _BRANCH:
+                    below += self._children_with(page, prefixes)
+                    continue
+                for key, flags, position, _ in self._nodes(page):
+                    if flags & _IN_OVERFLOW and key[:length] in wanted:
+                        below += _NUMBER.unpack(self._part(page, position, _NUMBER.size))
+            level = sorted(below)
+            self._request_pages(level)
+
+    def _children_with(self, page: bytes, prefixes: Sequence[bytes]) -> list[int]:
+        """Return the children of a branch page whose range may hold a key with one of the prefixes."""
+        _, *bounds = [key[: len(prefixes[0])] for key, _, _, _ in self._nodes(page)]
+        return [
+            child
+            for child, low, high in zip(self._children(page), [b"", *bounds], [*bounds, prefixes[-1]], strict=True)
+            if (at := bisect_left(prefixes, low)) < len(prefixes) and prefixes[at] <= high
+        ]
+
+    def _request_pages(self, numbers: list[int]) -> None:
+        done = 0
+        for _, run in groupby(number - position for position, number in enumerate(numbers)):  # adjacent pages
+            count = len(list(run))
+            read_ahead(self._file, numbers[done] * self.page_bytes, count * self.page_bytes)
+            done += count
