@@ -9,7 +9,6 @@ import sys
 import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
@@ -27,8 +26,9 @@ class Module:
     path: str
     text: str
 
-    @cached_property
+    @property
     def tree(self) -> ast.Module:
+        # Not cached: with the trees of all modules alive, the garbage collector takes longer than the parser.
         return ast.parse(self.text, self.path)
 
 

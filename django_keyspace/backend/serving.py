@@ -16,7 +16,7 @@ from django_keyspace.client.outages import Outage
 def watch() -> None:
     """Notice the first request. Without the app in ``INSTALLED_APPS``, it may be the one that imports the backend."""
     request_started.connect(_note_request)
-    if "celery" in sys.modules:
+    if hasattr(sys.modules.get("celery"), "__path__"):  # the package, not a site's own celery.py
         import_module("celery.signals").task_prerun.connect(_note_request)
     if _is_request_running():
         _note_request()

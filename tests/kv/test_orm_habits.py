@@ -256,7 +256,7 @@ def test_ids_continue_after_a_load(tmp_path: Path) -> None:
         dump.write_text(text)
         call_command("keyspace_load_models", dump, using="other", verbosity=0)
         assert Note.objects.db_manager("other").create().pk == wanted
-    dump.write_text('{"format": 3}')
+    dump.write_text('{"format": 4}')
     with pytest.raises(CommandError, match="Upgrade django-keyspace"):
         call_command("keyspace_load_models", dump, verbosity=0)
 

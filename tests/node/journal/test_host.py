@@ -18,6 +18,7 @@ from django_keyspace.node.io.clock import CORRECTION, HostClock, LogClock
 from django_keyspace.node.io.disk import HostDisk, read_file, replace_file
 from django_keyspace.node.journal.journal import FILL_BYTES
 from django_keyspace.store import clock as store_clock
+from django_keyspace.store.files import pacing
 from tests.node.journal.helpers import append, log_of, open_journal
 from tests.sim.clock import SimClock
 from tests.sim.disk import KINDS, Faults, SimDisk
@@ -66,8 +67,8 @@ def test_only_small_batches_fill_the_space_ahead(
     disk: HostDisk, monkeypatch: pytest.MonkeyPatch, data_bytes: int, fills: int
 ) -> None:
     with closing(open_journal(disk, segment_bytes=4 * FILL_BYTES)) as journal:
-        monkeypatch.setattr(disk_module, "sync_data", syncs := Mock())
-        monkeypatch.setattr(disk_module, "pwrite", writes := Mock(wraps=disk_module.pwrite))
+        monkeypatch.setattr(pacing, "sync_data", syncs := Mock())
+        monkeypatch.setattr(pacing, "pwrite", writes := Mock(wraps=pacing.pwrite))
         count = 3 * FILL_BYTES // 2 // data_bytes
         for index in range(1, count + 1):
             append(journal, index, 1, data=b"x" * data_bytes)
@@ -96,7 +97,7 @@ def test_os_errors_are_translated(
     file = disk.create("x")
     with monkeypatch.context() as patch:
         for name in ("pwrite", "pread", "sync_data", "sync_folder", "preallocate"):
-            patch.setattr(disk_module, name, failing(code))
+            patch.setattr(pacing if name in ("pwrite", "sync_data") else disk_module, name, failing(code))
         for name in ("fstat", "listdir"):
             patch.setattr(os, name, failing(code))
         calls = (
@@ -116,7 +117,7 @@ def test_os_errors_are_translated(
 
 def test_short_writes_and_reads_are_resumed(disk: HostDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite, pread = os.pwrite, os.pread
-    monkeypatch.setattr(disk_module, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:3], offset))
+    monkeypatch.setattr(pacing, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:3], offset))
     monkeypatch.setattr(disk_module, "pread", lambda descriptor, size, offset: pread(descriptor, min(size, 4), offset))
     file = disk.create("x")
     file.write_at(1, b"0123456789")
