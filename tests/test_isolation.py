@@ -231,12 +231,9 @@ def test_frozen_caches_and_their_copies_are_moved(site_settings, store_folder: P
         copy.copy(caches["default"]),
         KeyspaceCache(store_folder, {"OPTIONS": {"timeout_ms": 9000}}),
     ]
-    gc.freeze()
-    try:
-        with sandbox.Sandbox():
-            assert all(cache.set("key", 1) for cache in held)
-    finally:
-        gc.unfreeze()
+    gc.freeze()  # not undone, because that would also undo conftest.py's freeze, and slow down all later tests
+    with sandbox.Sandbox():
+        assert all(cache.set("key", 1) for cache in held)
     assert not store_folder.exists()
 
 
