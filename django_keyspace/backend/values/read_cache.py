@@ -87,7 +87,7 @@ class ReadCache:
         if entry is not None:
             try:
                 # An equal record that the store has joined again replaces the held one, which saves a copy.
-                if entry[0] == record and (id(record) not in self._shared or entry[0] is record):
+                if entry[0] is record or (entry[0] == record and id(record) not in self._shared):
                     self._entries.move_to_end(address)
                     return entry[1]
                 self._release(address, self._entries.pop(address))

@@ -86,7 +86,8 @@ class Command(KeyspaceCommand):
                     type=int,
                     metavar="S",
                     default=WAIT_S,
-                    help=f"Maximum time to wait, in seconds (default: {WAIT_S}). The default counts from the node's last progress.",
+                    help=f"Maximum time to wait, in seconds (default: {WAIT_S}). "
+                    "The default counts from the node's last progress.",
                 )
             if name == "add":
                 action.add_argument("--learner", action="store_true", help="Do not promote the node to voter.")
