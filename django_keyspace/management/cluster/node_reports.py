@@ -10,7 +10,6 @@ from django_keyspace.exceptions import KeyspaceError, NoConnection, NotSupported
 from django_keyspace.management.cluster.diagnosis import Answer
 from django_keyspace.management.cluster.node_client import NodeGroup, ask_all
 
-_SCANNED_PER_MS: Final = 10
 PATIENCE_MS: Final = 120_000
 """Surveying a large store takes a long time."""
 
@@ -40,9 +39,8 @@ def ask_reports(nodes: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dic
 
     def ask(answer: Answer) -> Any:
         call = ("node_report", subject, window_ms)
-        scan_ms = (answer.facts.get("store") or {}).get("records", 0) // _SCANNED_PER_MS
         try:
-            return ask_node(answer.endpoint, nodes.security, *call, timeout_ms=window_ms + PATIENCE_MS + scan_ms)
+            return ask_node(answer.endpoint, nodes.security, *call, timeout_ms=window_ms + PATIENCE_MS)
         except UnknownOperation:
             return older_node(answer.name)
         except KeyspaceError as error:
