@@ -1,4 +1,4 @@
-"""The reference in docs/reference/ is current, has every public method and command, and its examples run."""
+"""The generated reference is current, has every public method and command, and its examples run."""
 
 from __future__ import annotations
 
@@ -36,7 +36,11 @@ BORROWED = " ".join(api_reference.BORROWED.values()).split()
 
 
 def page(name: str) -> str:
-    return read(f"docs/reference/{name}.md")
+    return read(f"docs/{name}.md")
+
+
+def generated(name: str) -> str:
+    return page(name).partition(api_reference.MARKER)[2]
 
 
 def described(path: str) -> str:
@@ -45,7 +49,7 @@ def described(path: str) -> str:
 
 @pytest.fixture(scope="module")
 def text() -> str:
-    return "\n".join(map(page, api_reference.PAGES))
+    return "\n".join(map(generated, api_reference.PAGES))
 
 
 @pytest.fixture(scope="module")
@@ -56,14 +60,15 @@ def declared() -> list[str]:
 
 
 def test_generated_pages_say_so() -> None:
-    marked = {path.stem for path in api_reference.FOLDER.iterdir() if api_reference.MARKER in page(path.stem)}
-    assert marked == set(api_reference.PAGES)
+    folder = api_reference.FOLDER
+    names = (path.relative_to(folder).with_suffix("").as_posix() for path in folder.rglob("*.md"))
+    assert set(filter(generated, names)) == set(api_reference.PAGES)
 
 
 @pytest.mark.parametrize("name", api_reference.PAGES)
 def test_the_page_is_current(name: str) -> None:
     is_current = page(name) == api_reference.page_text(name)
-    assert is_current, f"docs/reference/{name}.md is stale. Run: python -m docs.api_reference"
+    assert is_current, f"docs/{name}.md is stale. Run: python -m docs.api_reference"
 
 
 @pytest.mark.parametrize("name", api_reference.PAGES)
@@ -103,7 +108,20 @@ def test_the_backend_for_django_redis_lists_each_method_that_differs(declared: l
 
 @pytest.mark.parametrize("module", ["tags", "kv", "testing", "kyoto"])
 def test_every_export_is_listed(module: str, declared: list[str]) -> None:
-    assert {f"{module}.{name}" for name in import_module(f"django_keyspace.{module}").__all__} <= set(declared)
+    in_a_table = {codes(cells[0])[0] for cells in table_rows(page("kyoto-api"), "Constant")}
+    names = set(import_module(f"django_keyspace.{module}").__all__) - in_a_table
+    assert {f"{module}.{name}" for name in names} <= set(declared)
+
+
+def test_methods_that_share_an_entry_keep_their_signatures() -> None:
+    sharing = [(name, entry) for name, entry in api_reference.entries().values() if entry.shown_with]
+    assert {"pop", "dirty_get", "get_bulk"} <= {entry.name for _, entry in sharing}
+    for name, entry in sharing:
+        section = page(name).partition(f" {entry.shown_with.partition('.')[2]}\n")[2].partition("\n#")[0]
+        declaration = api_reference.declaration(entry)
+        signature = declaration.partition(f".{entry.name}")[2]
+        lines = [line for line in section.splitlines() if line.startswith(f"`{entry.owner}.") and signature in line]
+        assert any(line.startswith(declaration) or entry.name in codes(line) for line in lines), entry.path
 
 
 def test_models_list_their_methods_but_not_those_that_need_sql(declared: list[str]) -> None:
@@ -112,7 +130,7 @@ def test_models_list_their_methods_but_not_those_that_need_sql(declared: list[st
 
 
 def test_every_error_is_listed_with_its_code() -> None:
-    listed = re.findall(r"\n## (\w+).+?Code: `([\w-]+)`", page("errors"), flags=re.DOTALL)
+    listed = re.findall(r"\n## (\w+).+?Code: `([\w-]+)`", page("reference/errors"), flags=re.DOTALL)
     errors = inspect.getmembers(
         exceptions, lambda cls: isinstance(cls, type) and issubclass(cls, exceptions.KeyspaceError)
     )
@@ -128,7 +146,7 @@ def test_internals_are_not_shown(text: str) -> None:
 
 
 def test_fixtures_are_listed() -> None:
-    section = page("testing").partition("## Fixtures")[2]
+    section = page("reference/testing").partition("## Fixtures")[2]
     assert re.findall(r"^- `(\w+)`", section, flags=re.MULTILINE) == ["keyspace_caches", "keyspace_node"]
 
 
@@ -192,7 +210,7 @@ class ThroughTwins:
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 def test_examples(is_async: bool, store_folder: Path) -> None:
     """Each example that promises a result runs on an empty cache. Models and test helpers have their own tests."""
-    text = "\n".join(page(name) for name in api_reference.PAGES if name not in ("models", "testing"))
+    text = "\n".join(generated(name) for name in api_reference.PAGES if not name.endswith(("models", "testing")))
     examples = [block.text for block in blocks(text) if "# -> " in block.text]
     if is_async:  # a status belongs to the task that made the call
         examples = [example for example in examples if "last_status" not in example]
@@ -265,7 +283,7 @@ def test_methods_are_annotated_with_their_results_and_not_their_steps(cls: type)
 
 def test_twins_are_shown_together() -> None:
     shown = "`cache.touch(key, timeout: Timeout = DEFAULT_TIMEOUT, version=None) -> bool` (async: `atouch`)"
-    assert f"\n### touch\n\n{shown}\n" in page("cache")
+    assert f"\n### touch\n\n{shown}\n" in page("reference/cache")
 
 
 def flags_of(parser: argparse.ArgumentParser) -> set[str]:
@@ -277,7 +295,7 @@ def flags_of(parser: argparse.ArgumentParser) -> set[str]:
 
 
 def test_every_command_is_listed_with_its_flags() -> None:
-    sections = dict(section.split("\n", 1) for section in page("commands").split("\n## ")[1:])
+    sections = dict(section.split("\n", 1) for section in page("reference/commands").split("\n## ")[1:])
     shared = [cell for cell, _ in table_rows(sections.pop("Shared flags"), "Argument")]
     assert set(sections) == {name for name in get_commands() if name.startswith("keyspace_")}
     standard = flags_of(BaseCommand().create_parser("", ""))

@@ -367,7 +367,9 @@ class EmbeddedServer(_Server[KyotoTycoon]):
 
 
 class EmbeddedTokyoTyrantServer(_Server[TokyoTyrant]):
-    """A node as a subprocess, with a TokyoTyrant client. Arguments and errors are those of :class:`EmbeddedServer`.
+    """A node as a subprocess, with a TokyoTyrant client.
+
+    Arguments, methods and errors are those of :class:`EmbeddedServer`.
 
     >>> from django_keyspace.kyoto import EmbeddedTokyoTyrantServer
     >>> server = EmbeddedTokyoTyrantServer()

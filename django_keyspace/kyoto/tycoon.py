@@ -51,6 +51,13 @@ class KyotoTycoon(Client):
     Raises:
         ImproperlyConfigured: an argument is invalid.
 
+    These arguments mean the same in every method:
+
+    - ``db`` is the number of a database, or None for ``default_db``.
+    - With ``encode_value`` or ``encode_values`` set to False, the values that you pass must already be serialized.
+    - With ``decode_value`` or ``decode_values`` set to False, values are returned as bytes, without deserializing them.
+    - With ``no_reply``, a method returns None. It still waits for the write.
+
     Every method may raise ``KyotoTycoonError``: ``ProtocolError`` if the call was refused and nothing was changed,
     ``ServerConnectionError`` if the node did not answer, ``ServerError`` if the store is full, locked or damaged.
     """
@@ -92,7 +99,6 @@ class KyotoTycoon(Client):
 
         Arguments:
             expire_time: whole seconds from now; negative: seconds since the epoch; None or 0: never.
-            no_reply: return None. The call still waits for the write.
         """
         self._set(self._database(db), key, self._encode(value), expire_of_set(expire_time))
         return None if no_reply else 1
@@ -107,11 +113,7 @@ class KyotoTycoon(Client):
     def add(
         self, key: Any, value: Any, db: int | None = None, expire_time: int | None = None, encode_value: bool = True
     ) -> bool:
-        """Store a value if the key is missing. Returns whether it was stored.
-
-        Arguments:
-            encode_value: whether to serialize it; if False, it must already be serialized.
-        """
+        """Store a value if the key is missing. Returns whether it was stored."""
         encoded = self._value(value, encode_value)
         return self._set(self._database(db), key, encoded, expire_of_call(expire_time), "absent")
 
@@ -125,7 +127,7 @@ class KyotoTycoon(Client):
     def append(
         self, key: Any, value: Any, db: int | None = None, expire_time: int | None = None, encode_value: bool = True
     ) -> bool:
-        """Append to a value, or create it. Returns True. See :meth:`add` for the arguments."""
+        """Append to a value, or create it. Returns True."""
         encoded = self._value(value, encode_value)
         return self._append(self._database(db), key, encoded, expire_of_call(expire_time))
 
@@ -143,11 +145,7 @@ class KyotoTycoon(Client):
         return None if no_reply else number
 
     def seize(self, key: Any, db: int | None = None, decode_value: bool = True) -> Any:
-        """Atomically delete a key and return its value, or None.
-
-        Arguments:
-            decode_value: whether to deserialize it; if False, bytes are returned.
-        """
+        """Atomically delete a key and return its value, or None."""
         return self._seize(self._database(db), key, decode_value)
 
     pop = seize
@@ -166,7 +164,6 @@ class KyotoTycoon(Client):
         Arguments:
             old_val: the expected value; None requires the key to be missing.
             new_val: the new value; None deletes the key.
-            encode_value: whether to serialize both; if False, they must already be serialized.
         Raises:
             InvalidArgument: (a ValueError) both are None.
         """
@@ -233,11 +230,7 @@ class KyotoTycoon(Client):
     # ------------------------------------------------------------------------------------------- many records
 
     def get_bulk(self, keys: Iterable[Any], db: int | None = None, decode_values: bool = True) -> dict[Any, Any]:
-        """Return a dict of the keys that exist, in the given order.
-
-        Arguments:
-            decode_values: whether to deserialize them; if False, bytes are returned.
-        """
+        """Return a dict of the keys that exist, in the given order."""
         return self._get_bulk(self._database(db), keys, decode_values)
 
     def set_bulk(
@@ -255,7 +248,6 @@ class KyotoTycoon(Client):
         Arguments:
             data: values by key.
             expire_time: as for :meth:`set`.
-            encode_values: whether to serialize them; if False, they must already be serialized.
             **kwargs: further values by key.
         """
         values = {**(data or {}), **kwargs} if kwargs else data or {}

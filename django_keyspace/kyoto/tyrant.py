@@ -130,23 +130,16 @@ class TokyoTyrant(Client):
         return self._noted(self._set(self._default_db, key, self._serializer.encode_stored(value), None))
 
     def add(self, key: Any, value: Any, encode_value: bool = True) -> bool:
-        """Store a value if the key is missing. Returns whether it was stored.
-
-        Arguments:
-            encode_value: whether to serialize it; if False, it must already be serialized.
-        """
+        """Store a value if the key is missing. Returns whether it was stored."""
         encoded = self._value(value, encode_value)
         return self._noted(self._set(self._default_db, key, encoded, None, "absent"), EXISTS)
 
     def append(self, key: Any, value: Any, encode_value: bool = True) -> bool:
-        """Append to a value, or create it. Returns True. See :meth:`add` for the arguments."""
+        """Append to a value, or create it. Returns True."""
         return self._noted(self._append(self._default_db, key, self._value(value, encode_value)))
 
     def addshl(self, key: Any, value: Any, width: int, encode_value: bool = True) -> bool:
-        """Append to a value and keep its last ``width`` bytes. A missing key gets the whole value. Returns True.
-
-        The other arguments are as for :meth:`add`.
-        """
+        """Append to a value and keep its last ``width`` bytes. A missing key gets the whole value. Returns True."""
         width = check_positive("width", width, least=0)
         return self._noted(self._append(self._default_db, key, self._value(value, encode_value), KEEP, width))
 
@@ -155,11 +148,7 @@ class TokyoTyrant(Client):
         return int(self._noted(self._remove(self._default_db, key)))
 
     def seize(self, key: Any, decode_value: bool = True) -> Any:
-        """Atomically delete a key and return its value, or None.
-
-        Arguments:
-            decode_value: whether to deserialize it; if False, bytes are returned.
-        """
+        """Atomically delete a key and return its value, or None."""
         value = self._seize(self._default_db, key, decode_value)
         self._noted(value is not None)
         return value
@@ -223,11 +212,7 @@ class TokyoTyrant(Client):
     # ------------------------------------------------------------------------------------------- many records
 
     def get_bulk(self, keys: Iterable[Any], decode_values: bool = True) -> dict[Any, Any]:
-        """Return a dict of the keys that exist, in the given order.
-
-        Arguments:
-            decode_values: whether to deserialize them; if False, bytes are returned.
-        """
+        """Return a dict of the keys that exist, in the given order."""
         return self._get_bulk(self._default_db, keys, decode_values)
 
     def set_bulk(
@@ -242,7 +227,6 @@ class TokyoTyrant(Client):
 
         Arguments:
             data: values by key.
-            encode_values: whether to serialize them; if False, they must already be serialized.
             **kwargs: further values by key.
         """
         values = {**(data or {}), **kwargs} if kwargs else data or {}
@@ -269,7 +253,7 @@ class TokyoTyrant(Client):
         return self._clear(self._default_db)
 
     def count(self) -> int:
-        """Return the number of keys."""
+        """Return the number of keys in the database."""
         return self._count(self._default_db)
 
     # ------------------------------------------------------------------------------------------- as a mapping
@@ -347,7 +331,6 @@ class TokyoTyrant(Client):
             start: the first key; it need not exist. ``""`` starts at the beginning.
             stop: the key before which the range ends; None for no end.
             max_keys: the maximum number of records; 0 or a negative number for all.
-            decode_values: whether to deserialize the values; if False, bytes are returned.
         """
         return dict(self.get_rangelist(start, stop, max_keys, decode_values))
 
