@@ -70,6 +70,41 @@ INTERNAL = {
 RETURNED = {"Atomic", "Batch", "Cursor", "Lock", "Reply", "Result", "RunningCluster", "RunningNode"}
 """Classes whose objects a site gets from a call. Their constructors are internal."""
 
+REMEDIES = {
+    "KeyspaceError": "Raised by itself, it means that a node failed unexpectedly (see its log), or that a newer release "
+    "sent an unknown error.",
+    "KeyTooLong": "Shorten or hash it.",
+    "ValueTooLarge": "Compress the value, split the call, or raise [the limit](../limits.md#sizes).",
+    "UnknownOperation": "Upgrade the node.",
+    "MissingKey": "Pass a `default` to `incr` or `incr_float`. `incr_version` raises this error too.",
+    "CannotSerialize": "With `pickle`, this is also a `pickle.PickleError`.",
+    "ConditionFailed": "Read the values again.",
+    "ChangeRefused": "Wait for the previous change, or until the node has caught up.",
+    "LockLost": "That process may have worked at the same time, so check the result.",
+    "NotSupported": "[Platforms](../platforms.md) says what each system lacks.",
+    "ScriptTimeout": "It can also mean that no worker was free to run the script.",
+    "ConfigurationError": "It is also raised if `LOCATION` lists several nodes that are not a cluster. "
+    "Run `manage.py check`.",
+    **dict.fromkeys(
+        ["StorageError", "NoSpace", "LockTimeout", "DamagedStore", "UncleanStore", "ForeignStore"],
+        "See [the remedies](../trouble.md#by-error).",
+    ),
+    "UnsafeFork": "[uWSGI](../deployment.md#processes) is such a program.",
+    "TransportError": "No node ran the call, even after [retries](../failures.md#retries). Try again later, and see "
+    "[Failures](../failures.md#failures-of-nodes-and-clusters).",
+    "NoConnection": "The node may also require [TLS](../node.md#tls) or a client certificate.",
+    "DeadlineExceeded": "The option `timeout_ms` sets the limit.",
+    "ProtocolError": "The server is not a node, lacks TLS, belongs to another cluster, or has an incompatible release.",
+    "AuthenticationFailed": "The node's certificate may be untrusted, or for another host. "
+    "See [Security](../node.md#security).",
+    "NoLeader": "The message quotes each node.",
+    "NotLeader": "Logs may name this error. It needs no action, because the client retries the call.",
+    "TooStale": "See [`max_staleness_ms`](../consistency.md#limit-the-age-of-an-answer).",
+    "Overloaded": "See [a node's limits](../limits.md#calls-to-a-node).",
+    "UnknownOutcome": "See [what to do](../trouble.md#unknownoutcome).",
+}
+"""What the reference adds to the docstring of an error: its usual causes, and what to do."""
+
 
 @dataclass
 class Entry:
@@ -275,7 +310,9 @@ def errors_page() -> Iterator[Part]:
     exceptions = import_module(f"{PACKAGE}.exceptions")
     for name, value in vars(exceptions).items():
         if isinstance(value, type) and issubclass(value, exceptions.KeyspaceError) and not name.startswith("_"):
-            yield Entry(f"exceptions.{name}", value)
+            summary, *rest = inspect.cleandoc(value.__doc__ or "").split("\n\n")
+            text = "\n\n".join([f"{summary} {REMEDIES.get(name, '')}".strip(), *rest])
+            yield Entry(f"exceptions.{name}", value, text=text)
 
 
 # --- Commands ---------------------------------------------------------------------------------------------------------
@@ -539,7 +576,8 @@ def declarations(item: Entry) -> Iterator[str]:
 def rendered(item: Entry, level: int) -> Iterator[str]:
     """Yield the paragraphs of an entry and of its members."""
     yield f"{'#' * level} {heading_of(item)}"
-    yield from declarations(item)
+    if item.owner != "exceptions":  # the page names that module once
+        yield from declarations(item)
     yield description(item)
     elsewhere = [each for each in item.members if each.shown_with and not each.shown_with.startswith(f"{item.path}.")]
     if elsewhere:

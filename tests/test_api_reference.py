@@ -137,6 +137,10 @@ def test_every_error_is_listed_with_its_code() -> None:
     assert dict(listed) == {name: error.code for name, error in errors}
 
 
+def test_remedies_belong_to_existing_errors() -> None:
+    assert [name for name in api_reference.REMEDIES if not hasattr(exceptions, name)] == []
+
+
 def test_every_entry_has_a_description() -> None:
     assert [path for path in api_reference.entries() if not described(path)] == []
 
