@@ -55,8 +55,11 @@ BORROWED = {
 SAME_IN_DJANGO_REDIS = {"add", "get", "get_many", "has_key", "incr_version", "decr_version", *METHOD_NAMES}
 """Methods that ``DjangoRedisCache`` overrides only for what its page says of all methods, such as the argument ``client``."""
 
-SHARED_FLAGS = "--alias --location --secret-file --tls-ca --tls-cert --tls-key --database --yes --json"
-"""Flags that are described once, as ``keyspace_delete`` has them. A command with other help for one describes it again."""
+SHARED_FLAGS = {
+    "keyspace_delete": "--alias --location --secret-file --tls-ca --tls-cert --tls-key --database --yes --json",
+    "keyspace_copy": "--mark",
+}
+"""Flags that are described once, with the help of the command named here. A command with other help describes one again."""
 
 INTERNAL = {
     "Model": {"key_bytes"},
@@ -320,8 +323,11 @@ def errors_page() -> Iterator[Part]:
 
 def commands_page() -> Iterator[Part]:
     folder = Path(django_keyspace.__file__).with_name("management")
-    model = load_command_class(PACKAGE, "keyspace_delete").create_parser("", "")
-    shared = {flag: model._option_string_actions[flag] for flag in SHARED_FLAGS.split()}
+    shared = {
+        flag: load_command_class(PACKAGE, name).create_parser("", "")._option_string_actions[flag]
+        for name, flags in SHARED_FLAGS.items()
+        for flag in flags.split()
+    }
     yield "## Shared flags"
     yield "Many commands take these flags. Each command below names the ones that it takes."
     yield flag_table(shared.values())
@@ -344,20 +350,26 @@ def arguments_of(name: str, parser: argparse.ArgumentParser, shared: dict[str, a
             yield from flag_section(actions, shared)
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            yield from subcommands_of(name, action, shared)
+            yield from subcommands_of(action, shared)
 
 
-def subcommands_of(name: str, group: argparse._SubParsersAction, shared: dict[str, argparse.Action]) -> Iterator[str]:
-    """Yield the flags that all subcommands take, then each subcommand with its other arguments."""
+def subcommands_of(group: argparse._SubParsersAction, shared: dict[str, argparse.Action]) -> Iterator[str]:
+    """Yield a table of the subcommands, a table of their arguments, and the flags that all of them take."""
     arguments = {word: listed(parser._actions) for word, parser in group.choices.items()}
     first, *others = arguments.values()
     common = [action for action in first if all(is_among(action, actions) for actions in others)]
-    yield "Every subcommand takes these flags:"
-    yield from flag_section(common, shared)
+    rows = ["| Subcommand | Meaning |", "|---|---|"]
+    particular: dict[tuple[Any, ...], argparse.Action] = {}
     for choice in group._choices_actions:
-        yield f"### {name} {choice.dest}"
-        yield escaped(choice.help or "")
-        yield from flag_section([action for action in arguments[choice.dest] if not is_among(action, common)], shared)
+        own = [action for action in arguments[choice.dest] if not is_among(action, common)]
+        words = (f"[{forms_of(action)[0]}]" if action.option_strings else forms_of(action)[0] for action in own)
+        rows.append(f"| `{' '.join([choice.dest, *words])}` | {escaped(choice.help or '')} |")
+        for action in own:
+            particular.setdefault((*action.option_strings, action.help), action)
+    yield "\n".join(rows)
+    yield flag_table(sorted(particular.values(), key=lambda action: bool(action.option_strings)))
+    yield "Every subcommand also takes these flags:"
+    yield from flag_section(common, shared)
 
 
 def listed(actions: Iterable[argparse.Action]) -> list[argparse.Action]:
@@ -391,13 +403,18 @@ def flag_table(actions: Iterable[argparse.Action]) -> str:
     return "\n".join(["| Argument | Meaning |", "|---|---|", *map(flag_row, actions)])
 
 
-def flag_row(action: argparse.Action) -> str:
+def forms_of(action: argparse.Action) -> list[str]:
+    """Return the ways to write an argument, such as ``--limit N``."""
     value = action.metavar or (
         "{" + ",".join(map(str, action.choices)) + "}" if action.choices else action.dest.upper()
     )
     value = {0: "", "?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(action.nargs, value)
-    forms = [f"{flag} {value}".strip() for flag in action.option_strings] or [value]
-    return f"| {', '.join(f'`{form}`' for form in forms)} | {escaped((action.help or '') % vars(action))} |"
+    return [f"{flag} {value}".strip() for flag in action.option_strings] or [value]
+
+
+def flag_row(action: argparse.Action) -> str:
+    forms = ", ".join(f"`{form}`" for form in forms_of(action))
+    return f"| {forms} | {escaped((action.help or '') % vars(action))} |"
 
 
 def escaped(text: str) -> str:
