@@ -79,11 +79,11 @@ REMEDIES = {
     "KeyTooLong": "Shorten or hash it.",
     "ValueTooLarge": "Compress the value, split the call, or raise [the limit](../limits.md#sizes).",
     "UnknownOperation": "Upgrade the node.",
-    "MissingKey": "Pass a `default` to `incr` or `incr_float`. `incr_version` raises this error too.",
+    "MissingKey": "`incr`, `incr_float` and `incr_version` raise it. Give the first two a `default`.",
     "CannotSerialize": "With `pickle`, this is also a `pickle.PickleError`.",
     "ConditionFailed": "Read the values again.",
     "ChangeRefused": "Wait for the previous change, or until the node has caught up.",
-    "LockLost": "That process may have worked at the same time, so check the result.",
+    "LockLost": "Check the result of your work, because both may have worked at the same time.",
     "NotSupported": "[Platforms](../platforms.md) says what each system lacks.",
     "ScriptTimeout": "It can also mean that no worker was free to run the script.",
     "ConfigurationError": "It is also raised if `LOCATION` lists several nodes that are not a cluster. "
@@ -92,16 +92,17 @@ REMEDIES = {
         ["StorageError", "NoSpace", "LockTimeout", "DamagedStore", "UncleanStore", "ForeignStore"],
         "See [the remedies](../trouble.md#by-error).",
     ),
-    "UnsafeFork": "[uWSGI](../deployment.md#processes) is such a program.",
+    "UnsafeFork": "C programs such as [uWSGI](../deployment.md#processes) can do that.",
     "TransportError": "No node ran the call, even after [retries](../failures.md#retries). Try again later, and see "
-    "[Failures](../failures.md#failures-of-nodes-and-clusters).",
+    "[Failures](../failures.md#failures-of-nodes-and-clusters). Logs may also name errors such as `NotLeader`, which "
+    "need no action, because the client retries those calls.",
     "NoConnection": "The node may also require [TLS](../node.md#tls) or a client certificate.",
     "DeadlineExceeded": "The option `timeout_ms` sets the limit.",
-    "ProtocolError": "The server is not a node, lacks TLS, belongs to another cluster, or has an incompatible release.",
+    "ProtocolError": "The server may not be a node. It may also lack TLS, belong to another cluster, or have an "
+    "incompatible release.",
     "AuthenticationFailed": "The node's certificate may be untrusted, or for another host. "
     "See [Security](../node.md#security).",
     "NoLeader": "The message quotes each node.",
-    "NotLeader": "Logs may name this error. It needs no action, because the client retries the call.",
     "TooStale": "See [`max_staleness_ms`](../consistency.md#limit-the-age-of-an-answer).",
     "Overloaded": "See [a node's limits](../limits.md#calls-to-a-node).",
     "UnknownOutcome": "See [what to do](../trouble.md#unknownoutcome).",
