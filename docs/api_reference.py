@@ -457,10 +457,11 @@ def kind_of(value: Any) -> str:
 
 
 def signature_of(function: Any, *, is_method: bool) -> str:
-    """Return the arguments and result as the source has them. ``Any`` says nothing, and is left out."""
+    """Return the arguments and result as the source has them. Annotations that tell a caller nothing are left out."""
 
     def annotation(written: Any) -> Any:
-        return inspect.Signature.empty if written in ("Any", inspect.Signature.empty) else Verbatim(written)
+        is_left_out = written in ("Any", "object", "Version", inspect.Signature.empty)
+        return inspect.Signature.empty if is_left_out else Verbatim(written)
 
     def default(value: Any) -> Any:
         if value is DEFAULT_TIMEOUT:
