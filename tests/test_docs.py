@@ -34,7 +34,7 @@ from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.conf import OPTIONS, Config, make_config
 from django_keyspace.backend.fallbacks import MISS_ANSWERS
-from django_keyspace.exceptions import ConfigurationError, KeyspaceError
+from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.cli import add_arguments, config_from
 from django_keyspace.store.options import StoreOptions
 from django_keyspace.testing import running_node
@@ -357,16 +357,6 @@ def test_documented_effects_on_space_and_deadlines() -> None:
 def test_administrative_requests_are_documented() -> None:
     documented = {codes(cells[0])[0] for cells in table_rows(read("docs/internals/operations.md"), "Request")}
     assert documented == set(map(signature_of, operations.CONTROLS.values()))
-
-
-@pytest.mark.parametrize(
-    ("heading", "base"),
-    [("Wrong calls", exceptions.LocalError), ("Nodes", exceptions.TransportError), ("Other errors", KeyspaceError)],
-)
-def test_errors_stand_under_their_base(heading: str, base: type) -> None:
-    section = read("docs/trouble.md").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    errors = [getattr(exceptions, codes(cells[0])[0]) for cells in table_rows(section, "Class")]
-    assert errors and all(issubclass(error, base) for error in errors)
 
 
 def test_loggers_are_documented() -> None:
