@@ -175,8 +175,8 @@ class _Server(Generic[_Client]):
             defaults["--durability"] = "none"
         return [f"{name}={value}" for name, value in defaults.items() if name not in given] + flags
 
-    def _make_client(self, port: int) -> _Client:
-        made: Any = self._client_class(self._host, port, **self._client_options)
+    def _make_client(self, node: RunningNode, port: int) -> _Client:
+        made: Any = self._client_class(self._host, port, **(node.options | self._client_options))
         return made  # type: ignore[no-any-return]
 
     # ------------------------------------------------------------------------------------------- public
@@ -241,7 +241,7 @@ class _Server(Generic[_Client]):
             node.close()
             raise
         self._node, self._port = node, port
-        self._client = self._make_client(port)
+        self._client = self._make_client(node, port)
         self._monitor = _Monitor(node, self._lock)
         self._monitor.start()
         _servers.add(self)

@@ -20,7 +20,7 @@ from django_keyspace._platform import processes
 from django_keyspace._platform.sockets import allow_rebinding
 from django_keyspace._utils.textfiles import read_text
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.protocol.shared_secret import SECRET_FILE_VARIABLE, SECRET_VARIABLE, find_secret
+from django_keyspace.protocol.shared_secret import SECRET_FILE_VARIABLE, SECRET_VARIABLE, NoSecret, find_secret
 
 START_TIMEOUT_S: Final = 90.0
 """Generous, because a start that takes half a second can take 25 on a busy machine. A node that exits is noticed at once."""
@@ -92,17 +92,20 @@ def node_environment(root: Path = PACKAGE_ROOT) -> dict[str, str]:
     return {**os.environ, **processes.PYTHON_ENVIRONMENT, "PYTHONPATH": path}
 
 
-def _secret_to_inherit(flags: Sequence[str]) -> bytes | None:
+def _secret_to_inherit(flags: Sequence[str]) -> str | bytes | None:
     """Return the environment's secret, since clients fall back to it and then refuse a node that lacks it.
 
-    Returns None for a node with a secret file, or with a Redis port, whose clients would need a password.
+    A node with a Redis port gets :class:`NoSecret` instead, or its Redis clients would need a password.
+    Returns None if the environment has no secret, or the node has a secret file.
     """
     words = [word for flag in flags for word in flag.split("=", 1)]
     with contextlib.suppress(KeyspaceError, tomllib.TOMLDecodeError):  # the node or its clients report it
         path = dict(pairwise(words)).get("--config")
         config = tomllib.loads(read_text(path, "The configuration file")) if path else {}
-        if not ("--secret-file" in words or "--redis" in words or config.get("secret_file") or config.get("redis")):
-            return find_secret(None, os.environ)
+        if not ("--secret-file" in words or config.get("secret_file")) and (found := find_secret(None, os.environ)):
+            if "--redis" in words or config.get("redis"):
+                return NoSecret()
+            return found.decode() if found.isascii() else found
     return None
 
 
@@ -237,9 +240,9 @@ class RunningNode(NodeProcess):
         self.data = data
         self.options: dict[str, Any] = {"secret": secret} if secret else {}
         self._inherited_variables = {name: os.environ[name] for name in _SECRET_VARIABLES if name in os.environ}
-        self._inherited_secret: str | bytes | None = None
-        if not secret and (found := _secret_to_inherit(flags)):
-            self.options["secret"] = self._inherited_secret = found.decode() if found.isascii() else found
+        self._inherited_secret = None if secret else _secret_to_inherit(flags)
+        if self._inherited_secret is not None:
+            self.options["secret"] = self._inherited_secret
         self.node_id = node_id
         self.location = ""
         self.facts: dict[str, str] = {}

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import AuthenticationFailed, ConfigurationError, KeyspaceError, ProtocolError
 from django_keyspace.protocol.certificates import set_policy
-from django_keyspace.protocol.shared_secret import check_secret, find_secret
+from django_keyspace.protocol.shared_secret import NoSecret, check_secret, find_secret
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -73,7 +73,7 @@ def make_security(
     """
     if secret is not None and not isinstance(secret, str | bytes):
         raise ConfigurationError(f"Option secret must be str or bytes, not {type(secret).__name__}.")
-    found = check_secret(secret) if secret else find_secret(None, environment)
+    found = check_secret(secret) if secret else find_secret(None, {} if isinstance(secret, NoSecret) else environment)
     if tls is not None and not uses_tls:
         raise ConfigurationError("Option tls is set, but LOCATION does not use TLS: write keyspaces:// in LOCATION.")
     return Security(found, _make_tls(tls) if uses_tls else None)

@@ -38,6 +38,10 @@ _WRAPPED_AT: Final = (64, 72, 76)
 _CONTEXT: Final = b"django-keyspace handshake 1"
 
 
+class NoSecret(str):
+    """The option ``secret`` for a child node that has none. Unlike an empty string, it overrides the environment."""
+
+
 def new_nonce() -> bytes:
     """Return a fresh random nonce."""
     return os.urandom(NONCE_BYTES)

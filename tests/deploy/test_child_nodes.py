@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.exceptions import AuthenticationFailed
 from django_keyspace.kyoto import EmbeddedServer, EmbeddedTokyoTyrantServer
 from django_keyspace.testing import running_cluster, running_node
 from tests.management.conftest import run
@@ -37,9 +38,10 @@ def count(location: str, **options: Any) -> int:
     return KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 60_000, **options}}).incr("n", default=0)
 
 
+@pytest.mark.parametrize("flags", [[], ["--redis=127.0.0.1:0"]])
 @pytest.mark.parametrize("server_class", [EmbeddedServer, EmbeddedTokyoTyrantServer])
-def test_embedded_servers(server_class: Any) -> None:
-    with server_class() as server:
+def test_embedded_servers(server_class: Any, flags: list[str]) -> None:
+    with server_class(server_args=flags) as server:
         server.client.set("tree", "elm")
         assert server.client.get("tree") == "elm"
 
@@ -56,6 +58,14 @@ def test_redis_clients_need_no_password() -> None:
     redis = pytest.importorskip("redis")
     with running_node(redis="127.0.0.1:0") as node, redis.Redis.from_url(node.facts["redis"]) as client:
         assert client.incr("n") == 1
+
+
+@pytest.mark.parametrize("start", [running_node, running_cluster])
+def test_the_options_of_a_node_with_a_redis_port_override_the_environment(start: Any) -> None:
+    with start(redis="127.0.0.1:0") as running:
+        assert count(running.location, **running.options) == 1
+        with pytest.raises(AuthenticationFailed):  # a site's empty variable must not switch authentication off
+            count(running.location, secret="")
 
 
 def test_a_secret_that_cannot_be_read(production: Path) -> None:
