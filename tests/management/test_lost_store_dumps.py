@@ -9,9 +9,13 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from django_keyspace.exceptions import NoConnection
+from django_keyspace.kv.persistence.storage import Storage
+from django_keyspace.management.transfer.model_loading import Loader
 from django_keyspace.testing import running_cluster, running_node
 from tests.kv.samples import Note, Person
 from tests.management.conftest import KINDS, Ran, alias_at, run
@@ -128,3 +132,17 @@ def test_only_the_same_origin_is_guarded(
     Note.objects.using(alias).bulk_create(Note() for _ in range(objects))
     assert run("keyspace_dump_models", "samples.Note", "--alias", alias, "-o", file).code == is_guarded
     assert lines(file)[""] == 10 if is_guarded else lines(file) == {"": objects}
+
+
+@pytest.mark.parametrize("command", [["keyspace_dump_models", "samples.Note", "-o"], ["keyspace_load_models"]])
+def test_an_outage_is_not_blamed_on_the_file(command: list[str], tmp_path: Path, settings: Any) -> None:
+    settings.CACHES = {"default": alias_at(tmp_path / "store")}
+    file = tmp_path / "dump"
+    file.write_text('{"model": "samples.note", "pk": 7, "fields": {"text": "old"}}\n')
+    outage = NoConnection("No node answers.")
+    with (
+        patch.object(Storage, "number_of_records", side_effect=outage),
+        patch.object(Loader, "flush", side_effect=outage),
+    ):
+        ran = run(*command, file)
+    assert ran.error.removeprefix(f"{file}: ").startswith("No node answers.")

@@ -49,10 +49,10 @@ class Command(KeyspaceCommand):
             if output != "-" and os.path.exists(output) and not is_stream(output):
                 self._protect(output, chosen, options)
             self._dump(chosen, output, options)
+        except KeyspaceError as error:  # some, such as NoConnection, are OSErrors too
+            raise CommandError(f"{error} The dump is not complete.") from error
         except OSError as error:
             raise CommandError(f"{output} cannot be written: {error}.") from error
-        except KeyspaceError as error:
-            raise CommandError(f"{error} The dump is not complete.") from error
 
     def _protect(self, output: str, chosen: list[Storage], options: Options) -> None:
         """Keep the earlier dump if it is of a store that was lost. Raises if the new one must not take its name."""

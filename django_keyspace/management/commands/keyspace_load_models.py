@@ -87,13 +87,13 @@ class Command(KeyspaceCommand):
                         marks.note(name, loader.done)
                 loader.flush()
             marks.note(name, sys.maxsize)
-        except OSError as error:
-            raise CommandError(f"{name} can't be read: {error}.") from error
         except InvalidEntry as error:
             marks.note(name, error.entry.number - 1)
             raise CommandError(f"{where}, {error.entry.place}: {printable(error)}") from error
-        except KeyspaceError as error:
+        except KeyspaceError as error:  # some, such as NoConnection, are OSErrors too
             raise CommandError(f"{where}: {printable(error)}") from error
+        except OSError as error:
+            raise CommandError(f"{name} can't be read: {error}.") from error
 
 
 class _Marks:
