@@ -125,6 +125,17 @@ asyncio.run(application({"type": "lifespan"}, events.get, asyncio.Queue().put))
 
 
 @pytest.mark.node
+def test_the_records_follow_the_site_to_a_node(host: Host) -> None:
+    (copy,) = re.findall("^shop-manage keyspace_copy .*", read("docs/node.md"), re.MULTILINE)
+    host.site(WRITE)
+    with running_node() as node:
+        with (host.root / "env").open("a") as file:
+            file.write(f"CACHE_LOCATION=keyspace://{node.address}\n")
+        host.shell(copy.replace("/var/lib/shop", str(host.root)))
+        assert host.site(READ) == "[None, 2, None]"
+
+
+@pytest.mark.node
 def test_the_nightly_backup_follows_the_site_to_a_node(host: Host) -> None:
     (nightly,) = re.findall(r"^0 3 \* \* \* (.*)", PAGE, re.MULTILINE)
     (restore,) = re.findall("^shop-manage keyspace_restore .*", PAGE, re.MULTILINE)
