@@ -14,6 +14,8 @@ from .state import State
 
 STUCK_TOGETHER: Final = 5
 """A leader waits this many times longer for a stuck disk if the other voters are doing no better."""
+_MUCH_SLOWER: Final = 4
+"""A wait for the other voters is negligible if this disk's is this many times longer."""
 _OTHERS_WAIT_WEIGHT: Final = 3
 """Equally slow disks take turns at being last. So a tick of waiting for the others outweighs several of waiting for this one."""
 
@@ -21,7 +23,10 @@ _OTHERS_WAIT_WEIGHT: Final = 3
 def observe(state: State) -> None:
     """Compare this leader's disk with those of the other voters, once a tick."""
     log, waited_ticks = state.log, state.disk_wait_ticks
-    if log.commit < log.last_index:
+    if log.commit == log.last_index:
+        state.commit_tick = state.ticks
+    # Under traffic, some entry is always on its way. The others hold writes up only if the commit index stands still.
+    if _MUCH_SLOWER * (state.ticks - state.commit_tick) > max(waited_ticks, state.config.election_ticks):
         state.lone_wait_ticks = max(state.lone_wait_ticks - _OTHERS_WAIT_WEIGHT, 0)
     elif waited_ticks >= state.config.election_ticks:
         state.lone_wait_ticks += 1

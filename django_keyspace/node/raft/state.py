@@ -123,6 +123,8 @@ class State:
         self.step_down_reason = ""
         self.lone_wait_ticks = 0
         """How long slow writes have waited for this disk alone, since its last quick one."""
+        self.commit_tick = 0
+        """When this leader's commit index last advanced, or had no entry to wait for."""
         self.probe_index = self.probe_tick = 0
         """The last entry that was appended to test the other voters' disks, and when."""
 

@@ -203,6 +203,15 @@ def test_a_leader_whose_disk_stays_slow_steps_down_only_for_faster_ones(
     assert (leader.runtime.term == term) is leader.leads is keeps_leading
 
 
+@pytest.mark.parametrize(("others_ms", "keeps_leading"), [(100, False), (200, False), (2_000, True)])
+def test_steady_traffic_does_not_hide_a_slow_leader(cluster: Cluster, others_ms: int, keeps_leading: bool) -> None:
+    leader = cluster.leader()
+    for node in cluster:
+        node.write_us = (3_000 if node is leader else others_ms) * MS
+    keep_writing(cluster, leader, 500, 70)
+    assert leader.leads is keeps_leading
+
+
 def test_a_stall_of_all_disks_that_reaches_the_leader_first_causes_no_election(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write_us = 15 * ELECTION_MS * MS
