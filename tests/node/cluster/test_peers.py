@@ -200,6 +200,16 @@ async def test_node_without_addresses_replies_on_the_inbound_link(started: Any) 
     await until(lambda: a.runtime.received == [(learner.node, ("ack", 1))])
 
 
+async def test_a_rejoined_node_does_not_dial_its_predecessor(started: Any) -> None:
+    """The snapshot that it gets still lists the member whose disk was lost."""
+    a, new = Node("a"), Node("b", node="b.00000003")
+    await started(a, membership=members_of(a))
+    await started(new, membership=members_of(a, new))
+    info = {a.node: member_info("a", a.address), "b.00000002": member_info("b", new.address)}
+    new.peers.set_membership(make_membership(info, info=info))
+    assert set(new.peers._tasks) == {a.node}
+
+
 async def test_new_members_are_dialled_and_former_ones_are_not(started: Any) -> None:
     a, b = Node("a"), Node("b")
     await started(a, membership=members_of(a))
