@@ -31,7 +31,9 @@ def forget_database(context: WriteContext, database: int) -> None:
     txn, store = context.txn, context.environment
     own_sizes, own_bytes = _sizes_of_own_rows(context, database), 0
     # The dropped pages cannot be reused in this transaction, so the rows may extend the file.
-    room_bytes = min(REWRITE_BYTES_MAX, store.options.max_bytes // 8, _free_bytes(store.folder.path) // 2)
+    max_bytes = store.options.max_bytes
+    growth_bytes = max(max_bytes - store.data_bytes(txn), max_bytes // 8)
+    room_bytes = min(REWRITE_BYTES_MAX, growth_bytes, _free_bytes(store.folder.path) // 2)
     others, others_bytes = [], 0
     for key, value in _rows_of_others(txn.cursor(store.pages), database):
         others.append((key, value))

@@ -121,7 +121,7 @@ def test_clear_leaves_exactly_the_other_databases_deadlines_pieces_and_pages(
     store.shutdown()
 
 
-@pytest.mark.parametrize(("max_bytes", "free_bytes"), [(8 * 2**20, 2**40), (2**30, 2**20)])
+@pytest.mark.parametrize(("max_bytes", "free_bytes"), [(6 * 10**6, 2**40), (2**30, 2**20)])
 def test_clear_copies_no_neighbor_that_the_file_or_the_disk_lacks_room_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_bytes: int, free_bytes: int
 ) -> None:
@@ -132,4 +132,13 @@ def test_clear_copies_no_neighbor_that_the_file_or_the_disk_lacks_room_for(
     before = store.read("status")["file_bytes"]
     assert store.write("clear", 0, False) == 30
     assert store.read("status")["file_bytes"] < before + 2**20
+    store.shutdown()
+
+
+def test_clear_copies_a_large_neighbor_if_the_store_has_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Store(str(tmp_path), small_options(max_bytes=8 * 2**20))
+    for number in range(50):
+        store.write("set", int(number < 20), b"%d" % number, val(bytes(100_000)), None, "always")
+    monkeypatch.delattr(shared_table.pages, "free")  # which reads each piece
+    assert store.write("clear", 0, False) == 30
     store.shutdown()
