@@ -16,7 +16,7 @@ from django.core.cache import caches
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NoSpace
-from django_keyspace.management.cluster.health import Health, health_of_nodes
+from django_keyspace.management.cluster.health import Health, health_of_nodes, health_of_store
 from django_keyspace.store.stats import fill_history
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
@@ -248,6 +248,12 @@ def test_a_file_far_above_its_limit_is_a_warning(store_folder: Path, settings: A
     ran = run("keyspace_status", "--check")
     assert ran.code == 1 and "times max_bytes" in ran.out and "times max_bytes" in run("keyspace_status").out
     assert "room for a copy" in ran.out
+
+
+@pytest.mark.parametrize(("file_bytes", "is_named"), [(10**9, False), (13 * 10**8, True)])
+def test_a_file_that_has_filled_its_disk_is_named(file_bytes: int, is_named: bool) -> None:
+    figures = {"records": 1, "disk_free_bytes": 0, "file_bytes": file_bytes, "max_bytes": 10**9}
+    assert ("a store of their own" in health_of_store("A store", figures).sentence) == is_named
 
 
 @pytest.mark.parametrize(("file_bytes", "health"), [(13 * 10**8, Health.OK), (2 * 10**9, Health.WARNING)])

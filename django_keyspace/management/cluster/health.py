@@ -25,6 +25,7 @@ HEARD_MS_MAX: Final = 3_000
 
 It may be frozen with its connection open.
 """
+_FILE_SHARE_USUAL: Final = 1.25
 _FILE_SHARE_MAX: Final = 1.5
 """A file of cached values takes up to 1.3 times ``max_bytes``."""
 _FILE_EXCESS_BYTES_MIN: Final = 8 * 2**20
@@ -77,14 +78,16 @@ def about_files_of_nodes(answers: Answers) -> list[str]:
 
 
 def about_file(figures: dict[str, Any]) -> list[str]:
-    """Return a warning if a store's data file is far larger than ``max_bytes``."""
+    """Return a warning if a store's data file is far larger than ``max_bytes``, or has outgrown it and filled the disk."""
     file_bytes, max_bytes = figures.get("file_bytes", 0), figures.get("max_bytes")
-    if not max_bytes or file_bytes <= max(_FILE_SHARE_MAX * max_bytes, max_bytes + _FILE_EXCESS_BYTES_MIN):
+    is_disk_low = figures.get("disk_free_bytes", DISK_FREE_BYTES_MIN) < DISK_FREE_BYTES_MIN
+    share_max = _FILE_SHARE_USUAL if is_disk_low else _FILE_SHARE_MAX
+    if not max_bytes or file_bytes <= max(share_max * max_bytes, max_bytes + _FILE_EXCESS_BYTES_MIN):
         return []
     return [
-        f"The data file takes {size(file_bytes)}, {file_bytes / max_bytes:.1f} times max_bytes. Large non-evictable values or a "
-        "frozen reader can cause that. To shrink the file, make sure that the disk has room for a copy of the data, stop all "
-        "processes that open the file, and start them again."
+        f"The data file takes {size(file_bytes)}, {file_bytes / max_bytes:.1f} times max_bytes. The cause can be a frozen "
+        "reader, or large non-evictable values, which are better off in a store of their own. To shrink the file, make sure "
+        "that the disk has room for a copy of the data, stop all processes that open the file, and start them again."
     ]
 
 
