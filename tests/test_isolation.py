@@ -16,6 +16,7 @@ from django.test import override_settings
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.conf import make_config
+from django_keyspace.checks import check_aliases
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.testing import isolated_caches, rollback, running_node, sandbox
 from django_keyspace.testing.isolation import clear_caches
@@ -48,6 +49,14 @@ def test_locations_are_replaced_and_shared_ones_stay_shared(settings, tmp_path: 
         assert not own_folder.exists()
         assert not (tmp_path / "site").exists()
         assert caches["node"].get("whose") == "the site's"
+
+
+@pytest.mark.slow
+def test_the_temporary_node_need_not_be_durable(settings) -> None:
+    entry = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": "keyspace://127.0.0.1:1/0"}
+    settings.CACHES = {"default": entry}
+    with isolated_caches():
+        assert check_aliases() == []
 
 
 SITE = """

@@ -72,7 +72,8 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
 def _check_celery_results(configs: dict[str, Config]) -> Iterator[CheckMessage]:
     from django_keyspace.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY
 
-    if str(getattr(django_settings, "CELERY_RESULT_BACKEND", "")).startswith("django_keyspace.celery_results"):
+    backend = str(getattr(django_settings, "CELERY_RESULT_BACKEND", ""))
+    if backend.startswith(("django_keyspace.celery_results", "django-cache")):
         alias = getattr(django_settings, "CELERY_CACHE_BACKEND", None) or "default"
         if alias in configs and configs[alias].evictable:
             yield Warning(EVICTABLE_RESULTS.format(alias=alias), hint=EVICTABLE_RESULTS_REMEDY, id="keyspace.W025")

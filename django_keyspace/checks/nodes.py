@@ -8,6 +8,7 @@ from typing import Final
 
 from django.core.checks import CheckMessage, Info, Warning
 
+from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend.aliases import entry_config
 from django_keyspace.backend.conf import Config
 from django_keyspace.client.remote import ask_node
@@ -35,7 +36,7 @@ def check_databases(configs: Mapping[str, Config]) -> Iterator[CheckMessage]:
 
 def check_durability(alias: str, config: Config) -> Iterator[CheckMessage]:
     """Ask the node of an alias with the durability ``commit`` whether it runs with that durability."""
-    if not config.is_remote or not asks_for_commit(alias):
+    if not config.is_remote or not asks_for_commit(alias) or any(one.owns(config.location) for one in sandboxes):
         return
     endpoints, used = parse_location(config.location).endpoints, entry_config(alias)
     if len(endpoints) > 1 or used is None or used.original is not None:

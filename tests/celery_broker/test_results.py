@@ -182,3 +182,5 @@ def test_evictable_results_are_reported(
     assert caches[alias or "default"].has_key("celery-task-meta-a")
     assert caplog.text.count("CELERY_CACHE_BACKEND") == warnings
     assert [message.id for message in check_aliases()].count("keyspace.W025") == warnings
+    settings.CELERY_RESULT_BACKEND = "django-cache"
+    assert [message.id for message in check_aliases()].count("keyspace.W025") == warnings
