@@ -56,7 +56,7 @@ logger = logging.getLogger("django_keyspace.store")
 READERS_BYTES: Final = 64 * READERS_MAX + 128
 """The size of LMDB's reader table for that many readers. LMDB uses an existing file of this size unchanged."""
 SOFT_LIMIT_SHARE: Final = 0.85
-"""Deletes need fresh pages too. Below this share of the map, tests always found some; see docs/internals/store.md."""
+"""Deletes need fresh pages too. Below this share of the map, tests always found some."""
 _FIRST_SPAN_BYTES: Final = 16 * 2**20
 _DESCRIPTORS: Final = 3
 """LMDB opens the reader table once and the data file twice."""

@@ -43,7 +43,7 @@ _YIELDS: Final = 3
 _SLEEP_S_MIN: Final = 0.00001
 _SLEEP_S_MAX: Final = 0.002
 _SLEEP_GROWTH: Final = 1.05
-"""A sleep lasts about a twentieth of the time waited so far. docs/internals/store.md has the measurements."""
+"""A sleep lasts about a twentieth of the time waited so far."""
 RESTARTS_MAX: Final = 5
 """After this many restarts of a write, further reentrant writes are refused instead of aborting it."""
 
