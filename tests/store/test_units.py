@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import ConfigurationError, DamagedStore
+from django_keyspace.exceptions import ConfigurationError, DamagedStore, MissingKey
 from django_keyspace.store import Store, StoreOptions, clock
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
+from django_keyspace.store.environment import Environment
 from django_keyspace.store.queries import end_of_prefix
 from django_keyspace.store.record import (
     HEADER_BYTES,
@@ -24,7 +25,7 @@ from django_keyspace.store.record import (
     with_deadline,
 )
 from tests.store.clocks import Clocks
-from tests.store.helpers import got, put, small_options
+from tests.store.helpers import got, put, small_options, val
 from tests.waiting import await_condition
 
 # ------------------------------------------------------------------------------------------------------ records
@@ -221,3 +222,25 @@ def test_the_gate_does_not_wait_for_a_thread_that_was_interrupted() -> None:
     finally:
         ended.set()
         elsewhere.join()
+
+
+def test_a_failed_block_is_undone_while_its_transaction_is_still_referenced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Usually, dropping the last reference aborts it. A debugger or a profiler can hold another."""
+    begin, held = Environment.child_transaction, []
+
+    def begin_and_hold(environment: Environment, parent: Any) -> Any:
+        held.append(begin(environment, parent))
+        return held[-1]
+
+    monkeypatch.setattr(Environment, "child_transaction", begin_and_hold)
+    store = Store(str(tmp_path), small_options())
+    undone, kept = (("set", 0, key, val(b"v"), None, "always") for key in (b"undone", b"kept"))
+    block = ("atomic", [], [undone, ("incr", 0, b"missing", 1, None, None, 0)])
+    try:
+        (status, _), _ = store.write("batch", [block, kept])
+        assert held and status == MissingKey.code
+        assert (got(store, b"undone"), got(store, b"kept")) == (None, b"v")
+    finally:
+        store.shutdown()

@@ -229,6 +229,16 @@ def test_a_verified_pickle_is_not_returned_for_a_newer_record() -> None:
         assert one.decode_many(["k"], [record(one.encode(value))], [b"k"]) == {"k": value}
 
 
+@pytest.mark.parametrize("padding_bytes", [0, 20_000])
+def test_a_verified_header_does_not_vouch_for_another_payload(padding_bytes: int) -> None:
+    """Even the checksum is the same, which a forger can arrange."""
+    one = codec()
+    signed = record(one.encode(["good", bytes(padding_bytes)]))
+    assert one.decode(signed, b"k")[0] == "good"
+    with pytest.raises(Unreadable, match="signature"):
+        one.decode(signed.replace(b"good", b"evil"), b"k")
+
+
 def test_a_verified_pickle_is_forgotten_with_its_secret_key() -> None:
     one = codec()
     signed = record(one.encode([1]))

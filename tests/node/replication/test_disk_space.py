@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from django_keyspace.exceptions import NoSpace
+from django_keyspace.node.replication.disk_space import StoreSpace
 from tests.node.replicas import OPTIONS, Cluster, Node, delete, incr, put
 
 Make = Callable[..., Cluster]
@@ -68,6 +69,14 @@ def test_records_that_must_not_be_evicted_are_refused_before_the_disk_is_full(ma
     assert leader.write(*[delete(b"kept%d" % number) for number in range(3)]) == [True] * 3
     cluster.run(2_000)
     assert cluster.leader().write(put(b"again", bytes(PAGE_BYTES))) == [True]
+
+
+def test_a_small_disk_limits_the_store_before_the_first_measurement(cluster: Cluster) -> None:
+    node = cluster.leader()
+    assert node.machine.store.limit_bytes == OPTIONS.max_bytes
+    node.disk.capacity_bytes = 2 * OPTIONS.max_bytes
+    StoreSpace(node.runtime.parts)
+    assert node.machine.store.limit_bytes < OPTIONS.max_bytes
 
 
 def test_writes_resume_when_external_disk_usage_drops(make_cluster: Make) -> None:

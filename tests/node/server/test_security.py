@@ -16,6 +16,7 @@ import pytest
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import AuthenticationFailed, KeyspaceError, NoConnection, ProtocolError
+from django_keyspace.node.cluster.peers import Credentials
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS
 from django_keyspace.node.server.leader_forwarding import Forwarder
@@ -178,6 +179,7 @@ def test_the_socket_is_private_while_a_node_becomes_a_member(tmp_path: Path, mon
 
 def test_credentials_stay_out_of_reprs() -> None:
     assert SECRET not in repr(security())
+    assert SECRET not in repr(Credentials(SECRET.encode()))
     assert SECRET not in repr(NodeConfig("n1", "127.0.0.1", 0, "data", http_token=SECRET))
 
 
