@@ -157,7 +157,7 @@ def advance_commit(state: State) -> None:
     if index <= state.log.commit or not may_commit(state, index):
         return
     state.log.commit_to(index)
-    state.commit_tick = state.ticks
+    state.disks.commit_tick = state.ticks
     while state.uncommitted:
         entry_index, size_bytes = state.uncommitted[0]
         if entry_index > index:

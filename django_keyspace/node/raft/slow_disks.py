@@ -22,33 +22,33 @@ _OTHERS_WAIT_WEIGHT: Final = 3
 
 def observe(state: State) -> None:
     """Compare this leader's disk with those of the other voters, once a tick."""
-    log, waited_ticks = state.log, state.disk_wait_ticks
+    log, disks, waited_ticks = state.log, state.disks, state.disk_wait_ticks
     if log.commit == log.last_index:
-        state.commit_tick = state.ticks
+        disks.commit_tick = state.ticks
     # Under traffic, some entry is always on its way. The others hold writes up only if the commit index stands still.
-    if _MUCH_SLOWER * (state.ticks - state.commit_tick) > max(waited_ticks, state.config.election_ticks):
-        state.lone_wait_ticks = max(state.lone_wait_ticks - _OTHERS_WAIT_WEIGHT, 0)
+    if _MUCH_SLOWER * (state.ticks - disks.commit_tick) > max(waited_ticks, state.config.election_ticks):
+        disks.lone_wait_ticks = max(disks.lone_wait_ticks - _OTHERS_WAIT_WEIGHT, 0)
     elif waited_ticks >= state.config.election_ticks:
-        state.lone_wait_ticks += 1
+        disks.lone_wait_ticks += 1
     # The others may have stored the last entry just before they stalled too. Only a new entry can tell.
     if (
         4 * waited_ticks >= 3 * state.config.stuck_ticks
         and not _is_probing(state)
-        and state.probe_index != log.last_index
+        and disks.probe_index != log.last_index
     ):
-        state.probe_index, state.probe_tick = replication.append_own(state, NOOP, b"").index, state.ticks
+        disks.probe_index, disks.probe_tick = replication.append_own(state, NOOP, b"").index, state.ticks
 
 
 def is_stuck(state: State) -> bool:
     """Return whether this leader's disk has stopped finishing writes."""
-    is_overtaken = _is_probing(state) and state.log.commit >= state.probe_index
+    is_overtaken = _is_probing(state) and state.log.commit >= state.disks.probe_index
     return state.disk_wait_ticks >= state.config.stuck_ticks * (1 if is_overtaken else STUCK_TOGETHER)
 
 
 def is_slowest(state: State) -> bool:
     """Return whether write after write has had to wait for this leader's disk alone."""
-    return state.lone_wait_ticks >= 2 * state.config.stuck_ticks
+    return state.disks.lone_wait_ticks >= 2 * state.config.stuck_ticks
 
 
 def _is_probing(state: State) -> bool:
-    return state.probe_tick > state.disk_tick
+    return state.disks.probe_tick > state.disk_tick

@@ -56,6 +56,18 @@ TRANSITIONS: Final = frozenset(
 """The allowed role changes. A change to the same role restarts the timer."""
 
 
+class DiskComparison:
+    """What a leader has observed of its disk and those of the other voters (``slow_disks.py``)."""
+
+    def __init__(self) -> None:
+        self.lone_wait_ticks = 0
+        """How long slow writes have waited for this disk alone, since its last quick one."""
+        self.commit_tick = 0
+        """When this leader's commit index last advanced, or had no entry to wait for."""
+        self.probe_index = self.probe_tick = 0
+        """The last entry that was appended to test the other voters' disks, and when."""
+
+
 def replaces(new: Message, held: Message) -> bool:
     """Return whether a reply supersedes a held one of the same kind to the same node."""
     if type(new) is not type(held) or new[:3] != held[:3]:
@@ -121,12 +133,7 @@ class State:
         self.transfer_tick = 0
         self.lease_given_up = False
         self.step_down_reason = ""
-        self.lone_wait_ticks = 0
-        """How long slow writes have waited for this disk alone, since its last quick one."""
-        self.commit_tick = 0
-        """When this leader's commit index last advanced, or had no entry to wait for."""
-        self.probe_index = self.probe_tick = 0
-        """The last entry that was appended to test the other voters' disks, and when."""
+        self.disks = DiskComparison()
 
         # Pending output, and the writes that it waits for.
         self.handed_number = 0
@@ -228,7 +235,7 @@ class State:
         self.uncommitted_bytes = 0
         self.transferee = None
         self.lease_given_up = False
-        self.lone_wait_ticks = self.probe_index = self.probe_tick = 0
+        self.disks = DiskComparison()
         self.reads.refuse_all()
         self.reset_timer()
 
@@ -241,7 +248,7 @@ class State:
     def note_disk_progress(self) -> None:
         """Record that the disk has finished a write, or a part of a large one."""
         if self.ticks - self.disk_tick < self.config.election_ticks:
-            self.lone_wait_ticks = 0
+            self.disks.lone_wait_ticks = 0
         self.disk_tick = self.ticks
 
     def step_down(self, reason: str) -> None:
