@@ -132,9 +132,9 @@ class ServedMember(ABC):
         """This process's counters for the current store."""
         return self.machine.store.counters
 
-    def read_transaction(self, what: str, do: Callable[[Any, Environment], None]) -> None:
-        """Run a function in a read transaction of the current store."""
-        self.machine.store.read_transaction(what, do)
+    def read_transaction(self, what: str, do: Callable[[Any, Environment], Any]) -> Any:
+        """Run a function in a read transaction of the current store, and return its result."""
+        return self.machine.store.read_transaction(what, do)
 
     def read(self, name: str, *arguments: Any) -> Any:
         """Read from the local store, however stale it is. For operators."""
