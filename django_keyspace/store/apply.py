@@ -433,7 +433,7 @@ def prune(context: WriteContext, database: int, prefix: bytes) -> int:
         else:
             context.account_drop(database, cursor.key(), record)
         found = cursor.delete() and cursor.key() != b""
-    pages.read_ahead(context, database, [record for _, record in paged])
+    pages.read_ahead(context.environment, database, [record for _, record in paged])
     for key, record in paged:
         context.account_drop(database, key, record)
     return live

@@ -541,7 +541,7 @@ class Environment:
                     yield
 
     def read_ahead_pages(self, prefixes: list[bytes]) -> None:
-        """Prepare for deleting the pieces or pages that have these prefixes. The caller is in a write transaction."""
+        """Prepare for deleting the pieces or pages that have these prefixes. The caller is in a transaction."""
         with (
             ignore_os_errors(),
             contextlib.suppress(lmdb.CorruptedError),

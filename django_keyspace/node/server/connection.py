@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from time import perf_counter
 from typing import Any, Final, cast
@@ -49,6 +50,7 @@ from django_keyspace.protocol.frames import (
     FrameReader,
 )
 from django_keyspace.store.replies import dropped_reply, reply_too_large
+from django_keyspace.store.retention.large_prunes import is_large_prune
 
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
 _PROPOSED: Final = WRITES - SLICED
@@ -158,6 +160,8 @@ class ClientConnection(BaseConnection):
                 return self._answer(request_id, OK, self._read(*call))
             pending = request_id, len(body), call, perf_counter()
             if name in _PROPOSED:
+                if name == "prune" and self._is_large_prune(call):
+                    return self._serve_special(pending)
                 if is_alone and (done := self._log.write_at_once(call, len(body), id(self))) is not None:
                     (result,) = done
                     return self._answer_write(pending, result)
@@ -175,6 +179,12 @@ class ClientConnection(BaseConnection):
             return self._refuse(request_id, error)
         except Exception:
             return self._answer_fault(request_id, str(call[0]))
+
+    def _is_large_prune(self, call: tuple[Any, ...]) -> bool:
+        _, database, prefix = unwrap_once(call)
+        with suppress(KeyspaceError):  # the prune itself will report it
+            return bool(self._service.store.read_transaction("estimate", partial(is_large_prune, database, prefix)))
+        return False
 
     def _propose(self, name: str, pending: PendingRequest) -> None:
         request_id, size_bytes, call, began_s = pending
@@ -196,7 +206,7 @@ class ClientConnection(BaseConnection):
         return frame
 
     def _serve_special(self, pending: PendingRequest) -> bytes | None:
-        """Serve an operation of :data:`_SPECIAL`."""
+        """Serve an operation of :data:`_SPECIAL`, or a large ``prune``."""
         service, (request_id, size_bytes, call, _) = self._service, pending
         name = call[0]
         if name == "members":

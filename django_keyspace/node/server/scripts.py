@@ -1,4 +1,4 @@
-"""Runs Lua scripts on a node, and clears large databases, on background threads.
+"""Runs Lua scripts on a node, and deletes large amounts of data, on background threads.
 
 Both read the node's store directly, and write through the log.
 """
@@ -27,6 +27,7 @@ from django_keyspace.store import Store
 from django_keyspace.store.costs import Estimate
 from django_keyspace.store.retention.capacity import incoming_bytes
 from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries
+from django_keyspace.store.retention.large_prunes import read_ahead_prune
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -74,10 +75,10 @@ class ScriptService:
         return ScriptRunner(store, _LogOrderer(self._log, self._loop), self._sources, hosts={LIBRARY: RedisDatabase})
 
     def submit(self, call: Call, done: Done) -> None:
-        """Run a script, or clear a database. A retry of a running call waits for the same result.
+        """Run a script, or delete in bulk. A retry of a running call waits for the same result.
 
         Arguments:
-            call: the operation ``script`` or one of :data:`SLICED`, or ``once`` with it, already validated.
+            call: the operation ``script``, a large ``prune`` or one of :data:`SLICED`, or ``once`` with it, already validated.
             done: gets a list of one result or :class:`KeyspaceError`, on the loop's thread.
         Raises:
             Overloaded: too many scripts are waiting. Nothing was done.
@@ -131,6 +132,8 @@ class ScriptService:
                 return self._clear(call)
             if unwrap_once(call)[0] == "clear_expiries":
                 return self._clear_expiries(call)
+            if unwrap_once(call)[0] == "prune":
+                return self._prune(call)
             return self._runner.run(call)
         except KeyspaceError as error:
             return error
@@ -160,6 +163,13 @@ class ScriptService:
             removed = remove_expiries(self._store, orderer, unwrap_once(call)[1])
         (answer,) = orderer.write_many([call])
         return answer if isinstance(answer, Exception) else answer + removed
+
+    def _prune(self, call: Call) -> Any:
+        """Propose a large ``prune`` once its data is in memory. Other writes continue until then."""
+        _, database, prefix = unwrap_once(call)
+        read_ahead_prune(self._store, database, prefix)
+        (answer,) = _LogOrderer(self._log, self._loop).write_many([call])
+        return answer
 
     def _hand_over(self, done: Done, future: Future[Any]) -> None:
         with contextlib.suppress(RuntimeError, CancelledError):  # the node has stopped

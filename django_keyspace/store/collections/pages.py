@@ -81,10 +81,10 @@ def without_pages(record: bytes) -> bytes:
     return bytes((record[TYPE_AT], record[FLAGS_AT] & ~_PAGED)) + record[2:HEADER_BYTES]
 
 
-def read_ahead(context: WriteContext, database: int, records: list[bytes]) -> None:
+def read_ahead(store: Environment, database: int, records: list[bytes]) -> None:
     """Prepare for deleting the pages of many records. LMDB reads each page that it frees."""
     if len(records) >= _READ_AHEAD_RECORDS_MIN:
-        context.environment.read_ahead_pages([PAGES + address_of(database, id_of(record)) for record in records])
+        store.read_ahead_pages([PAGES + address_of(database, id_of(record)) for record in records])
 
 
 def free_record(context: WriteContext, database: int, key: bytes, record: bytes) -> None:

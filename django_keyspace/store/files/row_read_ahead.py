@@ -15,7 +15,7 @@ from django_keyspace.store.files.page_check import _BRANCH, _DATABASE, _IN_OVERF
 
 
 class RowReadAhead(LmdbFile):
-    """A data file to which no process commits meanwhile."""
+    """A data file whose pages an open transaction protects."""
 
     def request(self, table: bytes, prefixes: Sequence[bytes]) -> None:
         """Request the rows whose keys begin with one of some sorted prefixes of equal length, level by level.
@@ -32,8 +32,11 @@ class RowReadAhead(LmdbFile):
                 if kind == _BRANCH:
                     below += self._children_with(page, prefixes)
                     continue
+                is_wanted = False
                 for key, flags, position, _ in self._nodes(page):
-                    if flags & _IN_OVERFLOW and key[:length] in wanted:
+                    # A cursor that deletes rows also reads the one after them.
+                    follows_wanted, is_wanted = is_wanted, key[:length] in wanted
+                    if flags & _IN_OVERFLOW and (is_wanted or follows_wanted):
                         below += _NUMBER.unpack(self._part(page, position, _NUMBER.size))
             level = sorted(below)
             self._request_pages(level)

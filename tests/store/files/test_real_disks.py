@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -18,6 +19,7 @@ from django_keyspace.node.io.standby import others_work_ms
 from django_keyspace.node.replication.stalls import WORK_MS_MIN
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE
+from django_keyspace.store.retention.large_prunes import is_large_prune, read_ahead_prune
 from tests.store.files.helpers import make
 from tests.store.helpers import MIB, got, put, val
 
@@ -119,7 +121,19 @@ def test_prune_reads_ahead_only_the_pieces_that_it_deletes(on_disk: Path) -> Non
     for number in range(600):
         put(store, b"%d:%d" % (number % 4, number), bytes(50_000))
     cool_down(store)
-    assert disk_reads(prune) < 200 and got(store, b"1:1") == bytes(50_000)
+    assert disk_reads(prune) < 100 and got(store, b"1:1") == bytes(50_000)
+    store.shutdown()
+
+
+def test_a_large_prune_can_be_read_ahead_before_it_blocks_writes(on_disk: Path) -> None:
+    store = make(on_disk, max_bytes=64 * MIB)
+    for number in range(2_400):
+        put(store, b"%d:%d" % (number % 2, number), bytes(12_000))
+    cool_down(store)
+    assert store.read_transaction("test", partial(is_large_prune, 0, b"0"))
+    assert not store.read_transaction("test", partial(is_large_prune, 0, b"0:10"))
+    assert 14 * MIB < bytes_read(read_ahead_prune, store, 0, b"0") < 22 * MIB
+    assert bytes_read(store.write, "prune", 0, b"0") < 2 * MIB
     store.shutdown()
 
 
