@@ -446,6 +446,7 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
     kept = store.kept_records(txn, database) + context.kept.get(database, 0)
     context.changed = True
     if everything or not kept:
+        store.read_ahead_drop(txn, database)
         shared_table.forget_database(context, database)
         txn.drop(handle, delete=False)
         if kept:

@@ -549,6 +549,20 @@ class Environment:
         ):
             file.request(b"deadlines", sorted(prefixes))
 
+    def read_ahead_drop(self, txn: Any, database: int | None) -> None:
+        """Prepare for dropping a database's table, or with None the table of pieces and pages.
+
+        If a table has any large value, LMDB reads all its leaves to find those.
+        """
+        handle = self.pages if database is None else self.databases[database]
+        if txn.stat(handle)["overflow_pages"]:
+            with (
+                ignore_os_errors(),
+                contextlib.suppress(lmdb.CorruptedError),
+                RowReadAhead(self.folder.file(DATA_FILE)) as file,
+            ):
+                file.request_tree(b"deadlines" if database is None else self._database_names()[database])
+
     def is_mostly_free(self) -> bool:
         """Return whether a copy of the data would take much less room than the file does."""
         return is_mostly_free(self.file_size(), self.committed_bytes())

@@ -23,9 +23,8 @@ class RowReadAhead(LmdbFile):
         Raises:
             OSError, lmdb.CorruptedError: the file cannot be read.
         """
-        tables = {name.rstrip(b"\0"): record for name, record in self.main_records()}
-        _, _, depth, root = _DATABASE.unpack(tables[table])
-        level, wanted, length = [root] if root != _NO_PAGE else [], set(prefixes), len(prefixes[0])
+        level, depth = self._root_level(table)
+        wanted, length = set(prefixes), len(prefixes[0])
         for _ in range(depth):
             below: list[int] = []
             for kind, page in map(self._page, level):
@@ -40,6 +39,19 @@ class RowReadAhead(LmdbFile):
                         below += _NUMBER.unpack(self._part(page, position, _NUMBER.size))
             level = sorted(below)
             self._request_pages(level)
+
+    def request_tree(self, table: bytes) -> None:
+        """Request all branch and leaf pages of a table, but not the pages of large values. Raises as :meth:`request`."""
+        level, depth = self._root_level(table)
+        for _ in range(depth - 1):
+            level = sorted(child for _, page in map(self._page, level) for child in self._children(page))
+            self._request_pages(level)
+
+    def _root_level(self, table: bytes) -> tuple[list[int], int]:
+        """Return the pages of a table's top level, and its number of levels."""
+        tables = {name.rstrip(b"\0"): record for name, record in self.main_records()}
+        _, _, depth, root = _DATABASE.unpack(tables[table])
+        return [root] if root != _NO_PAGE else [], depth
 
     def _children_with(self, page: bytes, prefixes: Sequence[bytes]) -> list[int]:
         """Return the children of a branch page whose range may hold a key with one of the prefixes."""

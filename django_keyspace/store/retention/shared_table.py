@@ -46,6 +46,7 @@ def forget_database(context: WriteContext, database: int) -> None:
             pages.free(context, database)
             expiry.forget_database(context, database)
             return
+    store.read_ahead_drop(txn, None)
     txn.drop(store.pages, delete=False)
     txn.cursor(store.pages).putmulti(others, append=True)
     context.touched += others_bytes // store.page_bytes

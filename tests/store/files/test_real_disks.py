@@ -113,6 +113,15 @@ def test_clear_does_not_read_the_larger_of_two_databases(on_disk: Path, cleared:
     store.shutdown()
 
 
+@pytest.mark.parametrize("size_bytes", [1_000, 50_000], ids=["own table", "shared table"])
+def test_clear_reads_ahead_the_tree_that_it_drops(on_disk: Path, size_bytes: int) -> None:
+    store = full_store(on_disk, size_bytes)
+    put(store, b"with pages of its own", bytes(5_000))
+    cool_down(store)
+    assert disk_reads(store.write, "clear", 0, False) < 50
+    store.shutdown()
+
+
 def test_prune_reads_ahead_only_the_pieces_that_it_deletes(on_disk: Path) -> None:
     def prune() -> None:
         assert bytes_read(store.write, "prune", 0, b"0") < 12 * MIB
