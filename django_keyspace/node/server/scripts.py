@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence, Sized
 from concurrent.futures import CancelledError, Future
 from concurrent.futures import TimeoutError as FutureTimeout
 from functools import partial
+from time import monotonic
 from typing import Any, Final
 
 from django_keyspace.dialects.redis.isolation import RedisDatabase
@@ -36,6 +37,8 @@ COMMIT_TIMEOUT_S: Final = 120.0
 START_TIME_MS: Final = 30_000
 CLEAR_WAIT_S: Final = 30.0
 """How long a slice of a ``clear`` waits for its turn."""
+READ_AHEAD_S: Final = 3.0
+"""A ``prune`` should be in the log before its client gives up, or it could delete what the site writes afterwards."""
 _CALL_BYTES: Final = 100
 SLICED: Final = frozenset({"clear", "clear_expiries"})
 """The writes that run here, in slices if they are large."""
@@ -117,7 +120,10 @@ class ScriptService:
             self._loop.call_soon(done, [error])
 
     def _begin(self, call: Call, done: Done) -> None:
-        self._threads.submit(partial(self._run, call)).add_done_callback(partial(self._hand_over, done))
+        if unwrap_once(call)[0] == "prune":
+            self._prune(call, done)
+        else:
+            self._threads.submit(partial(self._run, call)).add_done_callback(partial(self._hand_over, done))
 
     def _answer_all(self, key: tuple[bytes, int], results: list[Any]) -> None:
         for done in self._in_flight.pop(key):
@@ -132,8 +138,6 @@ class ScriptService:
                 return self._clear(call)
             if unwrap_once(call)[0] == "clear_expiries":
                 return self._clear_expiries(call)
-            if unwrap_once(call)[0] == "prune":
-                return self._prune(call)
             return self._runner.run(call)
         except KeyspaceError as error:
             return error
@@ -164,12 +168,21 @@ class ScriptService:
         (answer,) = orderer.write_many([call])
         return answer if isinstance(answer, Exception) else answer + removed
 
-    def _prune(self, call: Call) -> Any:
-        """Propose a large ``prune`` once its data is in memory. Other writes continue until then."""
+    def _prune(self, call: Call, done: Done) -> None:
+        """Propose a large ``prune`` once its data is in memory. It waits for no script, and other writes continue meanwhile."""
+
+        def answer(results: list[Any]) -> None:
+            self._loop.call_soon(done, results)  # not in the middle of a commit group
+
+        def propose(reading: object) -> None:
+            try:
+                self._log.propose((call,), _CALL_BYTES, answer)
+            except KeyspaceError as error:
+                answer([error])
+
         _, database, prefix = unwrap_once(call)
-        read_ahead_prune(self._store, database, prefix)
-        (answer,) = _LogOrderer(self._log, self._loop).write_many([call])
-        return answer
+        read = partial(read_ahead_prune, self._current(), database, prefix, monotonic() + READ_AHEAD_S)
+        self._loop.run_in_executor(None, read).add_done_callback(propose)
 
     def _hand_over(self, done: Done, future: Future[Any]) -> None:
         with contextlib.suppress(RuntimeError, CancelledError):  # the node has stopped

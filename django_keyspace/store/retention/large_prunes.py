@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import StorageError
@@ -28,8 +29,8 @@ def is_large_prune(database: int, prefix: bytes, txn: Any, environment: Environm
     return sum(map(size_of, paged)) >= _LARGE_BYTES
 
 
-def read_ahead_prune(store: Store, database: int, prefix: bytes) -> None:
-    """Read the pieces and pages of all records with a prefix from the disk, in short transactions."""
+def read_ahead_prune(store: Store, database: int, prefix: bytes, until_s: float) -> None:
+    """Read the pieces and pages of the records with a prefix from the disk, in short transactions, until a deadline."""
 
     def read_slice(start: bytes, txn: Any, environment: Environment) -> bytes | None:
         paged, next_key = _paged_records(database, prefix, start, txn, environment)
@@ -38,7 +39,7 @@ def read_ahead_prune(store: Store, database: int, prefix: bytes) -> None:
 
     key: bytes | None = prefix
     with suppress(StorageError):  # the prune itself will report it
-        while key is not None:
+        while key is not None and monotonic() < until_s:
             key = store.read_transaction("read ahead", partial(read_slice, key))
 
 

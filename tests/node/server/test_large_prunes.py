@@ -17,6 +17,7 @@ from django_keyspace.node.server import scripts
 from django_keyspace.node.server.server import Server
 from django_keyspace.operations import Limits
 from django_keyspace.protocol.addresses import parse_location
+from django_keyspace.scripting.threads import ScriptThreads
 from django_keyspace.store import open_store
 from django_keyspace.testing import running_cluster
 from tests.store.helpers import put
@@ -35,7 +36,8 @@ async def test_writes_do_not_wait_for_the_disk_reads(store_folder: Path, monkeyp
         put(store, b"page:%d" % number, bytes(60_000))
     log = LocalLog(store, loop, may_write_inline=True)
     config = NodeConfig("n1", "127.0.0.1", 0, "nowhere")
-    server = Server(config, store, log, Limits(), scripts=scripts.ScriptService(store, log, loop))
+    busy = ScriptThreads(waiting_max=0)  # running scripts must not hold a prune up
+    server = Server(config, store, log, Limits(), scripts=scripts.ScriptService(store, log, loop, pool=busy))
     engine = RemoteEngine(parse_location(f"keyspace://{await server.listen()}/0").endpoints, timeout_ms=60_000)
     large = asyncio.create_task(engine.aexecute("prune", 0, b"page:"))
     try:

@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
 from pathlib import Path
 from random import Random
 
@@ -141,7 +142,8 @@ def test_a_large_prune_can_be_read_ahead_before_it_blocks_writes(on_disk: Path) 
     cool_down(store)
     assert store.read_transaction("test", partial(is_large_prune, 0, b"0"))
     assert not store.read_transaction("test", partial(is_large_prune, 0, b"0:10"))
-    assert 14 * MIB < bytes_read(read_ahead_prune, store, 0, b"0") < 22 * MIB
+    assert bytes_read(read_ahead_prune, store, 0, b"0", -inf) < MIB
+    assert 14 * MIB < bytes_read(read_ahead_prune, store, 0, b"0", inf) < 22 * MIB
     assert bytes_read(store.write, "prune", 0, b"0") < 2 * MIB
     store.shutdown()
 
