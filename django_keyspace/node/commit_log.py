@@ -120,13 +120,14 @@ class ReplicatedLog(Protocol):
     def require_leader(self) -> None:
         """Raise the error that explains why this node accepts no writes, unless it does accept them."""
 
-    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
+    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done, writer: int = 0) -> None:
         """Submit validated writes, to be applied in order.
 
         Arguments:
             calls: the operations; each succeeds or fails independently.
             size_bytes: their approximate size in memory.
             done: gets the results when they are as durable as the node promises.
+            writer: a number that identifies the connection. Its writes keep their order, but may pass those of others.
         Raises:
             KeyspaceError: not accepted; nothing was done, and ``done`` will not be called.
         """
@@ -224,9 +225,9 @@ class LocalLog:
     def require_leader(self) -> None:
         """No-op: a single node always takes writes."""
 
-    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
+    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done, writer: int = 0) -> None:
         """See :meth:`ReplicatedLog.propose`. Raises :class:`Overloaded`."""
-        self._queue.put(Proposal(calls, size_bytes, done))
+        self._queue.put(Proposal(calls, size_bytes, done, writer))
         if not self._flush_scheduled and self._groups < GROUPS_MAX:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)

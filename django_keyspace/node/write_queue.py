@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from django_keyspace.exceptions import Overloaded
+from django_keyspace.node.bulk_writes import BulkWindow
 from django_keyspace.operations import Call
 
 CALLS_MAX: Final = 100_000
@@ -26,11 +28,12 @@ Done = Callable[[list[Any]], None]
 
 
 class Proposal(NamedTuple):
-    """Writes that one caller sent together."""
+    """Writes that one caller sent together. ``writer`` identifies its connection."""
 
     calls: Sequence[Call]
     size_bytes: int
     done: Done
+    writer: int = 0
 
 
 class WriteQueue:
@@ -41,9 +44,10 @@ class WriteQueue:
         bytes_max: the same in bytes.
         group_calls_max: a group accepts no further proposal once it has this many calls.
         group_bytes_max: bytes of a group, unless a single proposal is larger.
+        now_ms: a monotonic clock.
 
     Attributes:
-        calls: how many writes are pending: queued or in flight.
+        calls: how many writes are pending: deferred (``bulk_writes.py``), queued or in flight.
         bytes: their approximate size in memory.
         waiting_bytes: the bytes of those that are still queued.
     """
@@ -54,12 +58,14 @@ class WriteQueue:
         bytes_max: int = BYTES_MAX,
         group_calls_max: int = GROUP_CALLS_MAX,
         group_bytes_max: int = GROUP_BYTES_MAX,
+        now_ms: Callable[[], float] = lambda: 1000 * monotonic(),
     ) -> None:
         self._calls_max = calls_max
         self._bytes_max = bytes_max
         self._group_calls_max = group_calls_max
         self._group_bytes_max = group_bytes_max
         self._waiting: deque[Proposal] = deque()
+        self._bulk = BulkWindow(now_ms)
         self.calls = self.bytes = self.waiting_bytes = 0
 
     @property
@@ -72,6 +78,11 @@ class WriteQueue:
         """Return whether a proposal is queued."""
         return bool(self._waiting)
 
+    @property
+    def in_flight_bytes(self) -> int:
+        """The size of the writes that have left the queue, but are not answered yet."""
+        return self.bytes - self.waiting_bytes - self._bulk.deferred_bytes
+
     def put(self, proposal: Proposal) -> None:
         """Queue a proposal. Raises :class:`Overloaded` if too many writes are pending."""
         calls, size_bytes = self.calls + len(proposal.calls), self.bytes + proposal.size_bytes
@@ -81,8 +92,16 @@ class WriteQueue:
                 f"The node has {self.calls:,} writes of {self.bytes:,} bytes waiting. Nothing was done. Try again later."
             )
         self.calls, self.bytes = calls, size_bytes
-        self.waiting_bytes += proposal.size_bytes
-        self._waiting.append(proposal)
+        if self._bulk.defers(proposal):
+            self._release_bulk()
+        else:
+            self.waiting_bytes += proposal.size_bytes
+            self._waiting.append(proposal)
+
+    def _release_bulk(self) -> None:
+        for proposal in self._bulk.release():
+            self.waiting_bytes += proposal.size_bytes
+            self._waiting.append(proposal)
 
     def account(self, proposal: Proposal) -> None:
         """Count a proposal that bypasses the queue."""
@@ -111,12 +130,16 @@ class WriteQueue:
     def deliver(self, proposals: Sequence[Proposal], results: list[Any]) -> None:
         """Give each proposal of a group its share of the results. They are no longer pending."""
         begin = 0
-        for calls, size_bytes, done in proposals:
+        for proposal in proposals:
+            calls, size_bytes, done, _ = proposal
             end = begin + len(calls)
             self.calls -= len(calls)
             self.bytes -= size_bytes
+            self._bulk.finished(proposal)
             done(results[begin:end])
             begin = end
+        if self.calls:
+            self._release_bulk()
 
 
 def calls_of(group: Sequence[Proposal]) -> Sequence[Call]:

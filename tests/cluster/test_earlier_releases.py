@@ -14,7 +14,7 @@ from django_keyspace.backend import KeyspaceCache, planner
 from django_keyspace.node import process as node_process
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
-from tests.cluster.upgrading import digests, hand_over, restart, writing
+from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart, writing
 from tests.earlier_releases import RELEASES, release_source
 from tests.management.conftest import run
 
@@ -137,3 +137,20 @@ def test_values_with_tags_are_stored_at_each_step_of_an_upgrade(
         for name in ("n2", "n3"):
             restart(cluster, name, OURS)
         assert uses_new_entries()
+
+
+def test_members_of_this_release_and_the_last_elect_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier = release_source("2c99e85", tmp_path)
+    monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
+    monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
+    visits = count(1)
+    with running_cluster(3, secret=SECRET) as cluster:
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000, "leader_timeout_ms": 60_000}})
+        for upgraded in ("n1", "n2"):
+            restart(cluster, upgraded, OURS)
+            for leader in (upgraded, "n3"):
+                hand_over(cluster, leader)
+                cluster.nodes[leader].kill()
+                assert cache.incr("visits", default=0) == next(visits)
+                cluster.nodes[leader].start()
+                await_caught_up(cluster, leader)

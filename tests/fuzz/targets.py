@@ -212,7 +212,7 @@ class Log:
         self.store = store
         self.waiting: list[tuple[Sequence[Any], Any]] = []
 
-    def propose(self, calls: Sequence[Any], size_bytes: int, done: Any) -> None:
+    def propose(self, calls: Sequence[Any], size_bytes: int, done: Any, writer: int = 0) -> None:
         self.waiting.append((calls, done))
 
     def write_at_once(self, call: Any, size_bytes: int, writer: int) -> None:

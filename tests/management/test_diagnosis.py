@@ -105,8 +105,8 @@ WARNINGS: list[tuple[str, list[Any]]] = [
         [status("n1", "leader", members=[member("n1"), member("n2", flow="snapshot"), member("n3")])],
     ),
     (
-        "n2 is 20,000 entries behind.",
-        [status("n1", "leader", members=[member("n1"), member("n2", lag=20_000), member("n3")])],
+        "n2 has not caught up: it is 25 entries behind.",
+        [status("n1", "leader", commit=125), status("n2", applied=100, is_caught_up=False)],
     ),
     ("n2 cannot accept writes: its disk is full", [status("n1", "leader"), status("n2", is_full=True)]),
     ("n2 has only 100 MiB of disk space left", [status("n1", "leader"), status("n2", disk_free_bytes=100 * 2**20)]),

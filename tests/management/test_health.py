@@ -262,3 +262,13 @@ def test_the_file_of_each_member_is_checked(file_bytes: int, health: Health) -> 
     verdict = health_of_nodes(answers_of(leader(member("n2"), member("n3")), status("n2", "follower"), follower))
     assert verdict.health == health and ("n3: The data file" in verdict.sentence) == bool(health)
     assert ("start them again" in verdict.sentence) == bool(health)
+
+
+@pytest.mark.parametrize("voters", [3, 5])
+def test_members_that_are_behind_are_a_warning_however_many_there_are(voters: int) -> None:
+    members = [member(f"n{number}") for number in range(1, voters + 1)]
+    leader = status("n1", "leader", members=members)
+    assert health_of_nodes(answers_of(leader, status("n2"))).health is Health.OK, "earlier releases do not tell"
+    behind = [status(name, is_caught_up=False) for name in ("n2", "n3")]
+    health, sentence = health_of_nodes(answers_of(leader, *behind))
+    assert health is Health.WARNING and "n2 has not caught up" in sentence and "n3 has not caught up" in sentence

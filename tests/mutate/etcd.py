@@ -104,5 +104,14 @@ TABLE = [
         "busy",
         "etcd",
     ),
+    RuntimeMutation(
+        "campaign-before-applying",
+        "becomes the leader with a long backlog",
+        "node.etcd.driver.EtcdDriver.has_backlog",
+        always(False),
+        2,
+        "slow appliers",
+        "etcd",
+    ),
 ]
 """Each seed detected its mutation when it was recorded. Changes to the package change what a seed does."""

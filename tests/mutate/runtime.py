@@ -492,6 +492,22 @@ TABLE = [
         0,
         "busy",
     ),
+    RuntimeMutation(
+        "lead-with-a-backlog",
+        "keeps the leadership while it applies a long backlog",
+        "node.raft.backlogs.must_give_way",
+        always(False),
+        4,
+        "slow appliers",
+    ),
+    RuntimeMutation(
+        "read-while-joining",
+        "answers reads from the empty store of a new member",
+        "node.replication.driver.RaftDriver.can_read",
+        always(True),
+        3,
+        "membership",
+    ),
 ]
 """Each seed detected its mutation when it was recorded. Changes to the package change what a seed does."""
 

@@ -16,6 +16,7 @@ ELECTIONS = "tests.node.raft.test_rules_elections"
 LOG = "tests.node.raft.test_rules_log"
 READS = "tests.node.raft.test_rules_reads"
 SIGNS = "tests.node.raft.test_rules_signs"
+BACKLOGS = "tests.node.raft.test_rules_backlogs"
 MEMBERS = "tests.node.raft.test_rules_members"
 
 
@@ -435,5 +436,56 @@ TABLE = [
         changes.sign_answers_round,
         SIGNS,
         "signs_confirm_no_read_and_extend_no_lease",
+    ),
+    Mutation(
+        "campaign-with-a-backlog",
+        56,
+        "backlogs.campaign_delay_ticks",
+        always(0),
+        BACKLOGS,
+        "voter_with_a_backlog_campaigns_one_timeout_later",
+    ),
+    Mutation(
+        "never-campaign-with-a-backlog",
+        56,
+        "backlogs.campaign_delay_ticks",
+        always(10**9),
+        BACKLOGS,
+        "voter_with_a_backlog_campaigns_one_timeout_later",
+    ),
+    Mutation(
+        "hide-the-backlog",
+        57,
+        "backlogs.tell_leader",
+        always(None),
+        BACKLOGS,
+        "follower_reports_only_in_reply_to_a_heartbeat",
+    ),
+    Mutation(
+        "hand-over-to-a-backlog",
+        57,
+        "backlogs.is_behind",
+        always(False),
+        BACKLOGS,
+        "voter_that_is_behind_is_the_last_choice_of_successor",
+    ),
+    Mutation(
+        "never-give-way", 58, "backlogs.must_give_way", always(False), BACKLOGS, "leader_with_a_backlog_gives_way"
+    ),
+    Mutation(
+        "always-give-way",
+        58,
+        "backlogs.must_give_way",
+        always(True),
+        BACKLOGS,
+        "leader_does_not_give_way_for_its_own_entries",
+    ),
+    Mutation(
+        "give-way-to-a-backlog",
+        58,
+        "backlogs.can_serve_at_once",
+        always(True),
+        BACKLOGS,
+        "leader_stays_while_all_voters_are_behind",
     ),
 ]

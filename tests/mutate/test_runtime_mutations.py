@@ -17,6 +17,8 @@ QUICK = [
     "trust-after-power-cut",
     "read-what-is-here",
     "forget-without-snapshots",
+    "lead-with-a-backlog",
+    "campaign-before-applying",
 ]
 ALL = [*TABLE, *ETCD_TABLE]
 SEEDS = 20

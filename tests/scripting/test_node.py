@@ -203,7 +203,7 @@ async def test_errors_come_back_as_errors(store: Store, log: LocalLog, monkeypat
     failing = script_call(0, "f", sources=[("c.lua", "function f() error('no') end")], time_ms=LONG_MS)
     assert isinstance(await ran(service, failing), ScriptFailed)
 
-    def refuse(calls: Any, size_bytes: int, done: Any) -> None:
+    def refuse(calls: Any, size_bytes: int, done: Any, writer: int) -> None:
         raise Overloaded("Too much is waiting. Nothing was done.")
 
     monkeypatch.setattr(log, "propose", refuse)

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+from django_keyspace.node import bulk_writes
 from django_keyspace.node.raft import Config
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.replication.parts import Parts
@@ -79,6 +80,7 @@ def patched(world: World, plan: Plan) -> Iterator[None]:
         patch.object(store_module, "StoreCopy", PlainCopy),
         patch.object(deduplication, "EXPIRY_MS", plan.session_ms),
         patch.object(pieces, "WHOLE_BYTES_MAX", 500),
+        patch.object(bulk_writes, "BULK_BYTES", plan.bulk_bytes),
     ):
         yield
 

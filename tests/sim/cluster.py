@@ -14,6 +14,7 @@ from django_keyspace.exceptions import KeyspaceError, NoConnection
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.raft import make_membership
 from tests.sim.assembly import assemble, patched
+from tests.sim.backlogs import BacklogWatch
 from tests.sim.checker import check
 from tests.sim.clients import Call, SimClient
 from tests.sim.door import serve
@@ -117,6 +118,8 @@ class SimCluster:
             threads = self.random.choice((1, 1, 2))
             self.clients.append(SimClient(self, f"c{number}", threads, self.plan.think_ms))
         self.spirit = self.make_spirit()
+        if self.plan.profile.checks_backlogs:
+            BacklogWatch(self).check()
 
     # --- Hooks for other kinds of log ---------------------------------------------------------------------------------
 
@@ -319,7 +322,7 @@ class SimCluster:
         """A client's request travels to a node, and the answer back."""
 
         def arrived(node: SimNode) -> None:
-            serve(node, request, lambda answer: self._reply(client, host, answered, answer))
+            serve(node, int(client[1:]), request, lambda answer: self._reply(client, host, answered, answer))
 
         self._travel(client, host, arrived, lambda: answered(NoConnection("Nobody is there.")))
 

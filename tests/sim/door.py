@@ -21,11 +21,12 @@ Reply = Callable[[Any], None]
 LIMITS = Limits(databases=1, value_bytes_max=2**20)
 
 
-def serve(node: SimNode, request: Any, reply: Reply) -> None:
+def serve(node: SimNode, writer: int, request: Any, reply: Reply) -> None:
     """Do what a client asks for.
 
     Arguments:
         node: which one was asked.
+        writer: the number of the client.
         request: (level, call, min_index, max_staleness_ms).
         reply: takes (result, index, age in ms), or an error.
     """
@@ -33,10 +34,11 @@ def serve(node: SimNode, request: Any, reply: Reply) -> None:
     try:
         check_call(call, LIMITS)
         if level == "write":
-            node.runtime.propose([call], _size(call), lambda results: _answer(node, results[0], reply))
+            node.writes.propose(call, _size(call), lambda results: _answer(node, results[0], reply), writer)
         elif level == "script":
             _Script(node, call, reply)
         else:
+            node.check_has_data()
             node.runtime.read(level, lambda view: _read(view, call, reply), min_index, max_staleness_ms)
     except KeyspaceError as error:
         reply(error)

@@ -138,6 +138,9 @@ class Spirit:
     def kill(self) -> bool:
         return self._end(self.some(), "kill")
 
+    def kill_leader(self) -> bool:
+        return self._end(self.leader(), "kill")
+
     def kill_writing(self) -> bool:
         return self._doom("kill")
 
@@ -302,6 +305,14 @@ class Spirit:
         self.later(500, 5_000, setattr, node, "slow_apply", False)
         return True
 
+    def backlog(self) -> bool:
+        """A node's applier falls seconds behind, while its journal keeps up."""
+        node = self.some()
+        if node is None:
+            return False
+        node.applies_at_us = self.world.now_us + self.random.randint(500_000, 12_000_000)
+        return True
+
     def bit_flip(self) -> bool:
         """A bit changes on a disk; the node is started again soon, and has to notice, or be as before."""
         node = self.some()
@@ -406,6 +417,7 @@ class Spirit:
         self.cluster.network.weather = Weather()
         for node in self.cluster.nodes.values():
             node.slow_disk = node.slow_apply = False
+            node.applies_at_us = 0
             node.free_disk()
             node.disk.calm()
             node.store_disk.cut_after = None

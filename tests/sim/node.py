@@ -19,6 +19,7 @@ import lmdb
 from django_keyspace.exceptions import DamagedJournal, DamagedSnapshot, DiskFailed, KeyspaceError, NoSpace
 from django_keyspace.node.io.disk import DiskFile, HostDisk
 from django_keyspace.node.raft import BadMessage, Membership, SnapshotMeta
+from django_keyspace.node.server.retried_writes import RetriedWrites
 from django_keyspace.store.files.folder import STATE_FILE
 from django_keyspace.store.record import ValueType, pack_header
 from tests.sim.clock import SimClock
@@ -144,6 +145,7 @@ class SimNode:
         self.stall_id: object = None
         self.slow_disk = False
         self.slow_apply = False
+        self.applies_at_us = 0
         self.is_removed = False
         self.doom: Callable[[], object] | None = None
         self.wipe(membership)
@@ -163,6 +165,7 @@ class SimNode:
         self.bootstrap = SnapshotMeta(0, 0, membership or Membership())
         self.is_initialised = False
         self.is_joining = membership is None
+        self.joined_at = max(self.cluster.watch.results, default=0)
         self.trouble = ""
         self.is_removed = False
         self.cluster.hosts_by_id[self.id] = self.host
@@ -231,6 +234,7 @@ class SimNode:
             self.cluster.start_later(self)
             return False
         self.is_initialised = True
+        self.writes = RetriedWrites(self.runtime, self.read_transaction)
         self.cluster.watch.started(self)
         self.world.note(self.host, f"started as {self.id}: {self.describe()}")
         self.runtime.start()
@@ -390,6 +394,8 @@ class SimNode:
         if thread == "script":
             return self.random.randint(200, 20_000)
         delay_us = 40 + int(self.random.random() ** 3 * 600)
+        if thread == "applier":
+            delay_us += max(self.applies_at_us - self.world.now_us, 0)
         if self.slow_apply and self.random.random() < 0.3:
             self.world.counts["slow_apply"] += 1
             delay_us += int(self.random.random() ** 2 * 500_000)
@@ -423,6 +429,19 @@ class SimNode:
     def describe(self) -> str:
         """Role, term and places."""
         return "down" if self.runtime is None else str(self.raft.describe())
+
+    def check_has_data(self) -> None:
+        """A node that answers reads has at least what the cluster had when the node got its disks."""
+        if (
+            self.runtime.can_read
+            and self.runtime.applied_index < self.joined_at
+            and "restore" not in self.cluster.plan.profile.faults
+        ):
+            raise Violated(f"{self.id} answers reads at {self.runtime.applied_index}, and joined at {self.joined_at}.")
+
+    def read_transaction(self, what: str, do: Callable[..., Any]) -> Any:
+        """Read the current store, which a snapshot may replace."""
+        return self.machine.store.read_transaction(what, do)
 
     def read_now(self, name: str, *arguments: Any) -> Any:
         """Read the store as it is now."""

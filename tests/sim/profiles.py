@@ -24,6 +24,7 @@ class Profile:
         disk_bytes: size of each node's disk. A small one is filled again and again, and the store on it, too.
         keeps_leader: the faults are no reason for an election, so a second leader is a failure.
         pass_ms: how long it takes to make, verify or install a snapshot, also after the faults have ended.
+        checks_backlogs: all entries are applied on a thread, and a leader with a backlog must give way.
     """
 
     name: str
@@ -34,6 +35,7 @@ class Profile:
     disk_bytes: int = 2**40
     keeps_leader: bool = False
     pass_ms: int = 0
+    checks_backlogs: bool = False
 
 
 NETWORK = {"partition": 3.0, "one_way": 2.0, "partial": 2.0, "isolate_leader": 3.0, "slow_link": 1.0, "break_link": 2.0}
@@ -42,7 +44,7 @@ POWER = {"power_cut": 2.0, "power_cut_writing": 5.0, "power_cut_somewhere": 2.0,
 DISK = {"eio_write": 1.5, "eio_sync": 2.0, "eio_read": 1.0, "enospc": 2.0, "slow_disk": 3.0, "bit_flip": 1.5}
 CLOCK = {"drift": 2.0, "wall_jump": 3.0}
 MEMBERS = {"transfer": 3.0, "stop_leading": 1.0, "grow": 2.0, "shrink": 2.0, "wipe": 1.5}
-OVERLAPS = {"slow_apply": 1.0}
+OVERLAPS = {"slow_apply": 1.0, "backlog": 1.0, "kill_leader": 0.5}
 STALLS = {"stall": 2.0, "long_stall": 2.0}
 BUSY = Profile("busy", faults={"stall": 1.0}, fault_every_ms=700, keeps_leader=True)
 SLOW_PASSES = Profile(
@@ -50,6 +52,9 @@ SLOW_PASSES = Profile(
     faults={"wipe": 2.0, "grow": 1.0, "kill": 1.0, "shutdown": 1.0, "power_cut": 1.0},
     fault_every_ms=8_000,
     pass_ms=12_000,
+)
+SLOW_APPLIERS = Profile(
+    "slow appliers", faults={"backlog": 2.0, "kill_leader": 1.0, "transfer": 1.0, "shutdown": 1.0}, checks_backlogs=True
 )
 PLACES = {"copy": 8.0, "twin": 2.0, "move": 2.0}
 SMALL = {"less_disk": 2.0}
@@ -81,6 +86,7 @@ PROFILES = (
     (1.0, Profile("places", Weather(loss=0.01), {**PLACES, "kill": 1.0, "transfer": 1.0, "partition": 1.0}, 700)),
     (1.0, Profile("small disks", faults={"kill": 1.0, "transfer": 1.0, **SMALL}, disk_bytes=SMALL_DISK_BYTES)),
     (0.5, BUSY),
+    (1.5, SLOW_APPLIERS),
     (0.5, SLOW_PASSES),
     (1.0, Profile("stalls", Weather(loss=0.02, reorder=0.2, spike=0.01), {**STALLS, **NETWORK, "transfer": 2.0}, 500)),
 )
@@ -106,7 +112,7 @@ class Plan:
         timed: clients mostly write and read values with timeouts.
         digest_every: how many entries there are between two comparisons of whole stores.
         session_ms: how long a session lives after its last use.
-        append_entries, inflight, entries_max, apply_here_bytes: limits of the core and the runtime.
+        append_entries, inflight, entries_max, apply_here_bytes, bulk_bytes: limits of the core and the runtime.
     """
 
     profile: Profile
@@ -128,6 +134,7 @@ class Plan:
     inflight: int
     entries_max: int
     apply_here_bytes: int
+    bulk_bytes: int
 
 
 def draw(random: Random, name: str | None = None, mixes: Sequence[tuple[float, Profile]] = PROFILES) -> Plan:
@@ -159,5 +166,6 @@ def draw(random: Random, name: str | None = None, mixes: Sequence[tuple[float, P
         append_entries=random.choice((1, 4, 1024)),
         inflight=random.choice((1, 4, 64)),
         entries_max=random.choice((1, 4, 16)),
-        apply_here_bytes=random.choice((1, 2_000, 128 * 1024)),
+        apply_here_bytes=1 if profile.checks_backlogs else random.choice((1, 2_000, 128 * 1024)),
+        bulk_bytes=random.choice((1, 400, 256 * 1024)),
     )

@@ -43,6 +43,12 @@ def test_members_catch_up_despite_slow_passes_over_snapshots(log: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("log", ["bundled", "etcd"])
+def test_nodes_with_a_backlog_do_not_keep_the_leadership(log: str) -> None:
+    assert run_many(range(6), profile="slow appliers", log=log, tell=complain).counts["fault:backlog"]
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.exhaustive
 def test_every_kind_of_fault_happens() -> None:

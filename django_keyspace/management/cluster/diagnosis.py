@@ -9,11 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.management.output.tables import size
+from django_keyspace.management.output.tables import counted, size
 from django_keyspace.protocol.addresses import Endpoint
 
-LAG_ENTRIES_MAX: Final = 10_000
-"""A member that is further behind gets a warning."""
 DISK_FREE_BYTES_MIN: Final = 256 * 1024 * 1024
 KEPT_SHARE_MAX: Final = 0.8
 """A store gets a warning when non-evictable data takes this share of its limit. ``alerts.yml`` has the same number."""
@@ -205,6 +203,7 @@ def warnings_of(answers: Answers) -> list[str]:
         *_about_clusters(statuses),
         *_about_doubles(statuses),
         *_about_members(answers),
+        *about_lag(answers),
         *_about_nodes(statuses),
         *_about_releases(statuses),
     ]
@@ -272,9 +271,17 @@ def _about_members(answers: Answers) -> list[str]:
             found.append(f"{member['name']} has no connection to the leader. Check the network and its log.")
         elif member["flow"] == "snapshot":
             found.append(f"{member['name']} is too far behind for the log; it is being sent a snapshot.")
-        elif (member["lag"] or 0) > LAG_ENTRIES_MAX:
-            found.append(f"{member['name']} is {member['lag']:,} entries behind.")
     return found
+
+
+def about_lag(answers: Answers) -> list[str]:
+    """Return a warning for each member that has not caught up. Nodes up to release 0.7.0 do not report that."""
+    return [
+        f"{answer.name} has not caught up: it is {counted(lag_of(answer, answers) or 0, 'entry')} behind. "
+        "If that lasts, check its processor, disk and network."
+        for answer in answers.answers
+        if answers.leader is not None and answer.facts.get("leader") and answer.facts.get("is_caught_up") is False
+    ]
 
 
 def _about_nodes(statuses: list[dict[str, Any]]) -> list[str]:

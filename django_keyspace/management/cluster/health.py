@@ -14,6 +14,7 @@ from django_keyspace.management.cluster.diagnosis import (
     Answers,
     about_full_disks,
     about_headroom,
+    about_lag,
     lag_of,
     warnings_of,
     why_no_leader,
@@ -100,11 +101,12 @@ def _availability(answers: Answers) -> Verdict:
     if leader is None:
         return Verdict(Health.CRITICAL, " ".join(["No node leads.", *why_no_leader(answers)]))
     low_disks = sum(status["disk_free_bytes"] < DISK_FREE_BYTES_MIN for status in answers.statuses)
-    lacks_room = bool(about_headroom(answers.store)) or 2 * low_disks >= len(answers.statuses)
+    behind = about_lag(answers)
+    needs_attention = bool(behind or about_headroom(answers.store)) or 2 * low_disks >= len(answers.statuses)
     if leader.facts.get("log") == ETCD:
         nodes = counted(len(leader.facts["members"]), "node")
         sentence = f"{leader.name} leads, and etcd keeps the log; {nodes}; lag {_lag(answers):,}."
-        has_trouble = lacks_room or any(
+        has_trouble = needs_attention or any(
             status.get("is_full") or status.get("etcd_trouble") for status in answers.statuses
         )
         return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings_of(answers)]))
@@ -119,9 +121,9 @@ def _availability(answers: Answers) -> Verdict:
     if there < needed:
         return Verdict(Health.CRITICAL, " ".join([f"{sentence}; writes need {needed}.", *disks]))
     if len(voters) > 1 and there - 1 < needed:
-        return Verdict(Health.WARNING, " ".join([f"{sentence}; one more loss stops writes.", *disks]))
-    more = disks if lost and not lacks_room else warnings_of(answers)
-    return Verdict(Health.WARNING if lacks_room else Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
+        return Verdict(Health.WARNING, " ".join([f"{sentence}; one more loss stops writes.", *disks, *behind]))
+    more = disks if lost and not needs_attention else warnings_of(answers)
+    return Verdict(Health.WARNING if needs_attention else Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
 
 
 def _lag(answers: Answers) -> int:

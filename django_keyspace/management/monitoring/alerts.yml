@@ -52,13 +52,13 @@ groups:
           description: "Its /readyz page gives the reason."
 
       - alert: KeyspaceMemberBehind
-        expr: keyspace_cluster_lag > 10000
-        for: 5m
+        expr: keyspace_cluster_caught_up == 0
+        for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.member }} is {{ $value }} entries behind"
-          description: "Check its disk and the network. Until it has caught up it cannot take over."
+          summary: "{{ $labels.member }} has not caught up with its cluster"
+          description: "Check its processor, disk and network. Do not restart another member until it has caught up."
 
       - alert: KeyspaceStoreDown
         expr: keyspace_store_up == 0

@@ -34,6 +34,7 @@ from django_keyspace.node.raft import Membership, Role
 from django_keyspace.node.replication.disk_space import segment_bytes_for
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.replication.parts import Parts
+from django_keyspace.node.replication.reading.log_reads import NOT_CAUGHT_UP
 from django_keyspace.node.replication.served_member import ServedMember, stop_threads
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, group_id
@@ -402,7 +403,9 @@ class RaftMember(ServedMember):
             return self.peers.removed
         if not self.runtime.raft.replayed:
             return "The log is being replayed."
-        return None if self.runtime.raft.leader else "The node knows of no leader."
+        if not self.runtime.raft.leader:
+            return "The node knows of no leader."
+        return None if self.runtime.reads.check_caught_up() else NOT_CAUGHT_UP
 
     # --- Shutdown -----------------------------------------------------------------------------------------------------
 
@@ -411,6 +414,7 @@ class RaftMember(ServedMember):
 
         A node that has just started neither campaigns nor votes, so this may take several attempts.
         """
+        self.runtime.is_stopping = True
         patience_s = HAND_OVER_TIMEOUT_S + HAND_OVER_ELECTIONS * self.settings.election_timeout_ms / 1000
         deadline_s = self._loop.time() + patience_s
         while not self.runtime.is_over and self.runtime.raft.role is Role.LEADER:

@@ -43,6 +43,7 @@ from django_keyspace.node.replication.fail_stop import fail_stop
 from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
+from django_keyspace.node.replication.reading.log_reads import NOT_CAUGHT_UP
 from django_keyspace.node.replication.stalls import StallDetector
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import MemberRow, Members
@@ -118,7 +119,8 @@ class EtcdDriver(LogDriver):
         self._heard_leader_ms = clock.monotonic_ms()
         self.failure: BaseException | None = None
         self._queued_bytes = 0
-        self._is_replayed = self._is_handing_over = False
+        self._is_handing_over = False
+        self._replay_index: int | None = None  # the end of the log when this node first reached it
         self._timer: Handle | None = None
         self.lacks_room: set[str] = set()
         self.seen_term = 0
@@ -176,6 +178,7 @@ class EtcdDriver(LogDriver):
             self.settings.tick_ms * (1 if self._needs_fast_ticks else SLOW_TICKS), self._tick
         )
         self._stalls.ticked()
+        self.reads.check_caught_up()
         self.history.verify_if_due()
         if self.history.is_verified:  # otherwise it might announce a snapshot from a diverged history
             self.registration.renew()
@@ -214,10 +217,14 @@ class EtcdDriver(LogDriver):
     # --- Leadership ---------------------------------------------------------------------------------------------------
 
     def _campaign_if_needed(self) -> None:
-        """Campaign if there is no leader, and this node has the whole log and room for more."""
+        """Campaign if there is no leader, and this node has applied the whole log and has room for more.
+
+        Without a leader, the log does not grow. So if all nodes have a backlog, the first one to finish becomes the leader.
+        """
         directory = self.directory
         is_able = (
             self._follower.is_live
+            and not self.has_backlog
             and not self.is_full
             and not self._snapshot_maker.is_installing
             and self.registration.is_done
@@ -233,6 +240,7 @@ class EtcdDriver(LogDriver):
         self._heard_leader_ms = self._clock.monotonic_ms()
         if self.leadership.term and self.directory.leader not in (None, self.node):
             self.leadership.release("another node has taken the lead")
+        self.hurry()
         self._tick_now()
         self._campaign_if_needed()
 
@@ -418,6 +426,11 @@ class EtcdDriver(LogDriver):
         self._applier.put(entries, at_once=self._appender is not None or self.reads.is_awaited)
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether entries wait to be applied."""
+        return not self._applier.is_idle
+
+    @property
     def has_much_to_apply(self) -> bool:
         """See :class:`~django_keyspace.node.etcd.following.Reader`."""
         return self._queued_bytes > QUEUE_BYTES_MAX
@@ -428,7 +441,9 @@ class EtcdDriver(LogDriver):
         self.waits_for = ""
         if self._facts.needs:
             self.announce(needs=0)
-        self._is_replayed = True
+        if self._replay_index is None:
+            self._replay_index = self.history.last.index
+            self.hurry()
         self._take_over()
         self._campaign_if_needed()
 
@@ -499,7 +514,7 @@ class EtcdDriver(LogDriver):
         """See :class:`~django_keyspace.node.etcd.following.Reader`."""
         if self.leadership.term:
             self.leadership.release("it lacks entries of the log")
-        self._is_replayed = False
+        self._replay_index = None
         self._catch_up.begin(index)
 
     @fail_stop
@@ -531,7 +546,8 @@ class EtcdDriver(LogDriver):
     @property
     def can_read(self) -> bool:
         """Whether the store has caught up with the log since it was opened."""
-        return self._is_replayed and not self._snapshot_maker.is_installing and not self.is_over
+        is_replayed = self._replay_index is not None and self.applied_index >= self._replay_index
+        return is_replayed and not self._snapshot_maker.is_installing and not self.is_over
 
     def members(self) -> Members:
         """Return the running nodes, as the result of the operation ``members``."""
@@ -563,6 +579,7 @@ class EtcdDriver(LogDriver):
             "last_index": last_index,
             "last_term": self.seen_term,
             "heard_ms_ago": age_ms,
+            "is_caught_up": self.reads.check_caught_up(),
             "log_ms": self.log_time_ms(),
             "pending_writes": self.pending_calls,
             "is_full": "disk" in self.lacks_room,
@@ -597,7 +614,9 @@ class EtcdDriver(LogDriver):
             return self._trouble() or self.waits_for or "The node is still reading the log."
         if reason := self._why_no_leader():
             return f"The node knows of no leader. {reason}"
-        return "The node's disk is full." if "disk" in self.lacks_room else self._trouble()
+        if "disk" in self.lacks_room:
+            return "The node's disk is full."
+        return self._trouble() or (None if self.reads.check_caught_up() else NOT_CAUGHT_UP)
 
     @property
     def _leader(self) -> str | None:

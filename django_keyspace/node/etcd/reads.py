@@ -11,6 +11,7 @@ dirty      any node, however stale its copy is
 from __future__ import annotations
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.node.commit_log import Ready, View
@@ -19,10 +20,13 @@ from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, Read
 from django_keyspace.node.etcd.keys import Head, Keys, Published, read_head, read_published, value_of
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
-from django_keyspace.node.replication.reading.log_reads import LogReads, ReadingDriver
+from django_keyspace.node.replication.reading.log_reads import LogReads
 from django_keyspace.node.replication.reading.pending_reads import Batch, Readable
 from django_keyspace.node.replication.reading.staleness import Freshness
 from django_keyspace.node.runtime_settings import RuntimeSettings
+
+if TYPE_CHECKING:
+    from django_keyspace.node.etcd.driver import EtcdDriver
 
 
 class EtcdReads(LogReads):
@@ -30,7 +34,7 @@ class EtcdReads(LogReads):
 
     def __init__(
         self,
-        driver: ReadingDriver,
+        driver: EtcdDriver,
         etcd: Etcd,
         keys: Keys,
         history: History,
@@ -41,6 +45,7 @@ class EtcdReads(LogReads):
         settings: RuntimeSettings,
     ) -> None:
         super().__init__(driver, machine, log_clock, scheduler, settings)
+        self._etcd_driver = driver  # mypyc does not let a subclass narrow the type of _driver
         self._etcd = etcd
         self._history = history
         self._reads = [Read(keys.head), Read(keys.time)]
@@ -52,7 +57,11 @@ class EtcdReads(LogReads):
         return None
 
     def _refusal(self) -> KeyspaceError | None:
-        return None
+        """Send the client to the leader, rather than keep it waiting for this node's backlog."""
+        driver = self._etcd_driver
+        if driver.term or self.check_caught_up() or (driver.can_read and not driver.has_backlog):
+            return None
+        return driver.not_leader()
 
     @property
     def age_ms(self) -> int | None:

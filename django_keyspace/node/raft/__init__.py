@@ -30,7 +30,7 @@ With each `Ready`, in the order of their numbers
     through the storage. That covers all earlier numbers. Then go to step 2 for the acknowledgements, votes and commits.
 6.  Apply `committed` to the state machine, in order and at any pace, then call :meth:`~Raft.applied`. These entries are
     durable on this node, so the state machine is never ahead of its log. The core hands out a bounded number of bytes at
-    a time, and continues after `applied`.
+    a time, and continues after `applied`. While a follower lags, call :meth:`~Raft.report_behind` with each tick.
 7.  Answer each of `reads` once the state machine has applied its index. Retry `refused_reads` on another node. Answer no
     read of any kind before :attr:`~Raft.replayed` is true.
 

@@ -137,7 +137,7 @@ class Raft:
         Proposals are refused meanwhile: while committed entries are applied, and for up to an election timeout after that.
 
         Arguments:
-            target: the new leader; None for the voter with the longest log.
+            target: the new leader; None for the best :meth:`successor`.
         Returns:
             The target's id.
         Raises:
@@ -147,10 +147,10 @@ class Raft:
             return leadership.transfer(state, target)
 
     def successor(self, avoid: Container[str] = ()) -> str | None:
-        """Return the best successor: the recently heard voter with the longest log.
+        """Return the best successor: the recently heard voter with the longest log, if possible one that is not behind.
 
         Arguments:
-            avoid: voters to choose only if there is no other.
+            avoid: voters to choose only if there is no other, or the others are behind.
         Returns:
             Its id; None if no other voter was heard, or this node does not lead.
         """
@@ -217,6 +217,11 @@ class Raft:
         """Report a peer's sign of life, with the term and the leader that it knows. See ``signs.py``."""
         with self._guard() as state:
             signs.on_sign(state, peer, term, leader)
+
+    def report_behind(self) -> None:
+        """Report that this follower could not serve at once if it led. Repeat it with each tick. See ``backlogs.py``."""
+        with self._guard() as state:
+            state.reports_behind = True
 
     # --- Output -------------------------------------------------------------------------------------------------------
 
@@ -414,6 +419,11 @@ class Raft:
         """On a leader: whether its whole log is committed and applied, including the first entry of its term."""
         log = self._state.log
         return self._state.has_committed_in_term and log.applied == log.last_index
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this leader has yet to apply entries of earlier terms. Writes should wait, because it may give way."""
+        return self._state.is_taking_over
 
     @property
     def step_down_reason(self) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from . import replication
+from . import backlogs, replication
 from .messages import NOOP, PreVoteRequest, PreVoteResponse, TimeoutNow, VoteRequest, VoteResponse
 from .progress import Progress
 from .quorum import Outcome, outcome
@@ -31,7 +31,7 @@ def tick(state: State) -> None:
     state.elapsed_ticks += 1
     if state.role is Role.CANDIDATE and 0 < state.disk_wait_ticks < state.config.stuck_ticks:
         state.timeout_ticks += _SYNCS_PER_ELECTION  # or on slow disks, every election would time out
-    if not needs_no_timeout(state) and state.elapsed_ticks < state.timeout_ticks:
+    if not needs_no_timeout(state) and state.elapsed_ticks < state.timeout_ticks + backlogs.campaign_delay_ticks(state):
         return
     if may_campaign(state):
         campaign(state, forced=False)
@@ -189,5 +189,5 @@ def become_leader(state: State) -> None:
     state.peers = {
         member: Progress(next_index, state.ticks) for member in state.membership.members if member != state.node
     }
-    state.term_start_index = next_index
+    state.term_start_index, state.term_start_tick = next_index, state.ticks
     replication.append_own(state, NOOP, b"")

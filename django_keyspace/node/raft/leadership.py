@@ -5,7 +5,7 @@ How a node becomes the leader is in ``elections.py``, and how the others learn o
 
 from __future__ import annotations
 
-from . import reads, replication, slow_disks
+from . import backlogs, reads, replication, slow_disks
 from .errors import ChangeRefused, EntryTooLarge, Overloaded, TransferRefused
 from .membership import PROMOTE, REMOVE, Change, Membership
 from .messages import CHANGE, COMMANDS, Entry
@@ -36,6 +36,16 @@ def tick(state: State) -> None:
     if state.ticks % state.config.heartbeat_ticks == 0:
         reads.begin_round(state)
         replication.hand_over(state)
+        if backlogs.must_give_way(state):
+            give_way(state)
+
+
+def give_way(state: State) -> None:
+    """Hand over without applying the rest of the log, if another voter can serve at once (rule 58)."""
+    successor = replication.best_successor(state)
+    if successor is not None and backlogs.can_serve_at_once(state, state.peers[successor]):
+        state.transferee = successor
+        replication.send_timeout_now(state, successor)
 
 
 def lost_quorum(state: State) -> bool:

@@ -143,7 +143,10 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatResponse(NamedTuple):
-    """Confirms that the sender still recognized the leader when it received the heartbeat of that `round`."""
+    """Confirms that the sender still recognized the leader when it received the heartbeat of that `round`.
+
+    Round 0 confirms nothing. It reports that the sender is behind: see ``backlogs.py``.
+    """
 
     to: str
     sender: str

@@ -44,6 +44,7 @@ class Progress:
         snapshot_tick: when that transfer last made progress.
         heard_tick: when the peer last answered anything in this term.
         sign_tick: when its last sign of life was accepted.
+        behind_until_tick: when its last report that it is behind expires.
         round: the last heartbeat round that it answered.
         sent_commit: the last commit index that was sent to it.
     """
@@ -51,6 +52,7 @@ class Progress:
     __slots__ = (
         "_inflight",
         "_inflight_bytes",
+        "behind_until_tick",
         "check",
         "flow",
         "heard_tick",
@@ -73,6 +75,7 @@ class Progress:
         self.pending_snapshot = 0
         self.snapshot_tick = 0
         self.heard_tick = self.sign_tick = tick
+        self.behind_until_tick = 0
         self.round = 0
         self.sent_commit = 0
         self._inflight: deque[tuple[int, int]] = deque()

@@ -164,6 +164,9 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
         return
     state.log_time_ms = max(state.log_time_ms, message.log_time_ms)
     progress.heard_tick = state.ticks
+    if not message.round:
+        progress.behind_until_tick = state.ticks + state.config.election_ticks // 2
+        return
     if progress.round < message.round == state.reads.regular_round:
         state.reads.quickest.append(message.sender)
     if message.round <= state.round:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from . import backlogs
 from .errors import BadMessage, require
 from .messages import (
     AppendRequest,
@@ -176,13 +177,14 @@ def retire(state: State) -> None:
 
 
 def best_successor(state: State, avoid: Container[str] = ()) -> str | None:
-    """Return the recently heard voter with the longest log. Voters in `avoid` are chosen only if there is no other."""
+    """Return the recently heard voter with the longest log. Voters in `avoid` come later, and those that are behind last."""
     candidates = [
-        (peer not in avoid, progress.match, peer)
+        (not backlogs.is_behind(state, progress), peer not in avoid, progress.match, peer)
         for peer, progress in state.peers.items()
         if peer in state.membership.voters and is_heard(state, progress)
     ]
-    return max(candidates, default=(False, 0, None))[2]
+    _, _, _, successor = max(candidates, default=(False, False, 0, None))
+    return successor
 
 
 def is_heard(state: State, progress: Progress) -> bool:
@@ -258,6 +260,7 @@ def on_heartbeat(state: State, message: Heartbeat) -> None:
     state.log_time_ms = max(state.log_time_ms, message.log_time_ms)
     state.log.commit_to(message.commit)
     if message.round:
+        backlogs.tell_leader(state, message.sender)
         state.send(HeartbeatResponse(message.sender, state.node, state.term, message.round, state.log_time_ms))
 
 

@@ -115,13 +115,15 @@ class State:
         self.leader_tick = 0
         """When the leader's last message came. Signs of life do not count."""
         self.may_lead = True
+        self.reports_behind = False
+        """Whether the next reply to a heartbeat tells the leader that this node is behind."""
         self.votes: dict[str, bool] = {}
         self.attempt = 0
         self.log_time_ms = 0
 
         # Only used by a leader.
         self.peers: dict[str, Progress] = {}
-        self.term_start_index = 0
+        self.term_start_index = self.term_start_tick = 0
         self.uncommitted: deque[tuple[int, int]] = deque()
         """The index and size of each entry that this leader has appended but not committed."""
         self.uncommitted_bytes = 0
@@ -171,6 +173,11 @@ class State:
     def has_committed_in_term(self) -> bool:
         """Whether this leader has committed an entry of its term, and so knows the commit index (rules 19, 39)."""
         return self.is_leader and self.log.commit >= self.term_start_index
+
+    @property
+    def is_taking_over(self) -> bool:
+        """Whether this node leads, but has yet to apply entries of earlier terms."""
+        return self.is_leader and self.log.applied < self.term_start_index - 1
 
     @property
     def may_be_acknowledged(self) -> int:

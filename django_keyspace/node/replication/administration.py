@@ -132,6 +132,7 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
         "last_index": core.last_index,
         "last_term": core.last_term,
         "heard_ms_ago": status.heard_ms_ago,
+        "is_caught_up": runtime.reads.check_caught_up(),
         "log_ms": status.log_ms,
         "pending_writes": status.pending_calls,
         "is_full": status.is_full,

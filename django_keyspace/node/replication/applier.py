@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from django_keyspace.exceptions import NoSpace
+from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.runtime_settings import RuntimeSettings
@@ -21,6 +22,8 @@ LARGE_BYTES = 256 * 1024
 """An entry of this size is applied without delay: it is worth a transaction, and is still in the CPU cache."""
 PAUSES_MAX = 20
 """How many times a transaction waits ``LATER_MS`` for a snapshot. After that, a larger file is the lesser harm."""
+SLOW_MS = 20
+"""A group that takes this long is too slow for the loop's thread."""
 GROUP_ENTRIES_MAX = 256
 GROUP_BYTES_MAX = 4 * 1024 * 1024
 
@@ -40,9 +43,13 @@ class Applies(Protocol):
 class Applier:
     """The queue of committed entries that wait for the state machine.
 
+    A small group is applied on the loop's thread, which saves two thread switches. A backlog, and whatever follows a slow
+    group, goes to another thread, so that the node keeps acknowledging entries and heartbeats.
+
     Arguments:
         machine: the state machine.
         scheduler: the node's loop and threads.
+        clock: times each group.
         settings: limit the size of a group that is applied on the loop's thread.
         applied: called on the loop's thread with each applied group of entries and their results.
         failed: called with a fatal error, to stop the node.
@@ -53,6 +60,7 @@ class Applier:
         self,
         machine: Applies,
         scheduler: Scheduler,
+        clock: NodeClock,
         settings: RuntimeSettings,
         applied: Applied,
         failed: Callable[[BaseException], None],
@@ -61,6 +69,8 @@ class Applier:
         self._machine = machine
         self._scheduler = scheduler
         self._here_bytes_max = settings.apply_here_bytes_max
+        self._clock = clock
+        self._was_slow = False
         self._applied = applied
         self._failed = failed
         self._full = full
@@ -117,7 +127,7 @@ class Applier:
                 return
             self._pauses = 0
             group, size_bytes = self._take()
-            if size_bytes > self._here_bytes_max:
+            if size_bytes > self._here_bytes_max or self._queue or self._was_slow:
                 self._apply_in_thread(group)
                 return
             try:
@@ -129,7 +139,7 @@ class Applier:
                 self._apply_in_thread(group)  # so that heartbeats continue
                 return
             try:
-                results = self._machine.apply(logged)
+                results = self._apply(logged)
             except Exception as error:
                 self._not_applied(group, error)
                 return
@@ -147,6 +157,12 @@ class Applier:
             size_bytes += group[-1].size_bytes
         return group, size_bytes
 
+    def _apply(self, entries: Sequence[LoggedCalls]) -> list[list[Any]]:
+        began_ms = self._clock.monotonic_ms()
+        results = self._machine.apply(entries)
+        self._was_slow = self._clock.monotonic_ms() - began_ms >= SLOW_MS
+        return results
+
     def _apply_in_thread(self, group: list[Entry]) -> None:
         self._is_busy = True
         life = self._life
@@ -160,7 +176,7 @@ class Applier:
                 self._done(group, results)
             self._apply_queued()
 
-        self._scheduler.in_thread(THREAD, lambda: self._machine.apply([logged_calls(entry) for entry in group]), done)
+        self._scheduler.in_thread(THREAD, lambda: self._apply([logged_calls(entry) for entry in group]), done)
 
     def _done(self, group: Sequence[Entry], results: list[list[Any]]) -> None:
         if self._was_full:

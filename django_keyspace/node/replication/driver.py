@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError, NoConnection, NoSpace
@@ -56,6 +57,7 @@ class RaftDriver(LogDriver):
     Attributes:
         raft: the consensus core.
         reads: answers reads: see :class:`~django_keyspace.node.commit_log.Reads`.
+        is_stopping: set by a node that is shutting down, so that no leader hands over to it.
         on_ready: called with each `Ready` before it is carried out, for the simulator's checks.
     """
 
@@ -80,7 +82,7 @@ class RaftDriver(LogDriver):
         self._ticks = Ticks(parts.clock, settings)
         self._stalls = StallDetector(parts.clock, settings)
         self._notices = CommitNotifier(scheduler, lambda: bool(self._proposals.entries), self.flush_soon)
-        self._is_pumping = False
+        self._is_pumping = self._has_joined = self.is_stopping = False
         self._applied_term = 0
         self._timer: Handle | None = None
         self._begin()
@@ -141,6 +143,9 @@ class RaftDriver(LogDriver):
         self._stalls.ticked()
         self.pass_time()
         self._persistence.note()
+        self.reads.check_caught_up()
+        if self.is_running and self.raft.role is Role.FOLLOWER and not self._could_take_over():
+            self.raft.report_behind()
         self._pump()
         if self._proposals.is_waiting:
             self.flush_soon()
@@ -148,6 +153,12 @@ class RaftDriver(LogDriver):
             self._barrier.advance()  # a leadership transfer may have ended without an entry
             self._upkeep.run_if_due()
             self._refuse_without_majority()
+
+    def _could_take_over(self) -> bool:
+        """Return whether this follower could serve at once if it became the leader."""
+        age_ms = self.reads.age_ms
+        is_current = age_ms is not None and 2 * age_ms < self.settings.election_timeout_ms
+        return is_current and not self.is_full and not self.is_stopping
 
     def pass_time(self) -> None:
         """Deliver the due ticks before any input that arrived meanwhile (step 11 of the driver's contract)."""
@@ -175,12 +186,12 @@ class RaftDriver(LogDriver):
     @property
     def may_log(self) -> bool:
         """See :meth:`LogDriver.may_log`."""
-        return super().may_log and self._room.refusal() is None
+        return super().may_log and not self.raft.is_taking_over and self._room.refusal() is None
 
-    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
+    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done, writer: int = 0) -> None:
         """See :meth:`LogDriver.propose`."""
         self._require_majority()
-        super().propose(calls, size_bytes, done)
+        super().propose(calls, size_bytes, done, writer)
 
     def hold(self, granted: Granted) -> Hold:
         """See :meth:`LogDriver.hold`."""
@@ -190,7 +201,7 @@ class RaftDriver(LogDriver):
     @property
     def takes_entries(self) -> bool:
         """See :meth:`LogDriver.takes_entries`."""
-        return self.raft.role is Role.LEADER and not self.raft.is_handing_over
+        return self.raft.role is Role.LEADER and not self.raft.is_handing_over and not self.raft.is_taking_over
 
     @property
     def is_handing_over(self) -> bool:
@@ -324,7 +335,7 @@ class RaftDriver(LogDriver):
         self._pump()
 
     def transfer(self, target: str | None, done: ChangeDone) -> None:
-        """Transfer leadership, by default to the member with the longest log. ``done`` is as for :meth:`change`."""
+        """Transfer leadership, by default to the best successor. ``done`` is as for :meth:`change`."""
         self._changes.transfer(target, done)
         self._pump()
 
@@ -391,10 +402,7 @@ class RaftDriver(LogDriver):
     def _lead_no_more(self, refusal: KeyspaceError) -> None:
         self._keeper.sending.stop()
         self._refuse_writes(refusal)
-        if self.is_running:
-            self.reads.confirmations_ended(refusal)
-        else:
-            self.reads.refuse_all(refusal)
+        self.reads.refuse_all(refusal)  # confirmed reads too, which might wait for a long backlog here
         self._changes.leadership_ended()
         self._report_answered()
 
@@ -484,8 +492,15 @@ class RaftDriver(LogDriver):
 
     @property
     def can_read(self) -> bool:
-        """Whether the store may be read: the node runs, has replayed its log, and is not installing a snapshot."""
-        return self.is_running and not self._persistence.is_installing and self.raft.replayed
+        """Whether the store may be read: the node runs, has its cluster's data, and is not installing a snapshot."""
+        if not self.is_running or self._persistence.is_installing or not self.raft.replayed:
+            return False
+        if not self._has_joined:
+            # A new member has the data once it has applied its own addition. That needs no leader after a restart.
+            with suppress(consensus.Refused):  # a snapshot is about to be installed
+                membership = self.membership_at(self.applied_index)
+                self._has_joined = self.applied_index > 0 and self.node in (*membership.members, *membership.retired)
+        return self._has_joined
 
     def members(self) -> Members:
         """See :meth:`LogDriver.members`."""

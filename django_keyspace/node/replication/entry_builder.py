@@ -79,7 +79,7 @@ class EntryBuilder:
             and not proposals.is_packing
             and not self._barrier.is_held
             and proposals.entries < self._settings.entries_max
-            and proposals.bytes - proposals.waiting_bytes < window_bytes
+            and proposals.in_flight_bytes < window_bytes
             and self._driver.takes_entries
         ):
             group = proposals.take(window_bytes)

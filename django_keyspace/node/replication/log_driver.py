@@ -72,12 +72,12 @@ class LogDriver(ABC):
         self._machine = parts.machine
         self._log_clock = LogClock(parts.clock, parts.machine.log_ms)
         self.log_time_ms = parts.machine.now_ms = self._log_clock.now_ms
-        self._proposals = Proposals(parts.settings)
+        self._proposals = Proposals(parts.settings, parts.clock.monotonic_ms)
         self._barrier = ScriptBarrier(self._is_quiet, self._flush)
         self.release_hold = self._barrier.release_hold
         self._entry_builder = EntryBuilder(self, parts, self._proposals, self._barrier, self._log_clock)
         self._applier = Applier(
-            parts.machine, parts.scheduler, parts.settings, self._applied, self.fail, self._store_is_full
+            parts.machine, parts.scheduler, parts.clock, parts.settings, self._applied, self.fail, self._store_is_full
         )
         self.hurry = self._applier.hurry
         self._callbacks: list[Callable[[int], None]] = []
@@ -95,7 +95,7 @@ class LogDriver(ABC):
     @property
     @abstractmethod
     def takes_entries(self) -> bool:
-        """Whether :meth:`append` can succeed now: this node leads, and is not transferring leadership."""
+        """Whether :meth:`append` can succeed now: this node leads, and is neither taking over nor handing over."""
 
     @property
     @abstractmethod
@@ -206,10 +206,10 @@ class LogDriver(ABC):
         """The last entry that this node has applied."""
         return self._machine.applied_index
 
-    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
+    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done, writer: int = 0) -> None:
         """See :meth:`ReplicatedLog.propose`. Raises :class:`NotLeader`, :class:`NoSpace`, :class:`Overloaded`."""
         self.require_leader()
-        self._proposals.put(Proposal(calls, size_bytes, done))
+        self._proposals.put(Proposal(calls, size_bytes, done, writer))
         self.flush_soon()
 
     def write_at_once(self, call: Call, size_bytes: int, writer: int) -> None:

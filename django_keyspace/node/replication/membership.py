@@ -48,7 +48,7 @@ class Changes:
             self._in_flight[entry.index] = (entry.term, done)
 
     def transfer(self, target: str | None, done: ChangeDone) -> None:
-        """Start a leadership transfer to a member, by default the one with the longest log.
+        """Start a leadership transfer to a member, by default the best successor.
 
         Writes continue while it waits for a newly started node.
         """

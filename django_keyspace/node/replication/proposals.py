@@ -7,7 +7,7 @@ and applied, or until this node loses leadership.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from django_keyspace.exceptions import KeyspaceError, LeadershipLost
@@ -53,13 +53,16 @@ class Proposals(WriteQueue):
 
     Arguments:
         settings: the limits.
+        now_ms: a monotonic clock.
 
     Attributes:
         came_together: how many proposals were answered with the last entry.
     """
 
-    def __init__(self, settings: RuntimeSettings) -> None:
-        super().__init__(settings.calls_max, settings.bytes_max, settings.group_calls_max, settings.group_bytes_max)
+    def __init__(self, settings: RuntimeSettings, now_ms: Callable[[], float]) -> None:
+        super().__init__(
+            settings.calls_max, settings.bytes_max, settings.group_calls_max, settings.group_bytes_max, now_ms
+        )
         self._in_flight: dict[int, _InFlight] = {}
         self.came_together = 1
 
@@ -128,7 +131,7 @@ class Proposals(WriteQueue):
         if packing is not None:
             self.put_back(packing.group)
         in_flight, self._in_flight = list(self._in_flight.values()), {}
-        waiting, self._waiting = list(self._waiting), deque()
+        waiting, self._waiting = [*self._waiting, *self._bulk.release(everything=True)], deque()
         self.waiting_bytes, self.came_together = 0, 1
         error = _lost()
         for found in in_flight:

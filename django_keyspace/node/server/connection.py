@@ -189,11 +189,11 @@ class ClientConnection(BaseConnection):
     def _propose(self, name: str, pending: PendingRequest) -> None:
         request_id, size_bytes, call, began_s = pending
         if size_bytes < LARGE_REQUEST_BYTES and (name in CHEAP_WRITES or is_brief(unwrap_once(call))):
-            self._log.propose((call,), size_bytes, partial(self._written, pending))
+            self._service.admission.propose_cheap(call, size_bytes, partial(self._written, pending), id(self))
         else:
             estimate = self._service.admission.estimate(call)
             pending = request_id, size_bytes + estimate.total_bytes, call, began_s
-            self._service.admission.propose(call, size_bytes, estimate, partial(self._written, pending))
+            self._service.admission.propose(call, size_bytes, estimate, partial(self._written, pending), id(self))
         _, held_bytes, _, _ = pending
         self._in_flight += 1
         self._in_flight_bytes += held_bytes
@@ -229,7 +229,7 @@ class ClientConnection(BaseConnection):
         elif service.scripts is None:
             raise NotSupported("This node does not run scripts.")
         else:
-            service.scripts.submit(call, partial(self._ran, pending))
+            service.scripts.submit(call, partial(self._ran, pending), id(self))
         self._in_flight += 1
         self._in_flight_bytes += size_bytes
         return None

@@ -136,7 +136,7 @@ class StepRunner:
                 if service.scripts is None:
                     raise NotSupported("This node does not run scripts.")
                 self.has_written = True
-                service.scripts.submit(call, partial(self._finish_alone, job))
+                service.scripts.submit(call, partial(self._finish_alone, job), id(self))
                 return
             if service.log.reads is not None:
                 if name in ("get", "get_many"):
@@ -158,9 +158,9 @@ class StepRunner:
         service, call, done = self._service, job.call, partial(self._finish_in_group, job)
         self.has_written = True
         if call[0] in CHEAP_WRITES and job.size_bytes < LARGE_REQUEST_BYTES:
-            service.log.propose((call,), job.size_bytes, done)
+            service.log.propose((call,), job.size_bytes, done, id(self))
         else:
-            service.admission.propose(call, job.size_bytes, self._reserve(job), done)
+            service.admission.propose(call, job.size_bytes, self._reserve(job), done, id(self))
 
     def _reserve(self, job: _Job) -> Estimate:
         """Count the memory of the job's operation against its client, which holds back the client's next commands."""

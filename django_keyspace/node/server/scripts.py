@@ -68,21 +68,17 @@ class ScriptService:
         self._loop = loop
         self._log = log
         self._threads = pool
-        self._store = store
         self._current = current or (lambda: store)
         self._sources = sources
-        self._runner = self._runner_for(store)
         self._in_flight: dict[tuple[bytes, int], list[Done]] = {}  # callbacks, by session and sequence number
 
-    def _runner_for(self, store: Store) -> ScriptRunner:
-        return ScriptRunner(store, _LogOrderer(self._log, self._loop), self._sources, hosts={LIBRARY: RedisDatabase})
-
-    def submit(self, call: Call, done: Done) -> None:
+    def submit(self, call: Call, done: Done, writer: int = 0) -> None:
         """Run a script, or delete in bulk. A retry of a running call waits for the same result.
 
         Arguments:
             call: the operation ``script``, a large ``prune`` or one of :data:`SLICED`, or ``once`` with it, already validated.
             done: gets a list of one result or :class:`KeyspaceError`, on the loop's thread.
+            writer: identifies the connection, whose earlier writes go first.
         Raises:
             Overloaded: too many scripts are waiting. Nothing was done.
         """
@@ -95,80 +91,78 @@ class ScriptService:
             self._in_flight[key] = [done]
             done = partial(self._answer_all, key)
             try:
-                self._start(call, done)
+                self._start(call, done, writer)
             except BaseException:
                 del self._in_flight[key]
                 raise
         else:
-            self._start(call, done)
+            self._start(call, done, writer)
 
-    def _start(self, call: Call, done: Done) -> None:
+    def _start(self, call: Call, done: Done, writer: int) -> None:
         if self._log.reads is None:
-            self._begin(call, done)
+            self._begin(call, done, writer)
         else:
             # The script must see every write acknowledged before it arrived, and only the leader may run it.
-            self._log.reads.read("safe", partial(self._begin_with, call, done))
+            self._log.reads.read("safe", partial(self._begin_with, call, done, writer))
 
-    def _begin_with(self, call: Call, done: Done, view: View | KeyspaceError) -> None:
+    def _begin_with(self, call: Call, done: Done, writer: int, view: View | KeyspaceError) -> None:
         if isinstance(view, KeyspaceError):
             # Deferred, since the caller has not counted the script as in flight yet.
             self._loop.call_soon(done, [view])
             return
         try:
-            self._begin(call, done)
+            self._begin(call, done, writer)
         except KeyspaceError as error:
             self._loop.call_soon(done, [error])
 
-    def _begin(self, call: Call, done: Done) -> None:
+    def _begin(self, call: Call, done: Done, writer: int) -> None:
         if unwrap_once(call)[0] == "prune":
-            self._prune(call, done)
+            self._prune(call, done, writer)
         else:
-            self._threads.submit(partial(self._run, call)).add_done_callback(partial(self._hand_over, done))
+            self._threads.submit(partial(self._run, call, writer)).add_done_callback(partial(self._hand_over, done))
 
     def _answer_all(self, key: tuple[bytes, int], results: list[Any]) -> None:
         for done in self._in_flight.pop(key):
             done(results)
 
-    def _run(self, call: Call) -> Any:
+    def _run(self, call: Call, writer: int) -> Any:
         try:
-            store = self._current()
-            if store is not self._store:
-                self._runner, self._store = self._runner_for(store), store
+            store, orderer = self._current(), _LogOrderer(self._log, self._loop, writer)
             if unwrap_once(call)[0] == "clear":
-                return self._clear(call)
+                return self._clear(call, store, orderer)
             if unwrap_once(call)[0] == "clear_expiries":
-                return self._clear_expiries(call)
-            return self._runner.run(call)
+                return self._clear_expiries(call, store, orderer)
+            return ScriptRunner(store, orderer, self._sources, hosts={LIBRARY: RedisDatabase}).run(call)
         except KeyspaceError as error:
             return error
         except Exception as error:
             logger.exception("Unexpected error while running a script")
             return error
 
-    def _clear(self, call: Call) -> Any:
+    def _clear(self, call: Call, store: Store, orderer: _LogOrderer) -> Any:
         """Delete evictable records in slices, so that other writes can interleave, then propose the ``clear`` itself."""
-        orderer, deleted = _LogOrderer(self._log, self._loop), None
+        deleted = None
         _, database, everything = unwrap_once(call)
         if not everything and not is_retry(call):  # a retry may have been applied already
-            deleted = delete_evictable(self._store, orderer, database, CLEAR_WAIT_S)
+            deleted = delete_evictable(store, orderer, database, CLEAR_WAIT_S)
         (answer,) = orderer.write_many([call])
         if isinstance(answer, NoSpace) and not everything:
-            answer = delete_evictable(self._store, orderer, database, CLEAR_WAIT_S, always=True)
+            answer = delete_evictable(store, orderer, database, CLEAR_WAIT_S, always=True)
         return answer if isinstance(answer, Exception) else answer + (deleted or 0)
 
-    def _clear_expiries(self, call: Call) -> Any:
+    def _clear_expiries(self, call: Call, store: Store, orderer: _LogOrderer) -> Any:
         """Propose ``clear_expiries``. If that would rewrite too much at once, remove the expiries in slices first."""
-        orderer, removed = _LogOrderer(self._log, self._loop), 0
-        estimate = Estimate(self._store.options.reply_bytes_max)
-        self._store.read_transaction("estimate", partial(estimate.add, call))
+        removed = 0
+        estimate = Estimate(store.options.reply_bytes_max)
+        store.read_transaction("estimate", partial(estimate.add, call))
         if estimate.copies_too_much:
             if is_retry(call):  # the first attempt may have ended, and the expiries be new ones
                 raise UnknownOutcome("The call was interrupted, and may have removed only some expiries. Repeat it.")
-            removed = remove_expiries(self._store, orderer, unwrap_once(call)[1])
+            removed = remove_expiries(store, orderer, unwrap_once(call)[1])
         (answer,) = orderer.write_many([call])
         return answer if isinstance(answer, Exception) else answer + removed
 
-    def _prune(self, call: Call, done: Done) -> None:
+    def _prune(self, call: Call, done: Done, writer: int) -> None:
         """Propose a large ``prune`` once its data is in memory. It waits for no script, and other writes continue meanwhile."""
 
         def answer(results: list[Any]) -> None:
@@ -176,7 +170,7 @@ class ScriptService:
 
         def propose(reading: object) -> None:
             try:
-                self._log.propose((call,), _CALL_BYTES, answer)
+                self._log.propose((call,), _CALL_BYTES, answer, writer)
             except KeyspaceError as error:
                 answer([error])
 
@@ -208,13 +202,14 @@ def load_sources(store: Store, paths: Sequence[str]) -> list[Source]:
 class _LogOrderer:
     """Gives a script's thread blocking access to the log."""
 
-    def __init__(self, log: ReplicatedLog, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, log: ReplicatedLog, loop: asyncio.AbstractEventLoop, writer: int) -> None:
+        self._writer = writer
         self._log = log
         self._loop = loop
 
     def write_many(self, calls: Sequence[Call]) -> list[Any]:
         """Propose operations, and wait for their results."""
-        return self._propose(self._log.propose, calls)
+        return self._propose(partial(self._log.propose, writer=self._writer), calls)
 
     @contextlib.contextmanager
     def exclusive(self, wait_s: float) -> Iterator[Callable[[Sequence[Call]], list[Any]]]:

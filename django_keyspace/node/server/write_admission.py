@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.exceptions import StorageError, UnknownOutcome
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
+from django_keyspace.node.server.retried_writes import RetriedWrites
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import BY_KEY, OPERATIONS, WRITES, Call, changes_data, expands, is_retry
 from django_keyspace.store import deduplication
@@ -37,10 +38,16 @@ LARGE_REQUEST_BYTES: Final = 16 * 1024
 
 
 class WriteAdmission:
-    """Admits the writes of a node's clients to its log."""
+    """Admits the writes of a node's clients to its log.
+
+    Attributes:
+        propose_cheap: proposes a write that needs no estimate: see :meth:`RetriedWrites.propose`.
+    """
 
     def __init__(self, service: Service) -> None:
         self._service = service
+        self._writes = RetriedWrites(service.log, service.store.read_transaction)
+        self.propose_cheap = self._writes.propose
         self._pending: dict[Address, Estimate] = {}
         self._admitted: dict[tuple[bytes, int], Estimate] = {}  # the pending writes, by session and sequence number
 
@@ -60,11 +67,12 @@ class WriteAdmission:
             self._service.store.read_transaction("estimate", add)
         return estimate
 
-    def propose(self, call: Call, size_bytes: int, estimate: Estimate, done: Done) -> None:
+    def propose(self, call: Call, size_bytes: int, estimate: Estimate, done: Done, writer: int = 0) -> None:
         """Propose a write to the log, unless it needs too much memory or time.
 
         Arguments:
             size_bytes: the size of the request.
+            writer: identifies the connection.
         Raises:
             KeyspaceError: the write was refused, and ``done`` will not be called.
         """
@@ -80,7 +88,8 @@ class WriteAdmission:
             raise refusal
         if estimate.reply_bytes > OUTPUT_BYTES_HIGH:
             self._service.outputs.require_room(estimate.reply_bytes + log.pending_bytes)
-        log.propose((call,), size_bytes + estimate.total_bytes, partial(self._finish, call, estimate, done))
+        finish = partial(self._finish, call, estimate, done)
+        self._writes.propose(call, size_bytes + estimate.total_bytes, finish, writer)
         self._pending.update(dict.fromkeys(estimate.written, estimate))
         if call[0] == "once":
             self._admitted[_session_and_sequence(call)] = estimate

@@ -37,6 +37,7 @@ class Node:
     def __init__(self, fleet: Fleet, name: str) -> None:
         self.fleet = fleet
         self.name = name
+        self.thread_us: dict[str, int] = {}
         self.id = f"{name}.{Random(name).getrandbits(32):08x}"
         self.address = f"{name}:1"
         world = fleet.world
@@ -71,7 +72,7 @@ class Node:
         self.copies = {}
         life = Life(name, lambda: self.end(power_cut=True))
         random = world.random(f"runtime/{name}/{self.lives}")
-        scheduler = SimScheduler(world, life, self.clock, lambda thread: 2 * MS)
+        scheduler = SimScheduler(world, life, self.clock, lambda thread: self.thread_us.get(thread, 2 * MS))
         boot_id = f"boot-{self.boots}"
         self.machine = Machine.open(
             self.store_disk, OPTIONS, boot_id, random, upkeep=False, boot_ms=self.clock.monotonic_ms

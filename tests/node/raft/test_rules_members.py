@@ -433,6 +433,7 @@ def test_rule_53_a_node_that_has_just_started_takes_over_as_soon_as_it_may() -> 
 def test_rule_53_avoided_nodes_are_the_last_choice_of_successor() -> None:
     bench = Bench()
     bench.lead_settled(["n3"])
+    bench.tick()
     bench.beat("n2")
     assert bench.raft.successor() == bench.raft.successor({"n2"}) == "n3"
     assert bench.raft.successor({"n3"}) == "n2"

@@ -28,13 +28,18 @@ class Bench:
         self.full: list[bool] = []
         self.beside: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self.later: deque[Callable[[], None]] = deque()
+        self.now_ms = self.apply_ms = 0
         settings = RuntimeSettings(apply_here_bytes_max=here_bytes_max)
-        self.applier = Applier(self, self, settings, self.applied, self.failures.append, self.full.append)
+        self.applier = Applier(self, self, self, settings, self.applied, self.failures.append, self.full.append)
+
+    def monotonic_ms(self) -> int:
+        return self.now_ms
 
     # As a machine.
     def apply(self, entries: Sequence[LoggedCalls]) -> list[list[Any]]:
         if self.trouble:
             raise self.trouble.popleft()
+        self.now_ms += self.apply_ms
         self.applied_groups.append([entry.index for entry in entries])
         return [[f"{entry.index}.{at}" for at in range(len(entry.calls))] for entry in entries]
 
@@ -130,6 +135,7 @@ def test_deferred_entries_wait_for_the_apply_thread() -> None:
 def test_large_entries_are_applied_off_the_loop_in_order() -> None:
     bench = Bench()
     bench.applier.put([entry(1), entry(2, 5_000), entry(3)])
+    bench.finish()
     assert bench.applied_groups == [[1]] and bench.applier.is_busy and not bench.applier.is_idle
     bench.applier.put([entry(4)])
     assert bench.applied_groups == [[1]], "the small ones wait for the large one before them"
@@ -142,6 +148,9 @@ def test_groups_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applier_module, "GROUP_ENTRIES_MAX", 3)
     bench = Bench(here_bytes_max=10**6)
     bench.applier.put([entry(index) for index in range(1, 8)])
+    assert bench.applied_groups == [], "a backlog is not applied on the loop"
+    bench.finish()
+    bench.finish()
     assert bench.applied_groups == [[1, 2, 3], [4, 5, 6], [7]]
     monkeypatch.setattr(applier_module, "GROUP_BYTES_MAX", 2_500)
     bench = Bench(here_bytes_max=100)
@@ -261,3 +270,15 @@ def test_stores_stay_equal_when_large_entries_are_applied_off_the_loop(cluster: 
     answers += [leader.propose(incr()), leader.propose(incr())]
     cluster.until(lambda: answers == [[1], [True], [2], [3]])
     cluster.settle()
+
+
+def test_after_a_slow_group_entries_stay_off_the_loop_until_one_is_quick() -> None:
+    bench = Bench()
+    bench.apply_ms = applier_module.SLOW_MS
+    for index in (1, 2):
+        bench.applier.put([entry(index)])
+    assert bench.applied_groups == [[1]]
+    bench.apply_ms = 0
+    bench.finish()
+    bench.applier.put([entry(3)])
+    assert bench.applied_groups == [[1], [2], [3]]

@@ -19,7 +19,7 @@ class Bench:
     """Proposals, and a timer that the test controls."""
 
     def __init__(self) -> None:
-        self.proposals = Proposals(RuntimeSettings())
+        self.proposals = Proposals(RuntimeSettings(), lambda: 0)
         self.timers: list[Timer] = []
         self.flushes = 0
         scheduler: Any = self

@@ -48,7 +48,7 @@ def waiting(proposals: Proposals, *sizes: tuple[int, int]) -> list[list[Any]]:
 
 
 def test_a_group_is_bounded_in_calls_and_bytes() -> None:
-    proposals = Proposals(RuntimeSettings(group_calls_max=3, group_bytes_max=100))
+    proposals = Proposals(RuntimeSettings(group_calls_max=3, group_bytes_max=100), lambda: 0)
     waiting(proposals, (2, 10), (2, 10), (1, 95), (1, 10), (5, 500), (1, 1))
     sizes = []
     while proposals.is_waiting:
@@ -59,7 +59,7 @@ def test_a_group_is_bounded_in_calls_and_bytes() -> None:
 
 @pytest.mark.parametrize("limits", [{"calls_max": 3}, {"bytes_max": 300}])
 def test_more_than_the_limit_is_refused(limits: dict[str, int]) -> None:
-    proposals = Proposals(RuntimeSettings(**limits))
+    proposals = Proposals(RuntimeSettings(**limits), lambda: 0)
     waiting(proposals, (1, 100), (1, 100), (1, 100))
     with pytest.raises(Overloaded, match=r"3 writes of 300 bytes waiting\. Nothing was done"):
         waiting(proposals, (1, 100))
@@ -72,7 +72,7 @@ def test_more_than_the_limit_is_refused(limits: dict[str, int]) -> None:
 
 
 def test_results_and_errors_reach_their_callers() -> None:
-    proposals = Proposals(RuntimeSettings())
+    proposals = Proposals(RuntimeSettings(), lambda: 0)
     one, other = waiting(proposals, (2, 1), (1, 1))
     full = NoSpace("full")
     group = Group(proposals.take(), refused=[None, full, None], upkeep=1)
@@ -84,7 +84,7 @@ def test_results_and_errors_reach_their_callers() -> None:
 
 
 def test_entry_replaced_by_another_term_fails_with_leadership_lost() -> None:
-    proposals = Proposals(RuntimeSettings())
+    proposals = Proposals(RuntimeSettings(), lambda: 0)
     (results,) = waiting(proposals, (1, 1))
     proposals.add_in_flight(5, 2, Group(proposals.take()))
     proposals.applied(5, 3, ["another one's result"])

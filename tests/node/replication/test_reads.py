@@ -146,7 +146,8 @@ def test_rule_23_reads_wait_until_known_commits_are_applied(cluster: Cluster) ->
         tick_ms=TICK_MS, raft=cluster.settings.raft, apply_here_bytes_max=1, session_wait_ms=200
     )
     follower.start()
-    for level in ("dirty", "session", "safe"):
+    assert isinstance(follower.view("safe"), NotLeader)
+    for level in ("dirty", "session"):
         (refused,) = follower.ask(level)
         assert isinstance(refused, TooStale) and "catching up" in str(refused)
     cluster.until(lambda: follower.runtime.raft.replayed)
@@ -346,8 +347,9 @@ def test_rule_22_leader_without_a_majority_becomes_stale(cluster: Cluster) -> No
     assert view.age_ms >= 3 * TICK_MS
 
 
-def test_rule_22_staleness_is_unknown_before_leader_contact(make_cluster: Make) -> None:
-    cluster = make_cluster()
+def test_rule_22_staleness_is_unknown_before_leader_contact(cluster: Cluster) -> None:
+    cluster.settle()
+    cluster.close()
     node = cluster["n1"]
     node.start(cluster.membership)
     (view,) = node.ask("dirty")

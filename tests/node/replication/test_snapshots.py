@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import DiskFailed, KeyspaceError, NoSpace, StorageError, TooStale
+from django_keyspace.exceptions import DiskFailed, KeyspaceError, NoSpace, NotLeader, StorageError, TooStale
 from django_keyspace.node.raft import (
     ADD,
     PROMOTE,
@@ -252,7 +252,8 @@ def test_rule_35_while_a_snapshot_is_installed_nothing_is_read(small: Cluster) -
     waits = follower.ask("session", 10**6)
     small.cut()
     small.until(lambda: follower.runtime._persistence.is_installing)
-    for level in ("dirty", "session", "safe"):
+    assert isinstance(follower.view("safe"), NotLeader)
+    for level in ("dirty", "session"):
         (refused,) = follower.ask(level)
         assert isinstance(refused, TooStale) and "catching up" in str(refused)
     assert waits and isinstance(waits[0], TooStale)

@@ -70,3 +70,12 @@ def test_heartbeat_history_is_bounded() -> None:
         hear(freshness, clock, commit, 100 * commit, passed_ms=100)
     assert len(freshness._notes) <= NOTES_MAX
     assert freshness.age_ms(10 * NOTES_MAX) == 0
+
+
+def test_a_copy_that_steadily_lags_by_many_heartbeats_does_not_look_ever_staler() -> None:
+    clock = Clock()
+    freshness = Freshness(clock)
+    for commit in range(10_000):
+        hear(freshness, clock, commit, commit, passed_ms=1)
+        age_ms = freshness.age_ms(commit - 500)
+    assert age_ms is not None and 500 <= age_ms <= 1_000

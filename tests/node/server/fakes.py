@@ -31,7 +31,7 @@ class FakeLog:
         self.committed: list[Any] = []
         self.at_once_results: list[Any] = []
 
-    def propose(self, calls: Sequence[Any], size_bytes: int, done: Any) -> None:
+    def propose(self, calls: Sequence[Any], size_bytes: int, done: Any, writer: int = 0) -> None:
         if self.refusals:
             raise self.refusals.pop()
         self.proposed.append((calls, done))

@@ -156,11 +156,12 @@ async def test_answers_for_a_client_that_has_gone_are_dropped(setting: Setting) 
     setting.log.let_read(0, setting.store)
     setting.log.let_read(1, setting.store)
     assert await read == b"record"
-    await until(lambda: len(setting.log.proposed) == 2)  # and the write, under the same sequence
-    ((first,), _), ((second,), _) = setting.log.proposed
+    (((first,), _),) = setting.log.proposed
+    await setting.log.answer("to nobody")
+    await until(lambda: setting.log.proposed)  # and the write, under the same sequence
+    (((second,), _),) = setting.log.proposed
     assert first == ("once", *first[1:4], False, DELETE, None)
     assert second == (*first[:4], True, DELETE, None)
-    await setting.log.answer("to nobody")
     await setting.log.answer(True)
     assert await write is True
     engine.close()
@@ -171,7 +172,7 @@ async def test_a_write_whose_session_is_gone_after_it_was_sent_has_an_unknown_ou
     await until(lambda: setting.log.proposed)
     for served in list(setting.server.connections):
         served.abort()
-    await until(lambda: len(setting.log.proposed) == 2)
+    await until(lambda: setting.server.metrics.requests["delete"] == 2)
     await setting.log.answer(True)
     await setting.log.answer(SessionExpired("over"))
     with pytest.raises(UnknownOutcome, match="over"):
@@ -196,7 +197,7 @@ async def test_failed_retry_has_an_unknown_outcome(setting: Setting) -> None:
     await until(lambda: setting.log.proposed)
     for served in list(setting.server.connections):
         served.abort()
-    await until(lambda: len(setting.log.proposed) == 2)
+    await until(lambda: setting.server.metrics.requests["delete"] == 2)
     await setting.log.answer(True)
     await setting.log.answer(StorageError("the disk"))
     with pytest.raises(UnknownOutcome, match="the disk"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.profiles import BUSY, CLEAR, CLOCK, SLOW_PASSES, STALLS, Profile
+from tests.sim.profiles import BUSY, CLEAR, CLOCK, OVERLAPS, SLOW_APPLIERS, SLOW_PASSES, STALLS, Profile
 
 PROCESS = {"kill": 3.0, "pause": 3.0, "pause_leader": 3.0, "all_down": 0.5, "shutdown": 1.0, "transfer": 1.0}
 POWER = {"power_cut": 2.0, "power_cut_somewhere": 1.0, "all_power_cut": 0.5}
@@ -21,13 +21,14 @@ MIXES = (
     (1.0, Profile("nodes", faults={**NODES, "kill": 1.0, "compact": 1.0}, fault_every_ms=600)),
     (2.0, Profile("restore", faults=RESTORES, fault_every_ms=400)),
     (0.5, BUSY),
+    (1.5, SLOW_APPLIERS),
     (0.5, SLOW_PASSES),
     (
         4.0,
         Profile(
             "everything",
             CLEAR,
-            {**PROCESS, **POWER, **NETWORK, **ETCD, **REFUSALS, **DISK, **NODES, **CLOCK, **STALLS},
+            {**PROCESS, **POWER, **NETWORK, **ETCD, **REFUSALS, **OVERLAPS, **DISK, **NODES, **CLOCK, **STALLS},
             500,
             lose_requests=0.02,
         ),

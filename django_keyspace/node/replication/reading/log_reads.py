@@ -16,6 +16,11 @@ from django_keyspace.operations.results import Members
 
 SAFE: Final = "safe"
 LEASE: Final = "lease"
+BEHIND_MS: Final = 3_000
+"""A member whose copy is this stale is no longer caught up."""
+BEHIND_ELECTIONS: Final = 3
+"""With a long election timeout, the limit is this many of them, since heartbeats are rare."""
+NOT_CAUGHT_UP: Final = "The node has not caught up with its cluster."
 
 
 class ReadingDriver(Protocol):
@@ -63,6 +68,8 @@ class LogReads(ABC):
         self._waiting = WaitingReads(self._answer, self._refuse)
         self._gathering: dict[bool, Batch] = {}
         self._floor_ms = 0
+        self._behind_ms = max(BEHIND_MS, BEHIND_ELECTIONS * settings.election_timeout_ms)
+        self._was_caught_up = False
 
     @property
     @abstractmethod
@@ -92,6 +99,16 @@ class LogReads(ABC):
         """The last entry that this node has applied."""
         return self._machine.applied_index
 
+    def check_caught_up(self) -> bool:
+        """Return whether this node's copy is nearly current: the one test behind probes, checks and alerts.
+
+        A node that has just started, or was behind, must come within a third of the limit, so that the answer does not flap.
+        The driver calls this with each tick, so that the answer does not depend on how often a probe asks.
+        """
+        limit_ms = self._behind_ms if self._was_caught_up else self._behind_ms // 3
+        self._was_caught_up = self._driver.can_read and not _is_older(self.age_ms, limit_ms)
+        return self._was_caught_up
+
     def members(self) -> Members:
         """Return the result of the operation ``members``."""
         return self._driver.members()
@@ -110,12 +127,12 @@ class LogReads(ABC):
 
     def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
         """See :meth:`Reads.read`. Errors go to ``ready``, too."""
-        if not self._driver.can_read:
-            ready(self._catching_up())
-        elif (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
+        if (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
             ready(view)
         elif level in (SAFE, LEASE):
             self._gather(level == LEASE, ready)
+        elif not self._driver.can_read:
+            ready(self._catching_up())
         elif _is_older(age_ms := self.age_ms, max_staleness_ms):
             age = "is of unknown age" if age_ms is None else f"was last known to be current {age_ms:,} ms ago"
             ready(
@@ -178,7 +195,7 @@ class LogReads(ABC):
         self._waiting.refuse_unconfirmed(error)
 
     def refuse_all(self, error: KeyspaceError | None = None) -> None:
-        """Refuse all reads, because the store is being replaced or the node is stopping."""
+        """Refuse all reads, because the store is being replaced, or the node stops or no longer leads."""
         error = error or self._catching_up()
         self.confirmations_ended(error)
         self._waiting.refuse_all(error)

@@ -139,7 +139,7 @@ class WaitingReads:
             self._refuse(batch, error)
 
     def refuse_all(self, error: KeyspaceError) -> None:
-        """Refuse all waiting reads, because the store is being replaced or the node is stopping."""
+        """Refuse all waiting reads, whether confirmed or not."""
         self.refuse_unconfirmed(error)
         waiting, self._unapplied = self._unapplied, []
         for _, _, batch in waiting:

@@ -56,13 +56,14 @@ class NodeReads(LogReads):
         return self._view(self._floor_ms, 0)
 
     def _refusal(self) -> KeyspaceError | None:
-        return None if self._raft_driver.raft.role is consensus.Role.LEADER else self._raft_driver.not_leader()
+        driver = self._raft_driver
+        return None if driver.is_running and driver.raft.role is consensus.Role.LEADER else driver.not_leader()
 
     @property
     def age_ms(self) -> int | None:
         """See :attr:`LogReads.age_ms`."""
         raft = self._raft_driver.raft
-        if raft.role is consensus.Role.LEADER:
+        if raft.role is consensus.Role.LEADER and not raft.is_taking_over:
             return raft.quorum_contact_ticks * self._settings.tick_ms
         return self._freshness.age_ms(self._machine.applied_index)
 

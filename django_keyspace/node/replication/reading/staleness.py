@@ -53,7 +53,7 @@ class Freshness:
             notes.pop()  # the new note supersedes it: a later moment, and no higher index
         notes.append(_Note(leader_commit, now_ms - (behind_ms - self._least_behind_ms)))
         if len(notes) > NOTES_MAX:  # thin out the notes; a lagging copy then looks a little staler
-            self._notes = deque(list(notes)[1::2])
+            self._notes = deque(list(notes)[::2])  # the oldest stays, or that copy might never reach a note
 
     def age_ms(self, applied_index: int) -> int | None:
         """Return an upper bound on the staleness of a copy at `applied_index`, or None if it is unknown."""

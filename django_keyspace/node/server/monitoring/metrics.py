@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from django_keyspace import __version__
 from django_keyspace._platform import count_open_files, open_files_limit, resident_bytes
+from django_keyspace.node.identity import name_of
 from django_keyspace.node.server.monitoring.slow_calls import Client, SlowCalls
 from django_keyspace.operations import CONTROLS, Call, unwrap
 from django_keyspace.store.stats.slow_calls import SLOW_S
@@ -279,6 +280,9 @@ def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
     role, leader = cluster["role"], cluster["leader"]
     lines = _family("cluster_role", "gauge", "1 for this node's role.", [({"role": role}, 1)])
     lines += _family("cluster_has_leader", "gauge", "1 while this node knows of a leader.", [({}, 1 if leader else 0)])
+    own = {"member": name_of(cluster["member_id"])}
+    caught_up: list[Sample] = [(own, int(cluster["is_caught_up"]))] if leader else []
+    lines += _family("cluster_caught_up", "gauge", "1 while this node is caught up with its leader.", caught_up)
     writable: list[Sample] = [({}, 0 if cluster["etcd_trouble"] else 1)] if cluster.get("log") == "etcd" else []
     lines += _family("cluster_etcd_writable", "gauge", "1 while the log in etcd accepts writes.", writable)
     for name, help_text in CLUSTER_FIGURES.items():

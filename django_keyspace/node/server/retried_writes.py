@@ -1,0 +1,80 @@
+"""Keeps a retry out of the log while its first attempt is pending.
+
+A client cannot tell a long queue from a frozen node, so it sends its write again. The store would apply the write only once, but
+every member would have to log each copy, which makes the queue longer still.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from django_keyspace.exceptions import KeyspaceError, Overloaded, StorageError
+from django_keyspace.node.bulk_writes import SMALL_BYTES
+from django_keyspace.node.commit_log import ReplicatedLog
+from django_keyspace.node.write_queue import Done, Proposal
+from django_keyspace.operations import Call, wrap_once
+from django_keyspace.store import deduplication
+from django_keyspace.store.environment import Environment
+from django_keyspace.store.write_transaction import WriteContext
+
+_STAND_IN: Final = ("delete_many", 0, ())
+"""Replaces a large write that was applied just before its retry arrived. The store returns the recorded result for it."""
+_STAND_IN_BYTES: Final = 100
+_WriteId = tuple[bytes, int]
+"""A session and a sequence number."""
+
+
+class RetriedWrites:
+    """Proposes writes to a log, one attempt of each at a time.
+
+    Arguments:
+        read_transaction: runs a function in a read transaction of the current store.
+    """
+
+    def __init__(self, log: ReplicatedLog, read_transaction: Callable[[str, Callable[..., Any]], Any]) -> None:
+        self._log = log
+        self._read_transaction = read_transaction
+        self._pending: dict[_WriteId, Proposal | None] = {}  # with the retry that waits for each, if any
+
+    def propose(self, call: Call, size_bytes: int, done: Done, writer: int = 0) -> None:
+        """Propose one write, as :meth:`ReplicatedLog.propose` does."""
+        if call[0] != "once":
+            self._log.propose((call,), size_bytes, done, writer)
+            return
+        _, session, sequence, lowest, again, _, _ = call
+        write_id = session, sequence
+        if write_id not in self._pending:
+            if again and size_bytes >= SMALL_BYTES and self._is_recorded(call):
+                call, size_bytes = wrap_once((session, sequence, lowest, again), _STAND_IN), _STAND_IN_BYTES
+            self._log.propose((call,), size_bytes, partial(self._finish, write_id, done), writer)
+            self._pending[write_id] = None
+            return
+        earlier, self._pending[write_id] = self._pending[write_id], Proposal((call,), size_bytes, done, writer)
+        if earlier is not None:  # free its memory: the client has given up on it
+            earlier.done([Overloaded("An earlier attempt of this write is still waiting. Try again later.")])
+
+    def _finish(self, write_id: _WriteId, done: Done, results: list[Any]) -> None:
+        retry = self._pending.pop(write_id)
+        done(results)
+        if retry is None:
+            return
+        (call,), (result,) = retry.calls, results
+        # A first attempt that changed nothing is not recorded. Its retry must be, or a late copy could still take effect.
+        if not isinstance(result, Exception) and self._is_recorded(call):
+            retry.done(results)
+            return
+        try:
+            self.propose(call, retry.size_bytes, retry.done, retry.writer)
+        except KeyspaceError as error:
+            retry.done([error])
+
+    def _is_recorded(self, call: Call) -> bool:
+        def look_up(txn: Any, store: Environment) -> bool:
+            return deduplication.is_kept(WriteContext(txn, store, 0, 0), call)
+
+        with suppress(StorageError):  # the retry will report it
+            return bool(self._read_transaction("look up a write", look_up))
+        return False
