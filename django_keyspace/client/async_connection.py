@@ -8,7 +8,6 @@ established.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import socket
 import weakref
@@ -24,6 +23,7 @@ from django_keyspace.client.sync_connection import patience_s, prepare_socket
 from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import KeyspaceError, NoConnection, Overloaded
 from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.name_lookup import alook_up
 
 _Waiting = tuple[asyncio.Future[Answer | Failure], float, str, Sequence[Any]]
 """A call's future, deadline, name and arguments."""
@@ -282,19 +282,11 @@ async def connected_socket(loop: asyncio.AbstractEventLoop, endpoint: Endpoint) 
     if endpoint.path:
         require_unix_sockets()
         return await _connect_one(loop, socket.AF_UNIX, endpoint.path)
-    addresses: list[tuple[socket.AddressFamily, Any]] = []
-    for family in (socket.AF_INET, socket.AF_INET6):
-        with contextlib.suppress(OSError):
-            # A numeric address needs no DNS lookup, and so no thread.
-            socket.inet_pton(family, endpoint.host)
-            addresses.append((family, (endpoint.host, endpoint.port)))
-    if not addresses:
-        found = await loop.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
-        addresses = [(family, address) for family, _, _, _, address in found]
     error: OSError | None = None
-    for family, address in addresses:
+    for address in await alook_up(endpoint.host):
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
         try:
-            connected = await _connect_one(loop, family, address)
+            connected = await _connect_one(loop, family, (address, endpoint.port))
         except OSError as failed:
             error = failed
             continue

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection, UnknownOutcome
 from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.name_lookup import about_lookup
 from django_keyspace.protocol.security import is_loopback, tls_failed
 
 
@@ -29,7 +30,7 @@ def unknown_outcome(name: str, where: object, error: object) -> UnknownOutcome:
 
 def time_is_over(endpoint: Endpoint, timeout_ms: int, error: KeyspaceError | None = None) -> DeadlineExceeded:
     """Return the error of a call that got no answer in time."""
-    because = f" Last error: {error}" if error is not None else ""
+    because = f" Last error: {error}" if error is not None else about_lookup(endpoint.host)
     return DeadlineExceeded(
         f"The node at {endpoint} did not answer within {timeout_ms:,} ms.{because} "
         "Check that it is running and not overloaded, or raise the option timeout_ms."

@@ -30,6 +30,7 @@ from django_keyspace.exceptions import (
     ProtocolError,
 )
 from django_keyspace.protocol.frames import HEADER_BYTES, OK, length_at
+from django_keyspace.protocol.name_lookup import connect_socket
 from django_keyspace.protocol.security import Security
 
 RECEIVE_BYTES: Final = 64 * 1024
@@ -115,11 +116,11 @@ class BlockingConnection:
 
     def _connect(self, deadline_at_s: float, tls: ssl.SSLContext | None) -> socket.socket:
         endpoint = self.link.endpoint
-        remaining_s = max(deadline_at_s - steady_s(), 0.001)
         with socket_errors(endpoint, self.timeout_ms, is_connected=False):
             if endpoint.path:
-                return _connect_path(endpoint.path, remaining_s)
-            plain = socket.create_connection((endpoint.host, endpoint.port), timeout=remaining_s)
+                return _connect_path(endpoint.path, max(deadline_at_s - steady_s(), 0.001))
+            plain = connect_socket(endpoint.host, endpoint.port, deadline_at_s)
+            plain.settimeout(max(deadline_at_s - steady_s(), 0.001))
             prepare_socket(plain)
             if tls is None:
                 return plain

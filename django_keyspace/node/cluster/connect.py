@@ -9,6 +9,7 @@ from typing import Final
 from django_keyspace.exceptions import AuthenticationFailed, NoConnection, ProtocolError
 from django_keyspace.node.cluster.link import PeerLink
 from django_keyspace.node.config import parse_listen
+from django_keyspace.protocol.name_lookup import about_lookup, connect_protocol
 
 DIAL_TIMEOUT_S: Final = 5.0
 
@@ -22,11 +23,11 @@ async def connect(link: PeerLink, address: str, tls: ssl.SSLContext | None) -> N
     host, port = parse_listen(address)
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            await asyncio.get_running_loop().create_connection(
-                lambda: link, host, port, ssl=tls, server_hostname=host if tls is not None else None
-            )
+            await connect_protocol(lambda: link, host, port, tls)
     except TimeoutError:
-        raise NoConnection(f"The connection timed out after {DIAL_TIMEOUT_S:.0f} seconds.") from None
+        raise NoConnection(
+            f"The connection timed out after {DIAL_TIMEOUT_S:.0f} seconds.{about_lookup(host)}"
+        ) from None
     except ssl.SSLCertVerificationError as error:
         raise AuthenticationFailed(f"Its certificate is not accepted: {error.verify_message}.") from error
     except ssl.SSLError as error:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from django_keyspace.node.etcd.rpc.failures import CallFailed
 from django_keyspace.node.etcd.rpc.http2 import Connection, Header
 from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.name_lookup import connect_protocol
 
 Metadata = tuple[Header, ...]
 """The headers of a call."""
@@ -171,12 +172,8 @@ class Channel:
         endpoint, tls = self._endpoint, self._tls
         scheme = "https" if tls else "http"
         try:
-            _, connection = await asyncio.get_running_loop().create_connection(
-                lambda: Connection(str(endpoint), scheme),
-                endpoint.host,
-                endpoint.port,
-                ssl=tls,
-                server_hostname=endpoint.host if tls else None,
+            connection = await connect_protocol(
+                lambda: Connection(str(endpoint), scheme), endpoint.host, endpoint.port, tls
             )
         except ssl.SSLCertVerificationError as error:
             raise _no_connection(f"CERTIFICATE_VERIFY_FAILED: {error.verify_message}") from None

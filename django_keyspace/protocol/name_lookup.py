@@ -1,0 +1,224 @@
+"""Looks up the names of hosts, and connects to them, without waiting for a name server beyond the caller's deadline.
+
+``getaddrinfo`` has no timeout and cannot be cancelled, so it runs on a daemon thread. An event loop's own threads would not do:
+lookups of a dead name would take them all, and the loop waits for them when it closes.
+
+No lock guards the shared state, since a signal handler may make a call at any line. A race costs at most an extra lookup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import socket
+import ssl
+import sys
+import threading
+from collections.abc import Callable
+from copy import copy
+from typing import Final, TypeVar
+
+from django_keyspace._platform import steady_s
+from django_keyspace._platform.process_id import process_id
+from django_keyspace._platform.threads import DaemonThread, threads_are_greenlets
+from django_keyspace._utils.interrupts import reraise_interrupt
+
+SLOW_S: Final = 0.25
+SLOW_ANSWER_KEPT_S: Final = 300.0
+"""A slow lookup's answer stands in for the next slow one. Otherwise a name server that outlasts each call would fail them all."""
+REPEAT_S: Final = 1.0
+"""A lookup without an answer is repeated after this long, because a restarted container may have got its name back."""
+THREADS_PER_NAME: Final = 4
+GREENLETS_PER_NAME: Final = 2
+"""gevent has only ten threads for all lookups of a process."""
+
+_Outcome = list[str] | Exception
+_Protocol = TypeVar("_Protocol", bound=asyncio.BaseProtocol)
+
+
+class _Name:
+    """The lookups of one name. The first that ends answers all waiting callers.
+
+    Attributes:
+        waiters: each is called once with the outcome, on the lookup's thread.
+        asked_s: when the latest lookup began; None once there is an answer.
+    """
+
+    def __init__(self, host: str) -> None:
+        self._host = host
+        self._running: list[float] = []
+        self._kept: tuple[list[str], float] = ([], -math.inf)
+        self.waiters: set[Callable[[_Outcome], None]] = set()
+        self.asked_s: float | None = None
+
+    def ask(self) -> None:
+        """Start a lookup, unless a recent one or too many are running."""
+        now_s, asked_s = steady_s(), self.asked_s
+        most = GREENLETS_PER_NAME if threads_are_greenlets() else THREADS_PER_NAME
+        if (asked_s is not None and now_s - asked_s < REPEAT_S) or len(self._running) >= most:
+            return
+        self.asked_s = now_s
+        if not sys.is_finalizing():
+            try:
+                DaemonThread(target=self._look_up, name="keyspace-lookup").start()
+                return
+            except RuntimeError as error:  # the process is exiting, or has too many threads
+                reraise_interrupt(error)
+        self._look_up()
+
+    def slow_answer(self) -> list[str]:
+        """Return the addresses from the last lookup if that was slow and recent, otherwise none."""
+        addresses, until_s = self._kept
+        return addresses if steady_s() < until_s else []
+
+    def _look_up(self) -> None:
+        outcome: _Outcome
+        self._running.append(began_s := steady_s())
+        try:
+            outcome = addresses = _resolve(self._host)
+        except Exception as error:
+            outcome, addresses = error, []
+        finally:
+            self._running.remove(began_s)
+        now_s = steady_s()
+        self._kept = (addresses if now_s - began_s > SLOW_S else [], now_s + SLOW_ANSWER_KEPT_S)
+        self.asked_s = None
+        with contextlib.suppress(KeyError):
+            for _ in range(len(self.waiters)):
+                self.waiters.pop()(outcome)
+
+
+_names: dict[tuple[int, str], _Name] = {}
+"""By process id and host, since a forked child does not inherit the threads."""
+
+
+def look_up(host: str, deadline_at_s: float) -> list[str]:
+    """Return the IP addresses of a host.
+
+    Raises:
+        TimeoutError: the deadline, on the steady clock, has passed.
+        OSError, UnicodeError: the name is unknown or invalid.
+    """
+    if _is_numeric(host):
+        return [host]
+    outcomes: list[_Outcome] = []
+    name, answered = _name(host), threading.Lock()
+    answered.acquire()
+
+    def take(outcome: _Outcome) -> None:
+        outcomes.append(outcome)
+        answered.release()
+
+    try:
+        name.waiters.add(take)
+        while True:
+            name.ask()
+            if answered.acquire(timeout=min(_left_s(deadline_at_s), SLOW_S)):
+                return _addresses(outcomes.pop())
+            if addresses := name.slow_answer():
+                return addresses
+            if steady_s() >= deadline_at_s:
+                raise TimeoutError
+    finally:
+        name.waiters.discard(take)
+
+
+async def alook_up(host: str) -> list[str]:
+    """Async version of :func:`look_up`. The caller cancels it at its deadline."""
+    if _is_numeric(host):
+        return [host]
+    name, loop = _name(host), asyncio.get_running_loop()
+    answered: asyncio.Future[_Outcome] = loop.create_future()
+
+    def take(outcome: _Outcome) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop has closed
+            loop.call_soon_threadsafe(answered.set_result, outcome)
+
+    try:
+        name.waiters.add(take)
+        while True:
+            name.ask()
+            await asyncio.wait([answered], timeout=SLOW_S)
+            if answered.done():
+                return _addresses(answered.result())
+            if addresses := name.slow_answer():
+                return addresses
+    finally:
+        name.waiters.discard(take)
+
+
+def about_lookup(host: str) -> str:
+    """Return a sentence to append to a timeout's message if a lookup of the host is unanswered, otherwise nothing."""
+    if _name(host).asked_s is None:
+        return ""
+    return f" The name server has not answered for {host}."
+
+
+def connect_socket(host: str, port: int, deadline_at_s: float) -> socket.socket:
+    """Like ``socket.create_connection``, with one deadline for the lookup and all addresses."""
+    *others, last = addresses = look_up(host, deadline_at_s)
+    for address in others:
+        try:
+            return socket.create_connection((address, port), _left_s(deadline_at_s) / len(addresses))
+        except OSError as error:
+            reraise_interrupt(error)
+    return socket.create_connection((last, port), _left_s(deadline_at_s))
+
+
+async def connect_protocol(
+    factory: Callable[[], _Protocol], host: str, port: int, tls: ssl.SSLContext | None
+) -> _Protocol:
+    """Like ``loop.create_connection``, but returns only the protocol."""
+
+    async def connect(address: str) -> _Protocol:
+        _, protocol = await asyncio.get_running_loop().create_connection(
+            factory, address, port, ssl=tls, server_hostname=host if tls is not None else None
+        )
+        return protocol
+
+    *others, last = await alook_up(host)
+    for address in others:
+        try:
+            return await connect(address)
+        except OSError as error:
+            if isinstance(error, ssl.SSLError | ConnectionResetError):  # the host was reached
+                raise
+    return await connect(last)
+
+
+def _name(host: str) -> _Name:
+    key = (process_id(), host)
+    return _names.get(key) or _names.setdefault(key, _Name(host))
+
+
+def _resolve(host: str) -> list[str]:
+    addresses = []
+    for *_, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
+        match address:
+            case (number, _, _, scope) if scope:  # a link-local IPv6 address
+                addresses.append(f"{number}%{scope}")
+            case (number, *_):
+                addresses.append(str(number))
+    if not addresses:
+        raise OSError(f"{host} has no address")
+    return addresses
+
+
+def _addresses(outcome: _Outcome) -> list[str]:
+    if isinstance(outcome, Exception):
+        raise copy(outcome)  # each caller adds its own traceback
+    return outcome
+
+
+def _is_numeric(host: str) -> bool:
+    try:
+        socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
+    except OSError as error:
+        reraise_interrupt(error)
+        return False
+    return True
+
+
+def _left_s(deadline_at_s: float) -> float:
+    return max(deadline_at_s - steady_s(), 0.001)
