@@ -158,6 +158,7 @@ class Cluster:
         breaker = self._breakers.get(endpoint)
         if breaker is not None and breaker.failures:
             breaker.succeeded()
+            self._order()
 
     def failed(self, endpoint: Endpoint, error: KeyspaceError, now_s: float, *, is_refused: bool = False) -> None:
         """Record that a node did not reply."""
@@ -169,13 +170,14 @@ class Cluster:
                 Breaker(self._jitter, failures_max=1, open_s_least=ASIDE_S_LEAST, open_s_most=ASIDE_S_MOST),
             )
         breaker.failed(error, now_s, is_refused=is_refused)
+        self._order()
 
     # --- choosing a node
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """All nodes, voters first."""
-        return self._endpoints
+        """All addresses that a call may try, those of voters before those of learners."""
+        return self._endpoints + self._fallbacks
 
     @property
     def is_given_up(self) -> bool:
@@ -183,7 +185,7 @@ class Cluster:
         breakers = self._breakers
         return all(
             (breaker := breakers.get(endpoint)) is not None and breaker.failures >= FAILURES_MAX
-            for endpoint in self._endpoints
+            for endpoint in self.endpoints
         )
 
     def name_of(self, endpoint: Endpoint) -> str | None:
@@ -204,13 +206,14 @@ class Cluster:
         leader = self.leader
         if leader is not None and leader not in asked:
             return leader
-        left = [endpoint for endpoint in self._endpoints if endpoint not in asked]
-        for endpoint in left:
-            if self._is_well(endpoint):
-                return endpoint
-        for endpoint in left:
-            if insists or self._breakers[endpoint].lets_through(now_s):
-                return endpoint
+        for group in (self._endpoints, self._fallbacks):
+            left = [endpoint for endpoint in group if endpoint not in asked]
+            for endpoint in left:
+                if self._is_well(endpoint):
+                    return endpoint
+            for endpoint in left:
+                if insists or self._breakers[endpoint].lets_through(now_s):
+                    return endpoint
         return None
 
     def next_reader(self, asked: Collection[Endpoint], now_s: float, *, insists: bool = False) -> Endpoint | None:
@@ -218,7 +221,7 @@ class Cluster:
 
         Arguments and result as those of :meth:`next_for_leader`.
         """
-        for group in (self._near, self._endpoints):
+        for group in (self._near, self._endpoints, self._fallbacks):
             if not group:
                 continue
             begin = next(self._turn) % len(group)
@@ -238,27 +241,39 @@ class Cluster:
         return breaker is None or not breaker.failures
 
     def _endpoint_of(self, name: str) -> Endpoint | None:
-        """Return a node's address: the one in LOCATION at which it answered, or else the one that it reports."""
-        for endpoint, met in self._names.copy().items():
-            if met == name and endpoint in self._seeds and self._is_well(endpoint):
-                return endpoint
-        return next((member.endpoint for member in self._members if member.name == name), None)
+        """Return the most promising address of a member.
+
+        LOCATION comes first: behind published ports, the address that a member advertises leads nowhere, and may hang.
+        """
+        members, names = self._members, self._names.copy()
+        member = next((member for member in members if member.name == name), None)
+        if member is None:
+            return None
+        known = [seed for seed in self._seeds if names.get(seed) == name]
+        if member.endpoint is not None and (member.endpoint in names or member.endpoint in self._seeds):
+            known.append(member.endpoint)
+        if known:
+            return next(filter(self._is_well, known), known[0])
+        # A voter may be behind an address of LOCATION that has not been tried yet.
+        identified = {*names, *(other.endpoint for other in members)}
+        untried = (seed for seed in self._seeds if seed not in identified and self._is_well(seed))
+        return next(untried, member.endpoint) if member.is_voter else member.endpoint
 
     def _order(self) -> None:
-        """Rebuild the list of nodes from the members, or from LOCATION while they are unknown."""
+        """Rebuild the lists of addresses from the members and LOCATION."""
         while True:
             members, names = self._members, self._names.copy()
             found: dict[Endpoint, None] = {}
-            for is_voter in (True, False):
-                for member in members:
-                    endpoint = self._endpoint_of(member.name)
-                    if member.is_voter is is_voter and endpoint is not None:
-                        found[endpoint] = None
-            named = {member.name for member in members}
-            for seed in self._seeds:
-                # A seed that was never reached may be a member under another address, or the only way in.
-                if names.get(seed) not in named:
-                    found[seed] = None
+            fallbacks = []
+            for member in sorted(members, key=lambda member: not member.is_voter):
+                if (endpoint := self._endpoint_of(member.name)) is not None:
+                    found[endpoint] = None
+                    if endpoint not in names or not self._is_well(endpoint):
+                        fallbacks.append(member.endpoint)
+            found |= dict.fromkeys(self._seeds)  # any of them may be the only way in
+            self._fallbacks = tuple(
+                endpoint for endpoint in fallbacks if endpoint is not None and endpoint not in found
+            )
             near = tuple(endpoint for endpoint in found if endpoint.path or endpoint.host in _LOOPBACK)
             self._near = near if len(near) < len(found) else ()
             self._endpoints = tuple(found)

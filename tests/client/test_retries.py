@@ -603,3 +603,41 @@ def test_a_short_pipeline_with_bulk_writes_has_time_left_for_the_next_leader(cal
     world = World().know()
     ask = Route(world.cluster, Request(world.sessions, "atomic", ([], calls)), START_S, 5_000).first()
     assert ask is not None and START_S + 3 < ask.until_s < START_S + 3.3
+
+
+class PublishedPorts(World):
+    """The members advertise names at which this client's connections hang."""
+
+    def facts(self) -> dict[str, Any]:
+        return super().facts() | {
+            "nodes": [{"name": name, "address": f"{name}:7080", "role": "voter"} for name in NAMES]
+        }
+
+    def ask(self, ask: Ask) -> Any:
+        if ask.endpoint not in OF:
+            self.asks.append(ask)
+            self.now_s = ask.connect_by_s
+            return Failure(time_is_over(ask.endpoint, 1), sent=False)
+        match super().ask(ask):
+            case (_, "not-leader", _):
+                return 1, "not-leader", ("not me", f"{self.leader}:7080")
+            case outcome:
+                return outcome
+
+
+def test_published_ports_outlast_rolling_restarts() -> None:
+    world = PublishedPorts()
+    for stopped, leader in ("ba", "ab", "bc", "ca", "ac", "cb"):
+        world.leader = leader
+        world.script = {name: ["dead" if name == stopped else "ok" if name == leader else "->"] for name in NAMES}
+        world.now_s += LEARN_INTERVAL_S
+        assert world.run(*SET) is True
+        assert set(world.cluster.endpoints) >= set(OF) >= {ask.endpoint for ask in world.asks}
+
+
+def test_a_member_that_left_its_address_in_location_is_found_at_its_own() -> None:
+    world = World("ok", "->a", "dead")
+    world.cluster = Cluster([AT["b"], AT["c"]], jitter=lambda: 0.5)
+    world.cluster.met(AT["c"], HELLO["a"])
+    assert world.know().run(*SET) is True
+    assert world.run(*SET) is True and world.asked == ["a"]
