@@ -47,6 +47,10 @@ ALIVE: Final = 2
 OUTPUT_BYTES_HIGH: Final = 256 * 1024
 """The limit on unsent bytes in the kernel. The rest is queued here, where urgent frames can overtake it."""
 GREETING_TIMEOUT_S: Final = 5.0
+TCP_NOTSENT_LOWAT: Final[int | None] = getattr(
+    socket, "TCP_NOTSENT_LOWAT", 25 if hasattr(socket, "TCP_QUICKACK") else None
+)
+"""Some builds of Python for Linux have no name for this socket option."""
 _NOT_SENT_BYTES: Final = 128 * 1024
 _RECEIVED_BYTES: Final = 512 * 1024
 """The limit on unread bytes in the kernel. More would delay heartbeats when this process is slow."""
@@ -349,15 +353,13 @@ class PeerLink(asyncio.Protocol):
 def _send_little_ahead(transport: asyncio.Transport) -> None:
     """Keep the kernel's send and receive buffers small, since urgent frames cannot overtake data in them."""
     connection: Any = transport.get_extra_info("socket")
-    # Use the option's number on Linux if Python has no name for it.
-    option = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if hasattr(socket, "TCP_QUICKACK") else None)
     if connection is None or connection.family == getattr(socket, "AF_UNIX", None):
         return
     with contextlib.suppress(OSError):
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVED_BYTES)
-        if option is not None:
-            connection.setsockopt(socket.IPPROTO_TCP, option, _NOT_SENT_BYTES)
+        if TCP_NOTSENT_LOWAT is not None:
+            connection.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, _NOT_SENT_BYTES)
 
 
 def _explained(error: Exception | None) -> KeyspaceError | None:

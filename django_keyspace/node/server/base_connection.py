@@ -13,6 +13,7 @@ from django_keyspace.exceptions import KeyspaceError, NoConnection
 from django_keyspace.node.config import format_address
 from django_keyspace.node.server.interfaces import SPARE_CONNECTIONS, Service, is_full, too_many_connections
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
+from django_keyspace.node.server.tls_closing import close_without_waiting, is_sending
 from django_keyspace.protocol.frames import ClientHello
 
 IN_FLIGHT_MAX: Final = 1_024
@@ -272,7 +273,7 @@ class BaseConnection(asyncio.Protocol):
         self._cancel_timer()
         self._throttle()
         if not transport.can_write_eof():
-            transport.close()  # TLS sends the pending output, under a timeout of its own
+            self._drain_tls(self._service.draining, self._loop.time() + STALL_TIMEOUT_S)
             return
         try:
             transport.write_eof()
@@ -292,6 +293,18 @@ class BaseConnection(asyncio.Protocol):
             self._timer = self._loop.call_later(LINGER_S, self._drain, unsent, deadline_s)
         else:
             self._set_timer(LINGER_S, self.abort)
+
+    def _drain_tls(self, lingers: bool, deadline_s: float) -> None:
+        """Poll until the output is sent, then close. A request that followed the closing alert would cut the output off."""
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        if self._loop.time() >= deadline_s:
+            transport.abort()
+        elif (has_output := is_sending(transport)) or lingers:
+            self._timer = self._loop.call_later(LINGER_S, self._drain_tls, has_output, deadline_s)
+        else:
+            close_without_waiting(transport)
 
     def abort(self) -> None:
         """Close at once, and discard unsent output."""

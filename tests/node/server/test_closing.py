@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import socket
 import ssl
+import sys
 import time
 from pathlib import Path
 from struct import pack
@@ -79,3 +81,35 @@ async def test_a_client_that_never_reads_is_dropped(setting: Setting, monkeypatc
         (connection,) = setting.server.connections
         connection.close()
         await until(lambda: not setting.server.connections)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows does not report the end of the input")
+@pytest.mark.parametrize("loop", ["default", "asyncio"])
+def test_a_node_with_tls_waits_for_replies_but_not_for_idle_clients(
+    loop: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if loop == "asyncio":
+        (tmp_path / "uvloop.py").write_text("raise ImportError")
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    certificates = Certificates(tmp_path)
+    context = ssl.create_default_context(cafile=certificates.ca)
+    with running_node(**PORTS, **certificates.node_options()) as node, contextlib.ExitStack() as stack:
+        stack.enter_context(KyotoTycoon(node.location, timeout=60, tls={"ca": certificates.ca})).set("k", VALUE)
+        stack.enter_context(connect(node.address))  # never begins its handshake
+        *idle, busy = (
+            stack.enter_context(context.wrap_socket(connect(node.facts[name]), server_hostname="127.0.0.1"))
+            for name in (*PORTS, "redis")
+        )
+        busy.sendall(READS["redis"])
+        reply = stack.enter_context(busy.makefile("rb"))
+        reply.readline()
+        node.ask_to_stop()
+        for stream in idle:
+            while stream.recv(1000):
+                pass
+        for _ in range(8):
+            busy.sendall(b"PING\r\n")  # a pipelining client does not know of the shutdown yet
+            assert len(reply.read(len(VALUE) // 8)) == len(VALUE) // 8
+        assert node.wait() == 0
+        assert "did not close in time" not in node.errors() and "Traceback" not in node.errors()
