@@ -26,6 +26,7 @@ from django_keyspace.node.exit_codes import cannot_listen
 from django_keyspace.node.kyoto.listening import listen_for_kyoto
 from django_keyspace.node.lifecycle import EtcdNode, Node, RaftNode, StandaloneNode
 from django_keyspace.node.log_format import json_line
+from django_keyspace.node.reachability import site_addresses, warn_about_loopback
 from django_keyspace.node.redis.connection import redis_factory
 from django_keyspace.node.server.client_limit import limit_connections
 from django_keyspace.node.server.monitoring.http import HttpServer
@@ -47,7 +48,7 @@ class Process:
     Attributes:
         listening: the socket for clients.
         probes: answers HTTP probes until the node serves; None without ``--http``.
-        on_ready: called with the node's location when it serves.
+        on_ready: called with the ``LOCATION`` for sites when the node serves.
         waiting: queues clients of the Unix socket while the server is being replaced.
         is_exiting: whether a signal or the parent has asked the process to exit.
     """
@@ -65,7 +66,7 @@ def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str],
     Arguments:
         config: the node's configuration.
         attended: also shut down when standard input is closed.
-        on_ready: called with the node's location when it serves.
+        on_ready: called with the ``LOCATION`` for sites when the node serves.
     Raises:
         KeyspaceError: the node could not start, or failed.
     """
@@ -87,6 +88,7 @@ def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str],
             store.read("status")  # opens the store, so that its errors show before a client connects
         with _listener_errors():
             process = Process(stack.enter_context(listening_socket(config)), probes, on_ready)
+        warn_about_loopback(config, process.listening)
         if store is not None:
             config = replace(config, port=process.listening.getsockname()[1])
             is_member = _run_standalone(config, folder, store, process)
@@ -180,16 +182,25 @@ async def _serving(node: Node, server: Server, process: Process) -> AsyncIterato
     gc.collect()
     gc.freeze()
     keep_freed_memory()
-    location = f"{'keyspaces' if config.tls_cert else 'keyspace'}://{address}/0"
+    scheme = "keyspaces" if config.tls_cert else "keyspace"
+    location = f"{scheme}://{address}/0"
     _print_summary(config, folder, location, folder.socket_path if unix else None, http_address, facts)
+    reporting = asyncio.create_task(_report_location(server, scheme, process))
     try:
-        if process.on_ready is not None:
-            process.on_ready(location)
         yield
     finally:
+        reporting.cancel()
         watching.cancel()
         if http is not None:
             await http.stop()
+
+
+async def _report_location(server: Server, scheme: str, process: Process) -> None:
+    """Call ``on_ready`` once the node knows the members. A node that joins learns them only after it has started."""
+    if process.on_ready is not None:
+        while all(node["name"] != server.config.node_id for node in server.members()["nodes"]):
+            await asyncio.sleep(0.1)
+        process.on_ready(f"{scheme}://{','.join(site_addresses(server.config, server.address, server.members()))}/0")
 
 
 async def _listen_for_redis(server: Server) -> list[tuple[str, str]]:

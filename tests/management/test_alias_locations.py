@@ -17,8 +17,10 @@ from django.core.management import call_command
 
 from django_keyspace.checks import check_aliases
 from django_keyspace.management.cluster.alias_locations import copy_lines, location_lines, site_configs
-from django_keyspace.node.process import node_environment
-from django_keyspace.testing import running_node
+from django_keyspace.node.process import free_ports, node_environment
+from django_keyspace.testing import running_cluster, running_node
+from tests.management.conftest import run
+from tests.waiting import await_condition
 
 NODE = "keyspace://127.0.0.1:1"
 DURABLE = {"durability": "commit", "evictable": False}
@@ -140,3 +142,40 @@ def test_the_node_prints_a_location_for_each_alias(settings: Any, tmp_path: Path
         finally:
             node.terminate()
         assert ("restart it with --durability commit" in node.stdout.read()) is bool(flags)
+
+
+def test_printed_settings_recommend_the_request_level_for_caches(settings: Any) -> None:
+    shared = {"OPTIONS": {"timeout_ms": 77}}
+    settings.CACHES = entries = {
+        "default": entry("/a") | shared,
+        "redis": {"BACKEND": "django_keyspace.backend.DjangoRedisCache", "LOCATION": "/b"},
+        "records": {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": "/c"} | shared,
+        "chosen": entry("/d", consistency="dirty"),
+        "its safe twin": entry("/d"),
+    }
+    exec("\n".join(location_lines(f"{NODE}/0", site_configs())), {"CACHES": entries})
+    assert [config.consistency for config in site_configs().values()] == ["request", "request", "safe", "dirty", "safe"]
+    assert entries["default"]["OPTIONS"]["timeout_ms"] == 77
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no clusters")
+def test_commands_name_all_voters(settings: Any, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "INSTALLED_APPS = ['django_keyspace']\n" + f"CACHES = {{'default': {entry(tmp_path)}}}"
+    )
+    with running_cluster() as cluster:
+        member, voters = cluster.leader(), ",".join(cluster.addresses.values())
+        for location in (member.location, cluster.location):
+            settings.CACHES = {"default": entry(location)}
+            for flags in ([], ["--json"], ["--check"]):
+                ran = await_condition(lambda flags=flags: (ran := run("keyspace_status", *flags)).code == 0 and ran)
+                assert (voters in ran.out) == (location == member.location)
+        command = [sys.executable, "-m", "django", "keyspace_node", "--settings=shop", "--id=n4", "--data=n4"]
+        command += [f"--listen={free_ports(1)[0]}", f"--join={member.address}"]
+        with subprocess.Popen(command, cwd=tmp_path, env=node_environment(), stdout=subprocess.PIPE, text=True) as node:
+            try:
+                assert cluster.location in next(line for line in node.stdout if line.startswith("CACHES"))
+            finally:
+                node.kill()

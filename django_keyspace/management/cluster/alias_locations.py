@@ -54,7 +54,18 @@ def location_lines(location: str, configs: Mapping[str, Config]) -> list[str]:
         for name, value in (written.get("OPTIONS") or {}).items():
             if str(name).lower() == "database" and value != database:
                 lines.append(f'{entry}["OPTIONS"]["{name}"] = {database}')
+        if _suits_request_level(alias, configs):
+            # A new dictionary, since aliases may share their options.
+            others = f'{entry}.get("OPTIONS", {{}}) | ' if written.get("OPTIONS", {}) is not None else ""
+            lines.append(f'{entry}["OPTIONS"] = {others}{{"consistency": "request"}}  # saves round trips')
     return lines
+
+
+def _suits_request_level(alias: str, configs: Mapping[str, Config]) -> bool:
+    """Return whether an alias is a cache, and the site has not chosen how to read its database."""
+    sharing = [other for other, config in configs.items() if _share_database(configs[alias], config)]
+    options = {name for other in sharing for name in native_options(settings.CACHES[other])}
+    return configs[alias].evictable and options.isdisjoint({"consistency", "replica"})
 
 
 def copy_lines(configs: Mapping[str, Config]) -> list[str]:

@@ -79,7 +79,10 @@ class Command(KeyspaceCommand):
             self.write_lines(status_lines(answers))
         else:
             aliases = site_configs()
-            lines = location_lines(cluster.location, aliases) or [f'"LOCATION": "{cluster.location}"']
+            lines = location_lines(cluster.location, aliases) or [
+                f'"LOCATION": "{cluster.location}",',
+                '"OPTIONS": {"consistency": "request"},',
+            ]
             self.write_lines([*lines, *copy_lines(aliases)])
             self.stdout.write(f"The data and the logs are in {cluster.plan.folder}. Ctrl-C stops all nodes.")
         if not options["once"]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import shlex
-import socket
 import sys
 from argparse import ArgumentParser
 from dataclasses import replace
@@ -25,7 +24,6 @@ from django_keyspace.node.config import NodeConfig, parse_listen
 from django_keyspace.node.config_check import check
 from django_keyspace.node.exit_codes import EXIT_CONFIGURATION, exit_code, last_words
 from django_keyspace.node.log_format import log_line, set_up_logging
-from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import is_loopback
 
 DEVELOPMENT_FOLDER: Final = "keyspace-node"
@@ -38,6 +36,7 @@ CACHES = {
     "default": {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": "%s",
+        "OPTIONS": {"consistency": "request"},
     }
 }"""
 
@@ -92,10 +91,12 @@ class Command(KeyspaceCommand):
             return  # the site has moved to nodes already
         lines = [_DEVELOPMENT % (shlex.quote(str(config.data)), config.durability)] if is_development else []
         lines.append("\nTo use this node, put this at the end of your settings:\n")
-        lines += location_lines(_reachable(location, config), aliases) or [_CACHES_ENTRY % location]
+        lines += location_lines(location, aliases) or [_CACHES_ENTRY % location]
         lines += ["", *copy_lines(aliases)]
         if config.secret:
             lines.append("The sites need the node's secret: set KEYSPACE_SECRET_FILE, or the option secret.")
+        if config.tls_cert:
+            lines.append('If the sites do not trust its certificate yet, give them the option "tls": {"ca": FILE}.')
         if config.durability != "commit" and config.log is None and not config.seeks_cluster:
             lines += [
                 f"The alias {alias!r} asks for durability 'commit'. Unless this node is in a cluster, restart it with "
@@ -105,14 +106,6 @@ class Command(KeyspaceCommand):
         with contextlib.suppress(OSError):  # the node serves even if its launcher has closed the pipe
             self.stdout.write("\n".join(lines))
             self.stdout.flush()
-
-
-def _reachable(location: str, config: NodeConfig) -> str:
-    """Return a node's location for other hosts. They cannot connect to an address such as 0.0.0.0."""
-    (endpoint,) = parse_location(location).endpoints
-    if endpoint.host in ("0.0.0.0", "::"):
-        endpoint = endpoint._replace(host=socket.gethostname())
-    return f"{location.partition('://')[0]}://{config.advertise or endpoint}/0"
 
 
 def _is_development(options: dict[str, Any], site: dict[str, Any]) -> bool:

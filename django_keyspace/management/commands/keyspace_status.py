@@ -89,14 +89,15 @@ class Command(KeyspaceCommand):
             self._show_store(target, options)
             return
         answers = ask_all(target.nodes, options["timeout"])
-        reasons = why_no_leader(answers)
+        reasons, notes = why_no_leader(answers), about_location(target, answers)
         if options["json"]:
-            self.write_json(as_json(answers))
+            self.write_json(as_json(answers) | {"notes": notes})
         else:
             self.write_lines(status_lines(answers))
             self.write_lines(cache_lines(answers))
             for warning in warnings_of(answers) + about_files_of_nodes(answers):
                 self.stdout.write(self.style.WARNING(f"! {plain(warning)}"))
+            self.write_lines([plain(note) for note in notes])
         if reasons:
             raise CommandError("\n  ".join(["No node leads.", *reasons] if answers.statuses else reasons))
 
@@ -140,7 +141,9 @@ def verdict_of(options: Options) -> Verdict:
 
 def _health_of(target: Target, options: Options) -> Verdict:
     if target.nodes is not None:
-        return health_of_nodes(ask_all(target.nodes, options["timeout"]))
+        answers = ask_all(target.nodes, options["timeout"])
+        health, sentence = health_of_nodes(answers)
+        return Verdict(health, " ".join([sentence, *about_location(target, answers)]))
     figures = target.folder_status()
     return health_of_store(f"The store {figures['path']} can be read", figures)
 
@@ -173,6 +176,21 @@ def _findings(alias: str, options: Options, checked: list[Target], failed: list[
             yield Verdict(Health.WARNING, f"{counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}")
         elif not counts.is_complete:
             yield Verdict(Health.OK, f"Signatures in {alias!r} were checked in part; check --deploy reads all.")
+
+
+def about_location(target: Target, answers: Answers) -> list[str]:
+    """Return a note if an alias names only one node of a cluster. It is no warning, since that may be a load balancer."""
+    if target.alias is None or target.nodes is None:
+        return []
+    members = (answers.freshest or {}).get("members", ())
+    voters = [member["address"] for member in members if member["role"] != "learner" and member["address"]]
+    first, *others = target.nodes.endpoints
+    if others or first.path or len(voters) < 2:
+        return []
+    return [
+        f"The LOCATION of {target.alias!r} names only {first}, so new processes cannot find the cluster while that node "
+        f"is down. List these nodes: {','.join(voters)}."
+    ]
 
 
 def store_lines(figures: dict[str, Any]) -> list[str]:
