@@ -16,7 +16,9 @@ from django_keyspace.exceptions import ConfigurationError, InvalidArgument, Keys
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
-_SIZE: Final = re.compile(r"(\d{1,30}|\d{0,30}\.\d{1,30}(?=\s*[KMGT]))\s*([KMGT]?)(?:I?B)?", re.IGNORECASE | re.ASCII)
+_SIZE: Final = re.compile(
+    r"(\d{1,30}|\d{0,30}\.\d{1,30}(?=\s*[KMGT]))\s*([KMGT]?)(?:I?B|(?<=[KMGT])I)?", re.IGNORECASE | re.ASCII
+)
 _SIZE_STEPS: Final = {"": 0, "K": 1, "M": 2, "G": 3, "T": 4}
 _DURATION: Final = re.compile(
     r"(\d+(?:\.\d+)?)\s*(ms|s|sec|seconds?|m|min|minutes?|h|hours?|d|days?)?", re.IGNORECASE | re.ASCII
@@ -65,7 +67,7 @@ def checked_int64(name: str, number: Any) -> int:
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes of ``1073741824``, ``512M``, ``1.5GB`` or ``2GiB``. All units are powers of 1,024.
+    """Return the bytes of ``1073741824``, ``512M``, ``1.5GB``, ``2Gi`` or ``2GiB``. All units are powers of 1,024.
 
     Raises:
         ConfigurationError: the text is not a size.

@@ -163,7 +163,8 @@ _CLUSTER: Final = (
         "peer",
         "NAME=HOST:PORT",
         None,
-        "Another initial member of a new cluster. Repeat the flag for each. Ignored after the first start.",
+        "An initial member of a new cluster. Repeat the flag for each. A node skips its own entry, so all can share one "
+        "list. Ignored after the first start.",
         is_repeated=True,
         is_first=True,
     ),
@@ -394,7 +395,7 @@ def config_from(
         http_token=environment.get("KEYSPACE_HTTP_TOKEN", "").strip() or None,
         log_format=values["log_format"],
         scripts=_paths(values["scripts"]),
-        peers=tuple(map(parse_peer, _peers(values["peer"]))),
+        peers=_other_members(str(values["id"]), values["peer"]),
         join=tuple(map(_address, _addresses("join", values["join"]))),
         advertise=_address(str(values["advertise"])) if values["advertise"] else None,
         election_timeout_ms=values["election_timeout_ms"],
@@ -431,6 +432,19 @@ def _addresses(word: str, value: Any) -> list[str]:
 
 def _address(text: str) -> str:
     return format_address(*parse_listen(text.strip()))
+
+
+def _other_members(node_id: str, value: Any) -> tuple[tuple[str, str], ...]:
+    """Return the names and addresses in the setting ``peer``, without the node's own entry."""
+    members = list(map(parse_peer, _peers(value)))
+    others = tuple((name, address) for name, address in members if name != node_id)
+    if len(members) - len(others) > 1:
+        raise ConfigurationError(f"The names of the nodes must differ: {node_id} appears twice.")
+    if members and not others:
+        raise ConfigurationError(
+            f"--peer names only {node_id!r}, which is this node. Add the other members, or leave it out."
+        )
+    return others
 
 
 def _peers(value: Any) -> list[str]:

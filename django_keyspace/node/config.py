@@ -206,9 +206,7 @@ class NodeConfig:
                 raise ConfigurationError(f"{name!r:.80} in --peer is not a valid node name.")
             if parse_listen(address)[1] == 0:
                 raise ConfigurationError(f"The address of node {name} needs a port: {address!r:.80}.")
-        if self.node_id in names:
-            raise ConfigurationError(f"--peer names the other nodes, and {self.node_id!r} is this one: leave it out.")
-        _require_distinct("names", names)
+        _require_distinct("names", [self.node_id, *names])
         _require_distinct(
             "addresses", [*(address for _, address in self.peers), *([self.address] if self.peers else [])]
         )

@@ -92,6 +92,8 @@ def test_wrong_listen(text: str) -> None:
         ("512M", 512 * 2**20),
         ("1k", 1024),
         ("2GiB", 2**31),
+        ("2Gi", 2**31),
+        ("1.5Ki", 1536),
         ("1 TB", 2**40),
         (" 7 ", 7),
         ("8B", 8),
@@ -104,7 +106,7 @@ def test_sizes(text: str, size_bytes: int) -> None:
     assert parse_size(text) == size_bytes
 
 
-@pytest.mark.parametrize("text", ["", "x", "1.5", "1,5G", "-1", "5P", "G"])
+@pytest.mark.parametrize("text", ["", "x", "1.5", "1,5G", "-1", "5P", "5i", "G"])
 def test_wrong_sizes(text: str) -> None:
     with pytest.raises(ConfigurationError, match="size in bytes"):
         parse_size(text)

@@ -19,6 +19,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, Self
 
+from django_keyspace._utils.volumes import folder_content
 from django_keyspace.exceptions import ConfigurationError, NotSupported
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.identity import (
@@ -209,7 +210,7 @@ class Recovery:
             NoSpace, DiskFailed: a write failed. The new folder is unusable, and the old one is unchanged.
         """
         target = Path(path).absolute()
-        if target.exists() and (not target.is_dir() or any(target.iterdir())):
+        if target.exists() and (not target.is_dir() or folder_content(target)):
             raise ConfigurationError(f"{target} is not empty. Nothing was changed. Choose a new folder.")
         with contextlib.suppress(FileExistsError):
             HostDisk(str(target.parent)).make_folder(target.name)

@@ -27,6 +27,7 @@ from django_keyspace._platform import (
     remove_file,
     sync_folder,
 )
+from django_keyspace._utils.volumes import folder_content
 from django_keyspace.exceptions import DiskFailed, NoSpace
 from django_keyspace.store.files.file_ownership import create_file, make_folders
 from django_keyspace.store.files.pacing import PacedWriter
@@ -235,7 +236,7 @@ class HostDisk:
         path = self.path(folder)
         with _explained("list", path):
             try:
-                return sorted(os.listdir(path))
+                return sorted(folder_content(path))
             except FileNotFoundError:
                 return []
 

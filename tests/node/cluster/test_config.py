@@ -33,6 +33,10 @@ def test_peers_are_names_and_addresses() -> None:
     assert not configured().seeks_cluster
 
 
+def test_a_node_skips_its_own_entry() -> None:
+    assert configured("--peer", "n1=127.0.0.1:7080", *OTHERS) == configured(*OTHERS)
+
+
 def test_a_node_may_join_by_several_members() -> None:
     config = configured("--join", "10.0.0.2, [::1]:7081")
     assert config.join == ("10.0.0.2:7080", "[::1]:7081")
@@ -66,7 +70,8 @@ def test_file_and_settings_accept_the_same_options(tmp_path: Path) -> None:
         (["--peer", "n2=here:there"], "is not HOST:PORT"),
         (["--peer", "n2=10.0.0.2:0"], "needs a port"),
         (["--peer=_x=10.0.0.2:1"], "not a valid node name"),
-        (["--peer", "n1=10.0.0.2:7080"], "'n1' is this one: leave it out"),
+        (["--peer", "n1=10.0.0.2:7080"], "names only 'n1', which is this node"),
+        (["--peer", "n1=10.0.0.1:7080", "--peer", "n1=10.0.0.4:7080", *OTHERS], "n1 appears twice"),
         (["--peer", "n2=10.0.0.2:1", "--peer", "n2=10.0.0.3:1"], "names of the nodes must differ: n2"),
         (["--peer", "n2=10.0.0.2:1", "--peer", "n3=10.0.0.2:1"], "addresses of the nodes must differ: 10.0.0.2:1"),
         (["--peer", "n2=127.0.0.1:7080"], "addresses of the nodes must differ: 127.0.0.1:7080"),
