@@ -1,11 +1,12 @@
-"""Exports the metrics of a site's stores through the site's own Prometheus endpoint.
+"""Exports the metrics of a site's stores to Prometheus.
 
-With ``prometheus-client`` or ``django-prometheus``::
+Serve them from a view with a registry of its own, since the multiprocess mode of ``prometheus-client`` ignores ``REGISTRY``::
 
-    from prometheus_client import REGISTRY
-    from django_keyspace.prometheus import StoreCollector
+    registry = CollectorRegistry()
+    registry.register(StoreCollector())
 
-    REGISTRY.register(StoreCollector())
+    def store_metrics(request):
+        return HttpResponse(generate_latest(registry), content_type=CONTENT_TYPE_LATEST)
 
 The metrics are named as on a node's ``/metrics``, with the label ``alias``. A site's processes share a store, so they all
 report the same values. A node's own endpoint has more metrics.
@@ -14,18 +15,24 @@ report the same values. A node's own endpoint has more metrics.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 from django.core.management.base import CommandError
 
 from django_keyspace._platform import free_disk_bytes, steady_s
-from django_keyspace.backend.aliases import keyspace_aliases
+from django_keyspace.backend.aliases import alias_config, entry_config, keyspace_aliases
+from django_keyspace.client.remote import RemoteEngine, remote_engine
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.management.targets import target_from
 from django_keyspace.node.server.monitoring.metrics import GAUGES, MORE_GAUGES, Family, store_families
+from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store.concurrency.long_readers import ReaderWatch
 from django_keyspace.store.stats import incidents
 from django_keyspace.store.stats.headroom import headroom
+
+NODE_TIMEOUT_MS: Final = 2_000
+ALL_NODES_TIMEOUT_MS: Final = 6_000
+"""Prometheus drops a scrape after ten seconds by default, and then never learns that a store is down."""
 
 
 class StoreCollector:
@@ -56,9 +63,11 @@ class StoreCollector:
         """Yield the metric families, each with the samples of all aliases."""
         up = self._core.GaugeMetricFamily("keyspace_store_up", "1 if the store can be read.", labels=["alias"])
         found: dict[str, Any] = {}
-        for alias in self._aliases if self._aliases is not None else keyspace_aliases():
+        aliases = self._aliases if self._aliases is not None else keyspace_aliases()
+        nodes = _NodeStatuses(aliases)
+        for alias in aliases:
             try:
-                families = list(self._families(alias))
+                families = list(self._families(alias, nodes))
             except (KeyspaceError, CommandError, OSError):
                 up.add_metric([alias], 0)
                 continue
@@ -74,13 +83,13 @@ class StoreCollector:
         yield up
         yield from found.values()
 
-    def _families(self, alias: str) -> Iterator[Family]:
+    def _families(self, alias: str, nodes: _NodeStatuses) -> Iterator[Family]:
         target = target_from({"using": alias}, may_be_new=True)
-        figures, store = target.status(), target.store
+        store = target.store
         if store is None:
-            yield from store_families(figures)
+            yield from store_families(nodes.status(alias))
             return
-        yield from store_families(figures | headroom(store), incidents.watch(store.path))
+        yield from store_families(target.status() | headroom(store), incidents.watch(store.path))
         # The store's own watch runs only in a process that writes.
         readers = self._readers.setdefault(store.path, ReaderWatch(store.path))
         store.check_readers()
@@ -88,3 +97,29 @@ class StoreCollector:
         gauges = {"disk_free_bytes": free_disk_bytes(store.path), "oldest_reader_seconds": readers.oldest_s}
         for name, value in gauges.items():
             yield Family(name, "gauge", (GAUGES | MORE_GAUGES)[name], [({}, value)])
+
+
+class _NodeStatuses:
+    """Asks each node or cluster once in a scrape, however many aliases use it."""
+
+    def __init__(self, aliases: Sequence[str]) -> None:
+        configs = filter(None, (entry_config(alias) for alias in keyspace_aliases() if alias in aliases))
+        places = {
+            (parse_location(config.location).endpoints, config.security) for config in configs if config.is_remote
+        }
+        self._timeout_ms = min(NODE_TIMEOUT_MS, ALL_NODES_TIMEOUT_MS // max(len(places), 1))
+        self._outcomes: dict[RemoteEngine, dict[str, Any] | KeyspaceError] = {}
+
+    def status(self, alias: str) -> dict[str, Any]:
+        """Return the statistics of an alias's store. Raises :class:`KeyspaceError`."""
+        config = alias_config(alias)
+        engine = remote_engine(config.location, timeout_ms=self._timeout_ms, security=config.security)
+        if engine not in self._outcomes:
+            try:
+                self._outcomes[engine] = engine.execute("status")
+            except KeyspaceError as error:
+                self._outcomes[engine] = error
+        outcome = self._outcomes[engine]
+        if isinstance(outcome, KeyspaceError):
+            raise outcome
+        return outcome

@@ -10,7 +10,8 @@ import pytest
 from django.core.cache import caches
 from django.test import override_settings
 
-from django_keyspace.exceptions import NoSpace
+from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.exceptions import DeadlineExceeded, NoSpace
 from django_keyspace.prometheus import StoreCollector
 from django_keyspace.store import forget_store, open_store
 from tests.management.conftest import alias_at
@@ -66,3 +67,17 @@ def test_a_folder_that_cannot_be_opened(tmp_path: Path, settings: Any) -> None:
     settings.CACHES = {"default": alias_at(tmp_path)}
     (tmp_path / "keyspace.json").write_text("damage")
     assert scrape() == {"keyspace_store_up": 0}
+
+
+def test_hanging_nodes_fit_into_one_scrape(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    timeouts_ms = []
+
+    def hang(engine: RemoteEngine, name: str) -> None:
+        timeouts_ms.append(engine.timeout_ms)
+        raise DeadlineExceeded("No answer.")
+
+    monkeypatch.setattr("django_keyspace.client.remote._engines", {})
+    monkeypatch.setattr(RemoteEngine, "execute", hang)
+    settings.CACHES = {str(number): alias_at(f"keyspace://127.0.0.1:{number % 6 + 1}/{number}") for number in range(12)}
+    assert scrape() == {"keyspace_store_up": 0}
+    assert len(timeouts_ms) == 6 and sum(timeouts_ms) < 10_000
