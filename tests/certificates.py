@@ -19,8 +19,8 @@ class Certificates:
         self.strangers.cert_pem.write_to_path(self.strangers_ca)
         self.cert, self.key = self.issue("node", "127.0.0.1")
 
-    def issue(self, name: str, host: str, authority: trustme.CA | None = None) -> tuple[str, str]:
-        issued = (authority or self.authority).issue_cert(host)
+    def issue(self, name: str, hosts: str, authority: trustme.CA | None = None) -> tuple[str, str]:
+        issued = (authority or self.authority).issue_cert(*hosts.split())
         cert, key = self.folder / f"{name}.pem", self.folder / f"{name}-key.pem"
         issued.private_key_pem.write_to_path(str(key))
         key.chmod(0o600)

@@ -5,17 +5,22 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT
+from django_keyspace.protocol.security import make_security
 from django_keyspace.store.record import Flag, ValueType
 from django_keyspace.testing import running_node
+from tests.certificates import Certificates
 from tests.deploy.run import SERVERS, restart_under_traffic
 
 
-def fill(location: str, size_mib: int) -> None:
+def fill(location: str, size_mib: int, ca: str) -> None:
     """Write evictable records of 1 KiB."""
-    engine = remote_engine(location, timeout_ms=120_000)
+    security = make_security(uses_tls=bool(ca), tls={"ca": ca} if ca else None)
+    engine = remote_engine(location, timeout_ms=120_000, security=security)
     value = (int(ValueType.BYTES), int(Flag.EVICTABLE), os.urandom(1024))
     for mib in range(size_mib):
         engine.execute("set_many", 2, [(b"page:%06d:%04d" % (mib, number), value) for number in range(1024)], None)
@@ -30,13 +35,15 @@ def main() -> int:
     parser.add_argument("--fill-mib", type=int, default=0, help="what to write first; 1100 fills the store")
     parser.add_argument("--durability", default="commit")
     parser.add_argument("--kill", action="store_true", help="kill the node instead of stopping it")
+    parser.add_argument("--tls", action="store_true")
     options = parser.parse_args()
-    with running_node(durability=options.durability) as node:
-        fill(node.location, options.fill_mib)
-        report = restart_under_traffic(node, options.server, options.restarts, TIMEOUT_MS_DEFAULT, options.kill)
-    summary = f"{report.pages:,} pages from {report.workers} workers, {len(report.problems):,} problems"
-    summary += f", longest wait {report.longest_wait_s:.2f} s"
-    print(*report.problems[:10], summary, sep="\n")
+    with TemporaryDirectory() as folder:
+        certificates = Certificates(Path(folder))
+        flags, ca = (certificates.node_options(), certificates.ca) if options.tls else ({}, "")
+        with running_node(durability=options.durability, **flags) as node:
+            fill(node.location, options.fill_mib, ca)
+            report = restart_under_traffic(node, options.server, options.restarts, TIMEOUT_MS_DEFAULT, options.kill, ca)
+    print(report)
     return bool(report.problems)
 
 

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
@@ -37,6 +37,10 @@ class Report(NamedTuple):
     workers: int
     longest_wait_s: float
     problems: list[str]
+
+    def __str__(self) -> str:
+        summary = f"{self.pages:,} pages from {self.workers} workers, {len(self.problems):,} problems"
+        return "\n".join([*self.problems[:10], f"{summary}, longest wait {self.longest_wait_s:.2f} s"])
 
 
 class Visitor:
@@ -70,11 +74,11 @@ class Visitor:
 
 @contextlib.contextmanager
 def _serving(
-    server: str, node: RunningNode, timeout_ms: int, marks: str
+    server: str, location: str, options: dict[str, Any], marks: str
 ) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        environment = os.environ | {"SHOP_NODE": node.address, "SHOP_TIMEOUT_MS": str(timeout_ms), "SHOP_MARKS": marks}
+        environment = os.environ | {"SHOP_LOCATION": location, "SHOP_OPTIONS": json.dumps(options), "SHOP_MARKS": marks}
         environment.pop("DJANGO_SETTINGS_MODULE", None)
         command = [
             sys.executable,
@@ -105,24 +109,35 @@ def _reload(process: subprocess.Popen[bytes], marks: str) -> None:
 
 
 def restart_under_traffic(
-    node: RunningNode, server: str, restarts: int, timeout_ms: int, kills: bool = False
+    node: RunningNode, server: str, restarts: int, timeout_ms: int, kills: bool = False, ca: str = ""
 ) -> Report:
+    def steps(reload: Callable[[], None]) -> Iterator[None]:
+        for number in range(restarts):
+            node.kill() if kills else node.stop()
+            if server == "gunicorn" and number % 2 == 0:
+                reload()
+            node.start()
+            yield
+
+    return under_traffic(server, node.location, {"timeout_ms": timeout_ms} | ({"tls": {"ca": ca}} if ca else {}), steps)
+
+
+def under_traffic(
+    server: str, location: str, options: dict[str, Any], steps: Callable[[Callable[[], None]], Iterator[None]]
+) -> Report:
+    """Run ``steps``, which may reload the site with its argument. At each ``yield``, all visitors load some pages."""
     done = threading.Event()
     with (
         TemporaryDirectory() as marks,
-        _serving(server, node, timeout_ms, marks) as (url, process),
+        _serving(server, location, options, marks) as (url, process),
         ThreadPoolExecutor(VISITORS) as threads,
     ):
         visitors = [Visitor(url, number) for number in range(VISITORS)]
         browsing = [threads.submit(visitor.browse, done) for visitor in visitors]
         try:
-            for number in range(restarts):
-                _await_pages(visitors)
-                node.kill() if kills else node.stop()
-                if server == "gunicorn" and number % 2 == 0:
-                    _reload(process, marks)
-                node.start()
             _await_pages(visitors)
+            for _ in steps(lambda: _reload(process, marks)):
+                _await_pages(visitors)
         finally:
             done.set()
         for future in browsing:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
@@ -22,9 +23,9 @@ urlpatterns = []
 def _alias(database: int, **options: object) -> dict[str, object]:
     return {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
-        "LOCATION": f"keyspace://{os.environ['SHOP_NODE']}/{database}",
+        "LOCATION": f"{os.environ['SHOP_LOCATION'].removesuffix('/0')}/{database}",
         "TIMEOUT": None,
-        "OPTIONS": {"evictable": False, "timeout_ms": int(os.environ["SHOP_TIMEOUT_MS"]), **options},
+        "OPTIONS": {"evictable": False, **json.loads(os.environ["SHOP_OPTIONS"]), **options},
     }
 
 
@@ -58,7 +59,7 @@ def _set_up() -> None:
     def page(request: HttpRequest) -> JsonResponse:
         user = request.session.get("user")
         request.session["pages"] = pages = request.session.get("pages", 0) + 1
-        menu = cache.get("menu")
+        menu = cache.get_many(["menu", "views"]).get("menu")
         with cache.lock(str(user), timeout=300):
             views = cache.incr("views", default=0)
         Visit.objects.create()
@@ -67,7 +68,7 @@ def _set_up() -> None:
     async def async_page(request: HttpRequest) -> JsonResponse:
         user = await request.session.aget("user")
         await request.session.aset("pages", pages := await request.session.aget("pages", 0) + 1)
-        menu = await cache.aget("menu")
+        menu = (await cache.aget_many(["menu", "views"])).get("menu")
         async with cache.lock(str(user), timeout=300):
             views = await cache.aincr("views", default=0)
         await Visit.objects.acreate()

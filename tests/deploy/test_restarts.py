@@ -20,7 +20,10 @@ from django_keyspace.client.outages import Outage
 from django_keyspace.exceptions import NoConnection, NoLeader
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.hooks import isolated_test
+from tests.certificates import Certificates
+from tests.cluster.nemesis.namespaces import why_no_namespaces
 from tests.deploy.run import restart_under_traffic
+from tests.doc_pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.node]
 PATIENT = {"timeout_ms": 600_000}
@@ -28,11 +31,23 @@ PATIENT = {"timeout_ms": 600_000}
 
 
 @pytest.mark.skipif(find_spec("gunicorn") is None, reason="gunicorn is not installed")
-def test_visitors_do_not_notice_a_restart() -> None:
-    with running_node() as node:
-        report = restart_under_traffic(node, "gunicorn", restarts=2, timeout_ms=50_000)
+@pytest.mark.parametrize("uses_tls", [False, True], ids=["plain", "TLS"])
+def test_visitors_do_not_notice_a_restart(uses_tls: bool, tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    flags, ca = (certificates.node_options(), certificates.ca) if uses_tls else ({}, "")
+    with running_node(**flags) as node:
+        report = restart_under_traffic(node, "gunicorn", restarts=2, timeout_ms=50_000, ca=ca)
+        assert "did not close in time" not in node.errors()
     assert report.problems == []
     assert report.workers > 4, "a reload alone makes four"
+
+
+@pytest.mark.skipif(find_spec("gunicorn") is None, reason="gunicorn is not installed")
+@pytest.mark.timeout(400)
+def test_the_kubernetes_manifest() -> None:
+    if reason := why_no_namespaces():
+        pytest.skip(reason)
+    subprocess.run([sys.executable, "-m", "tests.deploy.kubernetes", "--timeout-ms=25000"], cwd=ROOT, check=True)
 
 
 @pytest.mark.parametrize(("server", "view"), [("wsgi", "sync"), ("wsgi", "async"), ("asgi", "sync"), ("none", "sync")])

@@ -12,6 +12,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import yaml
 from django.core.management import get_commands, load_command_class
 
 from django_keyspace.management.__main__ import COMMANDS
@@ -118,7 +119,7 @@ def test_flags() -> None:
     text = "".join(
         read(f"docs/{page}.md") for page in ("cluster", "failures", "operating", "node", "howto/switch", "models")
     )
-    text = re.sub(r"(?:scripts/\w+|useradd|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
+    text = re.sub(r"(?:scripts/\w+|kubectl|useradd|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))
     assert len(named) > 12 and named - known == set()
 
@@ -157,6 +158,10 @@ def command_lines(text: str) -> list[list[str]]:
 
 def test_documented_node_commands_are_valid(secret: dict[str, str]) -> None:
     configs = [node_of(words, secret) for words in command_lines(read("docs/cluster.md"))]
+    (compose,) = (yaml.safe_load(block.text) for block in blocks(read("docs/cluster.md")) if "services:" in block.text)
+    for service in compose["services"].values():
+        configs.append(config := node_of(shlex.split(f"{service['entrypoint']} {service['command']}")[3:], secret))
+        assert f":{config.http[1]}/readyz" in service["healthcheck"]["test"][-1]
     assert len(configs) >= 4
     members = {config.node_id: config.address for config in configs if config.peers}
     assert members == {"n1": "n1:7080", "n2": "n2:7080", "n3": "n3:7080"}

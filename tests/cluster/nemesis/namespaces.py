@@ -101,6 +101,12 @@ class Namespaces:
                 self._let((other, name), True)
         return f"{host.address}:{PORT}"
 
+    def remove(self, name: str) -> None:
+        """Take a host off the network for good. Packets to its address vanish, and its name is free for a new host."""
+        self.plug(name, False)
+        host = self._hosts.pop(name)
+        self._hosts[f"former {host.number}"] = host
+
     def within(self, name: str) -> list[str]:
         """The command prefix that runs a command on a host."""
         return list(self._hosts[name].within)
