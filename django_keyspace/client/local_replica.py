@@ -27,6 +27,7 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.client.remote import RemoteEngine, ask_node
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError, TooStale
 from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint
+from django_keyspace.protocol.name_lookup import look_up
 from django_keyspace.protocol.security import Security
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
 from django_keyspace.store.files.closed_descriptors import map_file
@@ -442,13 +443,13 @@ class Replica:
 def is_on_this_host(endpoint: Endpoint) -> bool:
     """Return True if an address belongs to this host."""
     try:
-        found = socket.getaddrinfo(endpoint.host, 0, type=socket.SOCK_DGRAM)
+        found = look_up(endpoint.host, steady_s() + ASK_TIMEOUT_MS / 1000)
     except (OSError, UnicodeError):
         return False
-    for family, kind, protocol, _, address in found:
+    for address in found:
         try:
-            with socket.socket(family, kind, protocol) as probe:
-                probe.bind(address)  # binding succeeds only for a local address
+            with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+                probe.bind((address, 0))  # binding succeeds only for a local address
             return True
         except OSError:
             continue

@@ -14,6 +14,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace._platform import free_disk_bytes
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS
+from django_keyspace._utils.volumes import folder_content
 from django_keyspace.backend.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import TIMEOUT_MS_MOST, remote_engine
@@ -174,7 +175,7 @@ def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_f
         path = folder_of(location)
         if path is None:
             return _target_of_nodes(options)
-        if makes_folder and (not os.path.lexists(path) or (os.path.isdir(path) and not os.listdir(path))):
+        if makes_folder and (not os.path.lexists(path) or (os.path.isdir(path) and not folder_content(path))):
             open_store(path, _options(DATABASES_DEFAULT)).read("status")
         return _target_of_folder(path, options)
     except KeyspaceError as error:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django_keyspace._platform.features import require_cluster_members
 from django_keyspace._platform.processes import shell_command
+from django_keyspace._utils.volumes import LOST_AND_FOUND, folder_content
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, KeyspaceError
 from django_keyspace.management.targets import Target, open_folder
@@ -133,6 +134,7 @@ def _prepare_for_use(folder: Folder, skip_ids: int) -> dict[str, Any]:
 def _give_all_to_owner(data: str) -> None:
     """Give the files that root has created to the owner of the folder."""
     for folder, folders, files in os.walk(data):
+        folders[:] = [name for name in folders if name != LOST_AND_FOUND]
         for name in (*folders, *files):
             give_to_owner(os.path.join(folder, name))
 
@@ -169,7 +171,7 @@ def require_empty(data: str) -> None:
         return
     if not os.path.isdir(data):
         raise ConfigurationError(f"{data} is a file. Nothing was restored. Name a folder that does not exist yet.")
-    names = set(os.listdir(data))
+    names = set(folder_content(data))
     if names and not (_PARTIAL in names and names <= _LEFTOVERS):
         what = (
             "is the data folder of a node"

@@ -25,6 +25,7 @@ from django_keyspace.protocol.frames import (
     OK,
 )
 from django_keyspace.protocol.link import Link
+from django_keyspace.protocol.name_lookup import connect_protocol
 
 CONNECT_TIMEOUT_S: Final = 5.0
 ANSWER_TIMEOUT_S: Final = 10.0
@@ -122,9 +123,7 @@ class LeaderLink(asyncio.Protocol):
         host, port, _ = self._link.endpoint
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await self._loop.create_connection(
-                    lambda: self, host, port, ssl=tls, server_hostname=host if tls is not None else None
-                )
+                await connect_protocol(lambda: self, host, port, tls)
         except (OSError, TimeoutError) as error:
             self.end(NoConnection(f"The leader at {self.address} cannot be reached: {error or 'it does not answer'}."))
 

@@ -15,6 +15,7 @@ import lmdb
 
 from django_keyspace._platform import sync_folder
 from django_keyspace._utils.checksum import crc32
+from django_keyspace._utils.volumes import folder_content
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, StorageError
 from django_keyspace.operations import DATABASES_DEFAULT, MODELS_BASE
 from django_keyspace.store import clock
@@ -31,7 +32,7 @@ from django_keyspace.store.files.damaged_file import (
     pages_tree,
     record_trees,
 )
-from django_keyspace.store.files.folder import DATA_FILE, Folder
+from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder
 from django_keyspace.store.files.open_elsewhere import is_present
 from django_keyspace.store.files.startup import open_environment
 from django_keyspace.store.key_limit import STORED_KEY_BYTES_MAX
@@ -92,7 +93,8 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
         ConfigurationError, StorageError: no store was made.
     """
     old, target = Folder(os.path.abspath(source)), os.path.realpath(target)
-    new = Folder(f"{target}.partial-{os.getpid()}")
+    partial = f"partial-{os.getpid()}"
+    new = Folder(os.path.join(target, partial) if os.path.isdir(target) else f"{target}.{partial}")
     try:
         _check_folders(old, target)
         checkpoint, is_synced = None, False
@@ -113,10 +115,7 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
         if report.database_unknown and is_empty:
             raise ConfigurationError(f"{old.path} is too damaged to tell the records of its databases apart. {_GUESS}")
         report.from_checkpoint = checkpoint is not None
-        if os.path.isdir(target):
-            os.rmdir(target)  # Windows does not replace an empty folder
-        os.rename(new.path, target)
-        sync_folder(os.path.dirname(target))
+        _move_store(new, target)
     except lmdb.Error as error:
         raise explain(error, new.path) from error
     except StorageError:
@@ -128,12 +127,23 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
     return report
 
 
+def _move_store(new: Folder, target: str) -> None:
+    """Put the finished store in its place. An existing folder may be a mount point, which cannot be replaced."""
+    if os.path.dirname(new.path) == target:
+        for name in (STATE_FILE, DATA_FILE):  # with a state file and no data, the folder refuses to open
+            os.rename(new.file(name), os.path.join(target, name))
+            sync_folder(target)
+    else:
+        os.rename(new.path, target)
+        sync_folder(os.path.dirname(target))
+
+
 def _check_folders(old: Folder, target: str) -> None:
     if not os.path.isfile(old.file(DATA_FILE)):
         raise ConfigurationError(f"{old.path} has no {DATA_FILE} to salvage. Check the path, or restore a backup.")
     if is_present(old.path):
         raise ConfigurationError(f"{old.path} is in use. Stop the processes that have it open first.")
-    if os.path.exists(target) and (not os.path.isdir(target) or os.listdir(target)):
+    if os.path.exists(target) and (not os.path.isdir(target) or folder_content(target)):
         raise ConfigurationError(f"{target} is not an empty folder. Name a folder that does not exist yet.")
 
 
