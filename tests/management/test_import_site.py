@@ -252,3 +252,14 @@ def test_non_evictable_records(site: Site) -> None:
     assert "--non-evictable" not in site.run("--non-evictable")
     cache.clear()
     site.assert_moved()
+
+
+@pytest.mark.parametrize("flags", [[], ["--raw"]])
+def test_the_client_finds_its_long_keys(site: Site, flags: list[str]) -> None:
+    site.start(default={})
+    site.client.set("s" * 2000, "text")
+    site.client.rpush("l" * 2000, "item")
+    site.switch()
+    site.run(*flags)
+    client = cache.client.get_client()
+    assert (client.get("s" * 2000), client.lpop("l" * 2000)) == (b"text", b"item")

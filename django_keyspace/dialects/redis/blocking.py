@@ -8,6 +8,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_keyspace._platform import steady_s
+from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.dialects.redis.protocol import NULL_ARRAY, ErrorReply, flattened
 from django_keyspace.dialects.redis.table import COMMANDS, Context, command, syntax_error
 from django_keyspace.operations import ops
@@ -38,6 +39,7 @@ class Waiter:
 
     def __init__(self, session: Session, kind: str, keys: Sequence[bytes], pop: Pop, timeout_s: float) -> None:
         self._session, self._kind, self._keys, self._pop = session, kind, tuple(keys), pop
+        self._stored_keys = tuple(map(stored_key, keys))
         self._ends_s = steady_s() + (timeout_s or inf)
         self._pause_s = 0.0
 
@@ -50,7 +52,7 @@ class Waiter:
         """Return the command's reply, or this waiter if it has to go on waiting."""
         session, is_first = self._session, not self._pause_s
         if is_first or (yield from self._has_key()):
-            records = yield from ops.get_many(session.database, self._keys)
+            records = yield from ops.get_many(session.database, self._stored_keys)
             for key, record in zip(self._keys, records, strict=True):
                 if session.has_left():
                     return self
@@ -62,7 +64,7 @@ class Waiter:
 
     def _has_key(self) -> Steps[bool]:
         """Return whether one of the keys exists. A listing, unlike other reads, does not count as a cache miss."""
-        for key in self._keys:
+        for key in self._stored_keys:
             rows, _ = yield ("list", self._session.database, key, key, False, True, 1, False)
             if key in rows:
                 return True
@@ -92,7 +94,7 @@ def _blocking_pop(name: str, context: Context, arguments: Sequence[bytes]) -> St
 
 
 for _name, _pop in _POPS.items():
-    command(_name, -3, "multistep", (1, -2, 1))(partial(_blocking_pop, _pop))
+    command(_name, -3, "multistep", (1, -2, 1), returns_key=True)(partial(_blocking_pop, _pop))
 
 
 @command("blmove", 6, "multistep", (1, 2, 1))

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from django_keyspace.dialects.redis.long_keys import with_stored_keys
 from django_keyspace.dialects.redis.protocol import NULL_ARRAY, OK, ErrorReply, MapReply, PairsReply, SetReply
 from django_keyspace.dialects.redis.table import Context, command
 from django_keyspace.operations import INT64_MIN, collections
@@ -18,13 +19,19 @@ _COUNT_MIN: Final = INT64_MIN // 2
 def _run(row: collections.Command, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     if row.name in collections.RANDOM and arguments[1:] and is_integer(arguments[1]) and int(arguments[1]) < _COUNT_MIN:
         raise ErrorReply("ERR value is out of range" + ", must be positive" * row.writes)
-    result = yield collections.collection_call(context.database, row.name, list(arguments), context.flags)
+    words = list(arguments)
+    if row.count_at is not None:  # the table's positions do not cover these keys
+        words = with_stored_keys(words, slice(row.count_at + 1, len(row.keys_of(words)) + 1))
+    result = yield collections.collection_call(context.database, row.name, words, context.flags)
     if row.reply == "ok":
         return OK
     if result is None:
         return NULL_ARRAY if row.span == "count" and len(arguments) > 1 else None
     if not isinstance(result, list | tuple):
         return result
+    if row.name in ("lmpop", "zmpop"):
+        key, members = result
+        return [arguments[words.index(key)], members]
     if row.reply == "map":
         return MapReply(result)
     if row.reply == "pairs" and result and isinstance(result[0], list | tuple):

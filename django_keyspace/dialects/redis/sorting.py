@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.dialects.redis.table import ONE_KEY, Context, command, syntax_error
 from django_keyspace.dialects.redis.values import integer_of
 from django_keyspace.exceptions import WrongType
-from django_keyspace.operations import KEY_BYTES_MAX, ops
+from django_keyspace.operations import ops
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import score_of
@@ -43,7 +44,7 @@ def _options_of(words: Sequence[bytes], may_store: bool) -> _Options:
             start, count = max(integer_of(rest.pop()), 0), integer_of(rest.pop())
             options.limit = slice(start, None if count < 0 else start + count)
         elif word == b"STORE" and rest and may_store:
-            options.store = rest.pop()
+            options.store = stored_key(rest.pop())
         elif word == b"BY" and rest:
             options.by = rest.pop()
             options.is_sorted &= b"*" in options.by
@@ -96,8 +97,8 @@ def _look_up(context: Context, pattern: bytes, member: bytes) -> Steps[bytes | N
     """Return the string that ``prefix*suffix`` names for a member, or the hash field that ``prefix*suffix->field`` does."""
     prefix, star, rest = pattern.partition(b"*")
     suffix, _, name = rest.partition(b"->")
-    key = prefix + member + (suffix if name else rest)
-    if not star or not 0 < len(key) <= KEY_BYTES_MAX:
+    key = stored_key(prefix + member + (suffix if name else rest))
+    if not star or not key:
         return None
     record = yield from ops.get(context.database, key)
     if record is None or COLLECTION_TYPES.get(record[TYPE_AT]) != ("hash" if name else None):
@@ -106,4 +107,4 @@ def _look_up(context: Context, pattern: bytes, member: bytes) -> Steps[bytes | N
 
 
 command("sort", -2, "change", ONE_KEY)(partial(_sort, True))
-command("sort_ro", -2, "multistep")(partial(_sort, False))
+command("sort_ro", -2, "multistep", ONE_KEY)(partial(_sort, False))

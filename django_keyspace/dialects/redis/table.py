@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from types import GeneratorType
 from typing import Final, Literal, TypeVar
 
+from django_keyspace.dialects.redis.long_keys import with_stored_keys
 from django_keyspace.dialects.redis.protocol import ErrorReply, Request
 from django_keyspace.dialects.redis.values import EVICTABLE, data_of
-from django_keyspace.operations import Limits, ops
+from django_keyspace.operations import KEY_BYTES_MAX, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.store.record import TYPE_AT, ValueType
@@ -95,6 +96,7 @@ class Command:
         name: in lowercase.
         arity: the number of words, including the name. A negative number is a minimum.
         keys: the positions of the first and last key (-1: the last word), and the step between keys.
+        returns_key: the reply names a key, so the function gets long keys as they were sent, and shortens them itself.
     """
 
     name: str
@@ -102,6 +104,7 @@ class Command:
     arity: int
     kind: Kind
     keys: tuple[int, int, int]
+    returns_key: bool = False
 
     def accepts(self, request: Request) -> bool:
         """Return True if the request has a valid number of arguments."""
@@ -109,6 +112,11 @@ class Command:
 
     def steps(self, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
         """Run the command, and return its reply."""
+        first, last, step = self.keys
+        # Fast path: most commands have one short key.
+        if first and (last != 1 or len(arguments[0]) > KEY_BYTES_MAX) and not self.returns_key:
+            end = last if last > 0 else len(arguments) + last + 1
+            arguments = with_stored_keys(arguments, slice(first - 1, end, step))
         reply = self.function(context, arguments)
         return (yield from reply) if type(reply) is GeneratorType else reply
 
@@ -116,11 +124,13 @@ class Command:
 COMMANDS: Final[dict[str, Command]] = {}
 
 
-def command(name: str, arity: int, kind: Kind, keys: tuple[int, int, int] = (0, 0, 0)) -> Callable[[F], F]:
+def command(
+    name: str, arity: int, kind: Kind, keys: tuple[int, int, int] = (0, 0, 0), *, returns_key: bool = False
+) -> Callable[[F], F]:
     """Add the decorated function to the table. See :class:`Command` for the arguments."""
 
     def register(function: F) -> F:
-        COMMANDS[name] = Command(name, function, arity, kind, keys)
+        COMMANDS[name] = Command(name, function, arity, kind, keys, returns_key)
         return function
 
     return register

@@ -134,6 +134,7 @@ class Command(KeyspaceCommand):
             keeps_existing=options["keep_existing"],
             dry_run=options["dry_run"],
             non_evictable=options["non_evictable"],
+            is_from_redis=isinstance(source, RedisSource),
         )
         alias = options["alias"] if options["names_alias"] or options["raw"] else None
         if options["raw"]:
@@ -144,7 +145,7 @@ class Command(KeyspaceCommand):
                 raise CommandError(f"No key of the source has the KEY_PREFIX {marks.key_prefix!r}. Check --key-prefix.")
             if other is not None and self._moves_keys(other, options):
                 marks.is_site, marks.key_prefix = True, other
-        is_redis, cache = isinstance(source, RedisSource), keyspace_cache(options["alias"])
+        is_redis, cache = choices.is_from_redis, keyspace_cache(options["alias"])
         if marks.is_site:
             return SiteImporter(SiteKeys(alias, marks.key_prefix), choices, is_redis=is_redis)
         if is_redis and isinstance(cache, DjangoRedisCache) and options["strip"] is None and not options["raw"]:

@@ -14,6 +14,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.collections.encoding import decode_item, encode_item, encode_member, item_of
 from django_keyspace.backend.values.codec import Unreadable
+from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoSpace, ValueTooLarge
 from django_keyspace.management.importers.base import Page, Row
 from django_keyspace.management.importers.values import SkippedRecord, is_packed_pickle, value_of
@@ -44,6 +45,7 @@ class ImportOptions:
     Attributes:
         keeps_names: the keys are stored ones already.
         is_for_client: a Redis client reads the records, and the cache does not.
+        is_from_redis: the source is Redis, whose clients may use long keys.
     """
 
     strip: str = ""
@@ -56,6 +58,7 @@ class ImportOptions:
     keeps_names: bool = False
     non_evictable: bool = False
     is_for_client: bool = False
+    is_from_redis: bool = False
 
 
 @dataclass(slots=True)
@@ -284,6 +287,8 @@ class Importer:
     def _key(self, key: bytes) -> bytes:
         if not (self._options.raw or self._options.keeps_names):
             return self._cache._key(key.decode(), self._options.key_version)
+        if self._options.is_from_redis and (self._options.raw or self._options.is_for_client):
+            key = stored_key(key)
         check_key("key", key)
         return key
 

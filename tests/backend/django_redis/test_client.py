@@ -59,7 +59,7 @@ def test_the_first_write_warns_unless_eviction_was_chosen(options, store_folder,
 
 def test_each_command_of_a_pipeline_has_its_own_result(client):
     pipeline = client.pipeline(transaction=False)
-    pipeline.set("a", "x").set("k" * 2000, 1).rename("none", "b").set("b", 2).get("a").get("b").incr("a").incr("b")
+    pipeline.set("a", "x").set("", 1).rename("none", "b").set("b", 2).get("a").get("b").incr("a").incr("b")
     results = pipeline.execute(raise_on_error=False)
     error = redis.ResponseError
     assert [error if isinstance(one, error) else one for one in results] == [
@@ -293,7 +293,7 @@ def test_collection_methods_during_an_outage(closed_port):
 
 def test_limits_apply_in_every_form(cache, client):
     too_large = b"x" * (cache._alias_state.codec.limit_bytes + 1)
-    for words in [("SET", "", 1), ("GET", "k" * 1025), ("SET", "a", too_large), ("SADD", "a", *range(20_001))]:
+    for words in [("SET", "", 1), ("GET", ""), ("SET", "a", too_large), ("SADD", "a", *range(20_001))]:
         with pytest.raises(redis.ResponseError):
             client.execute_command(*words)
         with pytest.raises(redis.ResponseError):

@@ -192,8 +192,8 @@ def test_concurrent_commands_that_read_first_lose_nothing(client: Any) -> None:
 
 @pytest.mark.parametrize("reads_first", [False, True])
 def test_a_transaction_beyond_the_limits_has_no_effect(client: Any, reads_first: bool) -> None:
-    pipeline = client.pipeline().set("a", 1).expire("a", 90, nx=reads_first).set("k" * 2_000, 1)
-    with pytest.raises(redis.exceptions.ExecAbortError, match="1,024"):
+    pipeline = client.pipeline().set("a", 1).expire("a", 90, nx=reads_first).set("", 1)
+    with pytest.raises(redis.exceptions.ExecAbortError, match="empty"):
         pipeline.execute()
     assert client.dbsize() == 0
 
@@ -259,8 +259,8 @@ def test_unknown_commands_and_bad_arguments_are_refused(client: Any) -> None:
         client.execute_command("GET")
     with pytest.raises(redis.ResponseError, match="DB index is out of range"):
         client.select(10_000)
-    with pytest.raises(redis.ResponseError, match="1,024"):
-        client.set("k" * 2_000, 1)
+    with pytest.raises(redis.ResponseError, match="empty"):
+        client.set("", 1)
 
 
 def test_introspection_commands(client: Any) -> None:
