@@ -68,8 +68,19 @@ _REPLIES_S: Final = 3600
 _PRESENCE_EVENTS: Final = ("worker.online", "worker.heartbeat", "worker.offline")
 _RECONNECT_S: Final = 15
 """How long another process may need to notice that a node is back: the pause of its circuit breaker, and a call."""
+_IGNORED_OPTIONS: Final[dict[str, tuple[tuple[object, ...], str]]] = {
+    "queue_order_strategy": (("round_robin", "priority", "sorted"), 'Use "round_robin", "priority" or "sorted".'),
+    "global_keyprefix": (("",), "To keep the jobs of several sites apart, give each site's alias its own KEY_PREFIX."),
+    "priority_steps": ((range(10), [*range(10)], (*range(10),)), "Each priority from 0 to 9 is a step of its own."),
+    "visibility_timeout": ((), 'A job returns to its queue only when the "lease" of its worker expires.'),
+    "ack_emulation": ((True,), "The unacknowledged jobs of a dead worker always return to their queues."),
+    "socket_timeout": ((), 'For a node, set "timeout_ms" in the OPTIONS of the alias.'),
+    "socket_connect_timeout": ((), 'For a node, set "timeout_ms" in the OPTIONS of the alias.'),
+}
+"""Options of Redis' transport that affect a site: the values that work the same here, and advice for other values."""
 
-_log = RateLimitedLog(logging.getLogger("django_keyspace.backend"), 30)
+logger = logging.getLogger("django_keyspace.backend")
+_log = RateLimitedLog(logger, 30)
 
 
 def _checked_alias(url: str | None) -> str:
@@ -100,6 +111,11 @@ def _seconds(options: Mapping[str, Any], name: str, default: float) -> float:
     if type(value) not in (int, float) or not 0 < value <= 86_400:
         raise ConfigurationError(f"The transport option {name!r} is {value!r}. Set it to seconds, up to a day.")
     return float(value)
+
+
+@functools.cache  # once for each process, which opens many connections
+def _warn_of_ignored(name: str, advice: str) -> None:
+    logger.warning("Celery's broker ignores the value of the transport option %r. %s", name, advice)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -297,6 +313,8 @@ class Channel(virtual.Channel):
     """Maps kombu's exchanges and queues to keys. kombu calls the methods with an underscore."""
 
     supports_fanout = True
+    from_transport_options = (*virtual.Channel.from_transport_options, "queue_order_strategy")
+    queue_order_strategy = "round_robin"
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
@@ -414,13 +432,15 @@ class Channel(virtual.Channel):
                 self.session.delete(*subscriptions)
 
     def fetch(self, ready: list[str], most: int) -> tuple[str, list[_Message]]:
-        """Take messages of the most urgent queue, and return them with its name. Queues of one priority take turns."""
-        sources = [(key, queue) for queue in self._active_queues for key in self.lists(queue, ready)]
+        """Take messages of the most urgent queue, and return them with its name. The queues' order breaks ties."""
+        queues = sorted(self._active_queues) if self.queue_order_strategy == "sorted" else self._active_queues
+        sources = [(key, queue) for queue in queues for key in self.lists(queue, ready)]
         self.has_backlog = bool(sources)
         if not sources or not self.qos.can_consume():
             return "", []
         key, queue = min(sources, key=lambda source: source[0].removeprefix(_READY)[0])
-        self._active_queues.append(self._active_queues.pop(self._active_queues.index(queue)))
+        if self.queue_order_strategy != "priority":
+            self._active_queues.append(self._active_queues.pop(self._active_queues.index(queue)))
         if queue in self.no_ack_queues:
             return queue, self.session.pop(key, 1)
         # worker_disable_prefetch replaces can_consume, which then has to be asked for each message.
@@ -433,7 +453,8 @@ class Channel(virtual.Channel):
 class Transport(virtual.Transport):
     """Lets Celery use an alias of ``CACHES`` as its broker, with the URL ``cache://ALIAS``.
 
-    ``CELERY_BROKER_TRANSPORT_OPTIONS`` may set ``lease`` (30) and ``polling_interval`` (0.05), in seconds.
+    ``CELERY_BROKER_TRANSPORT_OPTIONS`` may set ``lease`` (30) and ``polling_interval`` (0.05), in seconds, and
+    ``queue_order_strategy``, as for Redis.
 
     Raises:
         ConfigurationError: on connecting, if the alias is unknown or could lose jobs, or an option is invalid.
@@ -451,6 +472,9 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         options = self.client.transport_options
+        for name, (supported, advice) in _IGNORED_OPTIONS.items():
+            if options.get(name) not in (None, *supported):
+                _warn_of_ignored(name, advice)
         self.polling_interval = _seconds(options, "polling_interval", 0.05)
         self.session = _Session(_checked_alias(self.client.hostname), _seconds(options, "lease", 30))
         self.session.cache.list_keys(_READY, count=1)  # Celery waits for a store that is down

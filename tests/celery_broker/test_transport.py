@@ -69,6 +69,24 @@ def test_priorities_come_first_and_queues_take_turns(connect: Connect) -> None:
     assert bodies(listen(connection, "q", "q: ü")()) == ["a1", "b1", "a2", "b2", "late"]
 
 
+@pytest.mark.parametrize(("strategy", "order"), [("priority", "!bbaa"), ("sorted", "!aabb"), ("round_robin", "!baba")])
+def test_the_order_of_queues(connect: Connect, strategy: str, order: str) -> None:
+    connection = connect(queue_order_strategy=strategy)
+    for queue in "ab":
+        send(connection, queue, queue, queue=queue, priority=3)
+    send(connection, "!", queue="c")
+    assert "".join(bodies(listen(connection, "b", "a", "c")())) == order
+
+
+def test_ignored_options_that_matter_are_logged_once(connect: Connect, caplog: pytest.LogCaptureFixture) -> None:
+    connect(queue_order_strategy="priority", priority_steps=list(range(10)), sep=":", socket_timeout=None).connect()
+    assert not caplog.messages
+    ignored = {"queue_order_strategy": "shop:Cycle", "global_keyprefix": "shop", "priority_steps": [0, 5]}
+    for _ in range(2):
+        connect(**ignored).connect()
+    assert all(repr(name) in message for name, message in zip(ignored, caplog.messages, strict=True))
+
+
 def test_prefetch_acknowledgements_and_rejections(connect: Connect) -> None:
     connection = connect()
     send(connection, 1, 2, 3, 4, 5)
