@@ -34,7 +34,7 @@ from django_keyspace.store import clock
 from django_keyspace.store.collections.pages import has_any as has_pages
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.concurrency.writer_semaphore import WriterSemaphore
-from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile
+from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile, RetiredFile
 from django_keyspace.store.files.checkpoints import STAMP, STAMP_KEY, Checkpoints
 from django_keyspace.store.files.closed_descriptors import find_descriptors, lowest_free, protect_strangers
 from django_keyspace.store.files.disk_space import create_with_room, fill_holes
@@ -143,6 +143,8 @@ class Environment:
         begin: LMDB's ``begin``.
         begin_unchecked: the fast path of :meth:`begin_read`. After an error, the caller reads again with that method.
         recovery: hides the records that were dropped after a power cut.
+        identities: those of the folder's files when they were opened.
+        may_be_replaced: whether each read checks them; see :meth:`expect_replacement`.
         page_bytes: size of a page of the file.
         readers: LMDB's reader table.
         semaphore: LMDB's writer lock, where it has to be guarded.
@@ -169,7 +171,8 @@ class Environment:
             self.lmdb.close()
             raise
         self.begin: Any = self.lmdb.begin
-        self.identity = folder.identity()
+        self.identity, self.identities = folder.identity(), folder.identities()
+        self.may_be_replaced = False
         self.checkpoints = Checkpoints(self)
         self.semaphore: WriterSemaphore | None = None
         try:
@@ -380,8 +383,18 @@ class Environment:
         names = {number: b"database%d" % number for number in numbers}
         return names | {MODELS_BASE + number: b"models%d" % number for number in numbers}
 
+    def expect_replacement(self) -> None:
+        """Make each read check the files. The holder of the writer lock may replace them, believing that it is alone."""
+        self.may_be_replaced, self.begin_unchecked = True, self.begin_read
+
+    def confirm_files(self) -> None:
+        """End these checks if the files are current. The caller holds the writer lock, whose later holders see it."""
+        self.may_be_replaced = self.folder.identities() != self.identities
+
     def begin_read(self) -> Any:
         """Begin a transaction for reading records."""
+        if self.may_be_replaced and self.folder.identities() != self.identities:
+            raise RetiredFile("the file was replaced")
         if not self.recovery.is_pending:
             return self.begin_checked()
         txn = None

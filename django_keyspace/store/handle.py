@@ -75,7 +75,6 @@ class StoreHandle:
         self.copies: set[StoreCopy] = set()
         self._opening: Any = threading.RLock()
         self._presence: Presence | None = None
-        self._identities: tuple[tuple[int, int], ...] = ()  # of the files at the time the store was opened
 
     @property
     def current(self) -> Environment | None:
@@ -108,7 +107,6 @@ class StoreHandle:
                     environment, lock = self._open_files()
                     self.environment, self.lock, self.begin = environment, lock, environment.begin_unchecked
                     self._presence = None if lock is None else Presence(self._path)
-                    self._identities = environment.folder.identities()
                     self.pid = process_id()
                     self._on_open()
                 finally:
@@ -154,7 +152,7 @@ class StoreHandle:
     def close_if_replaced(self) -> bool:
         """Close the files if one was replaced or deleted, or its descriptor closed. Return True if so."""
         environment = self.environment
-        if environment is None or environment.folder.identities() == self._identities:
+        if environment is None or environment.folder.identities() == environment.identities:
             return self.close_if_descriptors_lost()
         logger.warning("A file of the store %s was replaced or deleted. Reopening the store.", self._path)
         self.close()

@@ -29,7 +29,7 @@ import lmdb
 
 from django_keyspace._platform import FILE_SPANS_MAP, REPLACES_OPEN_FILES
 from django_keyspace._platform.process_id import process_id
-from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
+from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
 from django_keyspace.operations import MODELS_BASE, OPERATIONS, WITH_VALUE, Call
 from django_keyspace.operations.collections import COMBINING
 from django_keyspace.store import clock, collections, deduplication
@@ -384,7 +384,7 @@ class Store:
         self._with_lock(set_aside)
         self._close(close_lock=is_outer)
 
-    def _with_lock(self, work: Callable[[], None]) -> None:
+    def _with_lock(self, work: Callable[[], None], wait_s: float | None = None) -> None:
         """Call a function under the writer lock, which this thread may already hold.
 
         Does nothing if the store is closed.
@@ -396,7 +396,7 @@ class Store:
             work()
             return
         try:
-            lock.acquire(self.options.lock_wait_ms / 1000)
+            lock.acquire(self._lock_wait_s if wait_s is None else wait_s)
             work()
             lock.release()
         except LockClosed:
@@ -972,6 +972,9 @@ class Store:
             environment = self._environment
             if not self.reopen_if_replaced() and environment is not None:
                 environment.usage.refresh()
+                if environment.may_be_replaced:
+                    with contextlib.suppress(LockTimeout):
+                        self._with_lock(environment.confirm_files, wait_s=0)
             self.count_if_watched()
             self._watch_checkpoints()
         if now_ms != log_ms:

@@ -76,7 +76,7 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
     """
     descriptor = create_file(path)
     try:
-        _lock(descriptor)
+        wait_for_lock(descriptor)
         found = read_checkpoint(path)
         if found is None or found == previous or found.transaction < checkpoint.transaction:
             record = _RECORD.pack(FORMAT, *checkpoint)
@@ -89,7 +89,8 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
         os.close(descriptor)
 
 
-def _lock(descriptor: int) -> None:
+def wait_for_lock(descriptor: int) -> None:
+    """Lock a file that other processes lock only briefly. Raises BlockingIOError after a bounded wait."""
     ends_s = steady_s() + _LOCK_WAIT_S
     while True:
         try:

@@ -5,7 +5,7 @@ with each write. So the data is copied into a new file, which replaces the old o
 file open until it resumes and notices the replacement. Only then is the disk space freed.
 
 Writers in other processes see a flag in the old file, and reopen the store before they write. Readers check every two
-seconds.
+seconds, or at each read if they opened the store without the writer lock.
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ import contextlib
 import logging
 import os
 import socket
+from collections.abc import Callable, Iterator
 
 import lmdb
 
 from django_keyspace._platform import (
+    LOCK_SHARED,
     REPLACES_OPEN_FILES,
     Channel,
+    flock,
     free_disk_bytes,
     replace_file,
     sync_file,
@@ -29,9 +32,10 @@ from django_keyspace._platform.threads import DaemonThread, threads_are_greenlet
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.store.environment import READERS_BYTES, Environment
 from django_keyspace.store.files.backup import PIECE_BYTES
+from django_keyspace.store.files.checkpoint_file import wait_for_lock
 from django_keyspace.store.files.disk_space import create_with_room
 from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors
-from django_keyspace.store.files.folder import DATA_FILE, NEW_SUFFIX, READERS_FILE
+from django_keyspace.store.files.folder import DATA_FILE, NEW_SUFFIX, READERS_FILE, Folder
 from django_keyspace.store.files.pacing import PacedWriter, write_back
 
 logger = logging.getLogger("django_keyspace.store")
@@ -81,8 +85,9 @@ def compact(environment: Environment) -> bool:
             folder.mark_clean()
         if not REPLACES_OPEN_FILES:
             environment.close()
-        create_with_room(folder.file(READERS_FILE), READERS_BYTES)  # the old table remains with the old file
-        replace_file(new, folder.file(DATA_FILE))
+        with _locking_copy(folder, wait_for_lock):
+            create_with_room(folder.file(READERS_FILE), READERS_BYTES)  # the old table remains with the old file
+            replace_file(new, folder.file(DATA_FILE))
         sync_folder(folder.path)
     except (lmdb.Error, OSError) as error:
         reraise_interrupt(error)
@@ -91,6 +96,23 @@ def compact(environment: Environment) -> bool:
         logger.warning("The data of %s could not be copied into a smaller file: %s", folder.path, error)
         return False
     return True
+
+
+def postponing_replacement(folder: Folder) -> contextlib.AbstractContextManager[None]:
+    """Keep a running compaction from replacing the files. Raises BlockingIOError if it has begun to do so.
+
+    A process that opened the old data file with the new reader table would write the wrong transaction id into that table.
+    """
+    return _locking_copy(folder, lambda descriptor: flock(descriptor, LOCK_SHARED))
+
+
+@contextlib.contextmanager
+def _locking_copy(folder: Folder, lock: Callable[[int], object]) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        if REPLACES_OPEN_FILES:
+            with contextlib.suppress(FileNotFoundError):
+                lock(stack.enter_context(open(folder.file(DATA_FILE + NEW_SUFFIX), "rb", buffering=0)).fileno())
+        yield
 
 
 def copy_data(environment: Environment, path: str) -> bool:

@@ -27,7 +27,7 @@ from django_keyspace.store.environment import (
     state_of_data,
 )
 from django_keyspace.store.errors import DAMAGE, MissingDatabases, advice, explain
-from django_keyspace.store.files.compaction import compact
+from django_keyspace.store.files.compaction import compact, postponing_replacement
 from django_keyspace.store.files.conversion import convert_if_foreign
 from django_keyspace.store.files.disk_space import replace_if_copied_on_write
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, READERS_FILE, Folder
@@ -242,9 +242,16 @@ def open_while_locked(folder: Folder, options: StoreOptions) -> Environment | No
     """Open a store for reading while another process holds the writer lock. The first write opens it again.
 
     Returns:
-        None if the store needs repairs, which require the lock.
+        None if the store needs repairs, which require the lock, or if its files are just being replaced.
     """
+    identities = folder.identities()
     try:
-        return Environment(folder, options, is_new=False, read_only=True)
-    except (lmdb.Error, StorageError):
+        with postponing_replacement(folder):
+            environment = Environment(folder, options, is_new=False, read_only=True)
+    except (lmdb.Error, StorageError, BlockingIOError):
         return None
+    if environment.identities != identities:
+        environment.close()
+        return None
+    environment.expect_replacement()
+    return environment
