@@ -8,10 +8,13 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
+import lmdb
 import pytest
 
 from django_keyspace.store import Store
+from django_keyspace.store.files.compaction import compact, renew
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, STATE_FILE
 from django_keyspace.store.stats.slow_calls import SLOW_FILE
 from tests.store.helpers import MIB, counted, got, put, small_options
@@ -75,6 +78,33 @@ def test_kept_records_are_copied_when_no_other_process_uses_the_store(tmp_path: 
     store.shutdown()
     assert got(store, b"99") == b"x" * 5_000 and counted(store) == 101
     assert size(tmp_path) <= 5 * MIB
+    store.shutdown()
+
+
+@pytest.mark.parametrize("kept", [False, True])
+def test_a_file_in_use_is_replaced_only_if_all_records_are_evictable(tmp_path: Path, kept: bool) -> None:
+    store = make(tmp_path)
+    put(store, b"k", kept=kept)
+    before = store.folder.identity()
+    assert renew(store._opened()) is not kept
+    assert (store.folder.identity() == before) is kept
+    store.shutdown()
+
+
+def test_a_copy_that_fails_half_way_replaces_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def copy_a_part(descriptor: int, compact: bool) -> None:
+        os.write(descriptor, (tmp_path / DATA_FILE).read_bytes()[:8192])
+        raise lmdb.Error("Input/output error")
+
+    store = make(tmp_path)
+    put(store, b"k", kept=True)
+    environment, before = store._opened(), store.folder.identities()
+    with mock.patch.object(environment, "lmdb", wraps=environment.lmdb) as spy:
+        spy.copyfd = copy_a_part
+        assert not compact(environment)
+    store.shutdown()
+    assert store.folder.identities() == before and not list(tmp_path.glob("*.new"))
+    assert got(store, b"k") == b"v" and "Input/output error" in caplog.text
     store.shutdown()
 
 
