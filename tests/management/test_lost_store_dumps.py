@@ -146,3 +146,39 @@ def test_an_outage_is_not_blamed_on_the_file(command: list[str], tmp_path: Path,
     ):
         ran = run(*command, file)
     assert ran.error.removeprefix(f"{file}: ").startswith("No node answers.")
+
+
+@pytest.mark.parametrize("new_objects", [0, 5])
+@pytest.mark.parametrize("flags", [[], ["--alias", "records"]])
+def test_a_model_that_moved_without_its_objects(
+    flags: list[str], new_objects: int, tmp_path: Path, settings: Any
+) -> None:
+    file = tmp_path / "dump"
+    settings.CACHES = {"default": alias_at(tmp_path / "first")}
+    Note.objects.bulk_create(Note() for _ in range(3))
+    dump(file)
+    settings.CACHES = {"default": alias_at(tmp_path / "gone"), "records": alias_at(tmp_path / "second")}
+    Note.objects.using("records").bulk_create(Note() for _ in range(new_objects))
+    with patch.object(Note._meta, "using", "records"):
+        first, second = (run("keyspace_dump_models", "samples.Note", "-v0", "-o", file, *flags) for _ in range(2))
+    assert first.code == 0 and "dump.samples.note.prev" in first.err and not second.err
+    assert lines(file) == {"": new_objects, ".prev": 3} and not (tmp_path / "gone").exists()
+
+
+def test_a_changed_model_prefix_keeps_the_earlier_dump(tmp_path: Path, settings: Any) -> None:
+    file = tmp_path / "dump"
+    settings.CACHES = {"default": alias_at(tmp_path / "store")}
+    Note.objects.create()
+    dump(file)
+    settings.CACHES = {"default": alias_at(tmp_path / "store", model_prefix="west")}
+    assert "dump.prev" in dump(file).err and lines(file) == {"": 0, ".prev": 1}
+
+
+def test_sites_are_exported_in_turn_without_a_warning(tmp_path: Path, settings: Any) -> None:
+    file, sites = tmp_path / "dump", {"default": 1, "west": 10}
+    settings.CACHES = {alias: alias_at(tmp_path / alias) for alias in sites}
+    for alias, objects in sites.items():
+        Note.objects.using(alias).bulk_create(Note() for _ in range(objects))
+    for alias in [*sites] * 2:
+        assert not run("keyspace_dump_models", "samples.Note", "-v0", "--alias", alias, "-o", file).err
+        assert lines(file) == {"": sites[alias]}

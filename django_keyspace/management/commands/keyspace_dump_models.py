@@ -19,7 +19,7 @@ from django_keyspace.management.models import storages
 from django_keyspace.management.output.files import create_beside, is_stream, writing
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
-from django_keyspace.management.transfer.earlier_dump import new_stores
+from django_keyspace.management.transfer.earlier_dump import EarlierDump
 from django_keyspace.management.transfer.only_copy import NEW, OLD, has_far_less, kept_sentence, moved_sentence
 
 
@@ -29,7 +29,7 @@ class Command(KeyspaceCommand):
     help = (
         "Write the objects of key-value models as JSON lines, in Django's serialization convention. keyspace_load_models reads "
         "them. The site can keep running, but the dump is not a snapshot. If the store has been lost since the file "
-        "was written, the earlier dump is kept, as by keyspace_backup."
+        "was written, or a model has moved to another alias, the earlier dump is kept."
     )
     json_help = None
     requires_system_checks = "__all__"
@@ -56,7 +56,8 @@ class Command(KeyspaceCommand):
 
     def _protect(self, output: str, chosen: list[Storage], options: Options) -> None:
         """Keep the earlier dump if it is of a store that was lost. Raises if the new one must not take its name."""
-        stores, doubtful = new_stores(output, chosen)
+        earlier = EarlierDump(output, chosen, names_alias=bool(options["using"]))
+        stores, doubtful = earlier.new_stores, earlier.doubtful
         for store in stores:
             if store.never_held:
                 if any(storage._run(storage.number_of_records()) for storage in chosen):
@@ -68,6 +69,13 @@ class Command(KeyspaceCommand):
             if has_far_less(store.held, store.at_risk):
                 self._dump(chosen, new := create_beside(output, NEW), options)
                 raise CommandError(kept_sentence(store.name, "dump", output, new))
+        if moved := earlier.moved:  # the name keeps a later move of another model from replacing this copy
+            old = shutil.copyfile(output, create_beside(output, f".{moved[0].lower()}.prev"))
+            self.stderr.write(
+                f"The earlier dump has objects of {', '.join(moved)} from another alias, so it was kept as {old}. "
+                "Check that they were all copied before you delete it.",
+                self.style.WARNING,
+            )
         if stores:
             old = shutil.copyfile(output, create_beside(output, OLD))  # the file itself keeps its owner and links
             self.stderr.write(moved_sentence(stores[0].name, "dump", old), self.style.WARNING)

@@ -1,9 +1,11 @@
 """Finds the objects of an earlier dump that came from another store than the present one.
 
-Objects of another alias or ``model_prefix`` say nothing about the present store, and are ignored. Unlike a backup, a
-dump has no id of its store, so that it stays the same after a restore or a move. A store is another one if it
+Unlike a backup, a dump has no id of its store, so that it stays the same after a restore. A store is another one if it
 is younger than the file, has never held the model, or has handed out fewer automatic ids. Without such ids, a
 store that has far fewer objects may be another one too.
+
+Objects of another alias or ``model_prefix`` never stop a dump, since several sites may be exported to one file in turn.
+But their model may have moved without them.
 """
 
 from __future__ import annotations
@@ -16,9 +18,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from django.core.management.base import CommandError
+
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.dump import origin_of
-from django_keyspace.kv.persistence.storage import Storage
+from django_keyspace.kv.persistence.storage import Storage, storage_of
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.targets import target_from
 from django_keyspace.management.transfer.model_loading import entries_of
@@ -44,10 +48,48 @@ class NewStore:
     never_held: list[str] = field(default_factory=list)
 
 
-def new_stores(path: str, storages: Sequence[Storage]) -> tuple[list[NewStore], list[str]]:
-    """Return the stores of these models that a dump was not made from, and the labels of models where that is in doubt."""
-    counts, last_ids, first_lines = _contents(path)
-    storages = [storage for storage in storages if _may_be_from(storage, first_lines.get(storage.meta.label_lower))]
+class EarlierDump:
+    """Compares a file with the present stores of some models.
+
+    Arguments:
+        names_alias: whether the command was given an alias, instead of using each model's own.
+
+    Attributes:
+        new_stores: the stores that the dump was not made from.
+        doubtful: the labels of models where that is in doubt.
+        moved: the labels of models that now have another alias.
+    """
+
+    def __init__(self, path: str, storages: Sequence[Storage], *, names_alias: bool) -> None:
+        counts, last_ids, first_lines = _contents(path)
+        same = [storage for storage in storages if _may_be_from(storage, first_lines.get(storage.meta.label_lower))]
+        self.new_stores, self.doubtful = _new_stores(path, same, counts, last_ids)
+        self.moved: list[str] = []
+        for storage in storages:
+            meta = storage.meta
+            if storage in same or not (count := counts[meta.label_lower]):
+                continue
+            alias = str(first_lines[meta.label_lower].get("alias"))
+            if alias == storage.alias:  # only the model_prefix differs
+                if not names_alias and has_far_less(storage._run(storage.number_of_records()), count):
+                    self.doubtful.append(meta.label)
+            elif not names_alias or (storage.alias == meta.using and has_far_less(_held_in(alias, storage), count)):
+                self.moved.append(meta.label)
+
+
+def _held_in(alias: str, storage: Storage) -> int:
+    """Return how many objects of a storage's model another alias has; 0 if that alias cannot be read."""
+    try:
+        target_from({"using": alias})  # raises instead of creating a missing folder
+        other = storage_of(storage.model, alias)
+        return int(other._run(other.number_of_records()))
+    except (KeyspaceError, CommandError):
+        return 0
+
+
+def _new_stores(
+    path: str, storages: Sequence[Storage], counts: Counter[str], last_ids: Counter[str]
+) -> tuple[list[NewStore], list[str]]:
     stores = {alias: _name_and_creation(alias) for alias in {storage.alias for storage in storages}}
     found: dict[str, NewStore] = {}
     doubtful = []
