@@ -101,6 +101,18 @@ class Keys:
         name = self.named(_encoded(text))
         return "" if name == text else f"The alias adds its own prefix and version: write {name!r} instead of {text!r}."
 
+    def database_warning(self) -> str:
+        """Return a warning if ``--database`` overrides the database of the alias or the location; otherwise ""."""
+        target = self.target
+        if not target.names_database or self.database == target.database:
+            return ""
+        named = f"The alias {target.alias!r}" if target.alias else "The location"
+        users = [repr(alias) for alias, used in target.aliases().items() if used == self.database]
+        return (
+            f"{named} uses database {target.database}, but --database selects database {self.database}"
+            f"{', which belongs to ' if users else ''}{', '.join(users)}. To use an alias's own database, give only --alias."
+        )
+
     def encode(self, value: Any) -> Value:
         """Encode a value as the site would store it, or without an alias as a non-evictable one."""
         if self._cache is not None:

@@ -18,7 +18,7 @@ from django.test import override_settings
 
 from django_keyspace.management import targets
 from django_keyspace.management.output.tables import counted, csv_line, plain, table
-from tests.management.conftest import Place, run
+from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import HOSTILE
 
 pytestmark = pytest.mark.node
@@ -177,3 +177,17 @@ def test_the_timeout_of_a_bulk_delete_grows_with_the_records(
     monkeypatch.setattr(targets, "remote_engine", spy := Mock(wraps=targets.remote_engine))
     assert run(*command, "--yes", "--json", "--location", place.location).json == {"deleted": 3_000}
     assert spy.call_args.kwargs["timeout_ms"] == 13_000
+
+
+def test_clear_takes_the_database_from_the_alias(place: Place, settings: Any) -> None:
+    settings.CACHES = {"default": alias_at(place.location), "pages": alias_at(place.location, database=1)}
+    for database in (0, 1):
+        place.put("k", "v", database)
+    clear = ("keyspace_clear", "--everything", "--yes")
+    assert "--alias or --database" in str(run(*clear).error)
+    assert not run(*clear, "--alias", "pages").err and place.has("k") and not place.has("k", 1)
+    assert not run(*clear, "--alias", "pages", "--database", 1).err
+    for command in (("keyspace_delete", "k"), clear):
+        warning = run(*command, "--alias", "pages", "--database", 0).err
+        assert "'pages' uses database 1" in warning and "belongs to 'default'" in warning
+    assert not place.has("k")

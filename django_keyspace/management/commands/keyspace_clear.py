@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser
 
+from django.core.management.base import CommandError
+
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.keys import keys_from
+from django_keyspace.management.keys import add_database_argument, keys_from
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import add_target_arguments
@@ -17,18 +19,23 @@ class Command(KeyspaceCommand):
     """Deletes what a database holds."""
 
     help = "Delete the evictable records of a database, after confirmation. Objects of models are never deleted."
-    example = "keyspace_clear --database 2"
+    example = "keyspace_clear --alias default"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
         add_target_arguments(parser)
-        parser.add_argument("--database", type=int, metavar="N", required=True, help="Database to clear.")
+        add_database_argument(parser)
         parser.add_argument("--everything", action="store_true", help="Also delete non-evictable records.")
         add_yes_argument(parser)
 
     def run(self, options: Options) -> None:
         """Confirm, clear, and print the count."""
         keys = keys_from(options)
+        is_named = (options["using"] or options["location"]) and keys.target.names_database
+        if options["database"] is None and not is_named:
+            raise CommandError("Name what to clear with --alias or --database. Nothing was changed.")
+        if warning := keys.database_warning():
+            self.stderr.write(warning, self.style.WARNING)
         database, figures = keys.database, keys.target.status()
         kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
         number = max(figures["records_by_database"][database] - kept, 0)

@@ -34,6 +34,8 @@ class Command(KeyspaceCommand):
         if bool(names) == bool(prefix):
             raise CommandError("Give either keys or a non-empty --prefix. Nothing was changed.")
         keys = keys_from(options)
+        if warning := keys.database_warning():
+            self.stderr.write(warning, self.style.WARNING)
         do, database = keys.target.engine.execute, keys.database
         stored = [keys.stored(name) for name in names]
         number = (
