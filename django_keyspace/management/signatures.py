@@ -66,7 +66,7 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
     database = _database_of(alias)
     if database is None or not any(database.execute("status")["kept_records_by_database"][database.number :][:1]):
         return counts
-    for rows in database.pages(_site_prefix(alias)):
+    for rows in database.pages(site_prefix(alias)):
         if monotonic() > end_s:
             counts.is_complete = False
             break
@@ -81,7 +81,7 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
 def resign(alias: str, counts: SignatureCounts, *, dry_run: bool = False) -> None:
     """Sign every record of an alias that depends on a fallback key with ``SECRET_KEY``. Concurrent writes are kept."""
     if (database := _database_of(alias)) is not None:
-        _resign(database, _site_prefix(alias), counts, dry_run)
+        _resign(database, site_prefix(alias), counts, dry_run)
 
 
 def resign_store(target: Target, counts: SignatureCounts, *, dry_run: bool = False) -> None:
@@ -229,7 +229,7 @@ def _database_of(alias: str) -> Database | None:
     return Database(target.engine.execute, target.database)
 
 
-def _site_prefix(alias: str) -> bytes:
+def site_prefix(alias: str) -> bytes:
     """Return the prefix of the alias's keys in all versions. Other prefixes may belong to sites with other secrets."""
     cache = keyspace_cache(alias)
     return f"{cache.key_prefix}:".encode() if cache.key_func is default_key_func and not cache._makes_keys else b""

@@ -30,6 +30,7 @@ from django_keyspace.management.cluster.health import (
     health_of_store,
 )
 from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all
+from django_keyspace.management.evictable_records import EvictableRecords
 from django_keyspace.management.output.tables import counted, duration, plain, size, table
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
 from django_keyspace.management.targets import Target, UnusedStore, add_target_arguments, target_from
@@ -53,7 +54,7 @@ HEADS: Final = (
 STORE_HEADS: Final = ("database", "records", "never evicted", "of models")
 NOTHING: Final = "-"
 SIGNATURE_SCAN_S: Final = 2.0
-"""How long ``--check`` scans each alias: monitoring has timeouts."""
+"""How long each scan of an alias may take in ``--check``: monitoring has timeouts."""
 
 
 class Command(KeyspaceCommand):
@@ -146,7 +147,7 @@ def _health_of(target: Target, options: Options) -> Verdict:
 
 
 def _findings(alias: str, options: Options, checked: list[Target], failed: list[Target]) -> Iterator[Verdict]:
-    """Yield what is wrong with an alias's store and signatures, as warnings at worst.
+    """Yield what is wrong with an alias's store and records, as warnings at worst.
 
     Arguments:
         checked, failed: the stores that were checked, and those that cannot be read. Aliases may share one.
@@ -164,11 +165,18 @@ def _findings(alias: str, options: Options, checked: list[Target], failed: list[
         if any(map(target.is_same_as, failed)):
             return
         counts = count_signatures(alias, SIGNATURE_SCAN_S)
+        evictable = EvictableRecords(alias, target).count(SIGNATURE_SCAN_S)
     except UnusedStore as error:  # no warning, since a new site has no store either
         yield Verdict(Health.OK, f"The store of the alias {alias!r} is missing. {error}")
     except (KeyspaceError, CommandError) as error:
         yield Verdict(Health.WARNING, f"The alias {alias!r} cannot be read: {error}")
     else:
+        if evictable:
+            yield Verdict(
+                Health.WARNING,
+                f"The durable alias {alias!r} has {counted(evictable, 'evictable record')}, which clear() or a full "
+                f"store would delete. Run manage.py keyspace_make_durable --alias {alias}.",
+            )
         if counts.unknown:
             yield Verdict(Health.WARNING, f"{counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}")
         elif not counts.is_complete:

@@ -12,7 +12,7 @@ from django_keyspace.exceptions import DamagedStore, KeyspaceError, WrongType, e
 from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, damage_warning
 from django_keyspace.operations import Call, Expire
 from django_keyspace.operations.collections import ADD_COMMANDS, collection_call
-from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of
+from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of, unchanged
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 Words = Sequence[bytes]
@@ -74,13 +74,27 @@ class CollectionWriter:
         self.stored: list[bytes] = []
         self.existing = self.evicted = 0
 
-    def put(self, key: bytes, type_name: str, words: Iterable[bytes], flags: int, deadline_ms: int | None) -> None:
-        """Replace a key with a collection. ``words`` are the arguments of the command that adds its members."""
+    def put(
+        self,
+        key: bytes,
+        type_name: str,
+        words: Iterable[bytes],
+        flags: int,
+        deadline_ms: int | None,
+        *,
+        replaces: bytes | None = None,
+    ) -> None:
+        """Replace a key with a collection.
+
+        Arguments:
+            words: the arguments of the command that adds its members.
+            replaces: write only if the key still has this record.
+        """
         database, parts = self._target.number, _split(words, 2 if type_name in ("hash", "zset") else 1)
         first, second = next(parts, None), next(parts, None)
         if first is None:
             return
-        conditions = [(database, ("absent", key))] if self._keeps_existing else []
+        conditions = [(database, unchanged(key, replaces))] if replaces or self._keeps_existing else []
         touch = ("touch", database, key, ("at", deadline_ms) if deadline_ms else None)
 
         def add(name: bytes, part: Words, expire: Expire = None) -> Call:

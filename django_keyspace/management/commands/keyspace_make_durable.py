@@ -1,0 +1,54 @@
+"""``manage.py keyspace_make_durable``: protect the records that an alias has inherited from a cache."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+
+from django.core.management.base import CommandError
+
+from django_keyspace.management.base import KeyspaceCommand, Options, so_far
+from django_keyspace.management.evictable_records import EvictableRecords
+from django_keyspace.management.output.progress import Progress
+from django_keyspace.management.output.tables import counted
+from django_keyspace.management.targets import target_from
+
+
+class Command(KeyspaceCommand):
+    """Rewrites each evictable record of an alias in place."""
+
+    help = (
+        "Make the evictable records of a durable alias non-evictable, after a switch to DurableCache or a copy from a "
+        "cache. Values and expiries stay the same. The site can keep running."
+    )
+    example = "keyspace_make_durable --alias records"
+    json_help = None
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Add the command's arguments."""
+        text = 'Alias in CACHES to use (default: "default").'
+        parser.add_argument("--alias", "--using", dest="using", metavar="ALIAS", help=text)
+
+    def run(self, options: Options) -> None:
+        """Rewrite the records, and print the count."""
+        alias = options["using"] or "default"
+        target = target_from({"using": alias})
+        records = EvictableRecords(alias, target)
+        if records.evictable_alias == alias:
+            raise CommandError(f'The alias {alias!r} is evictable. Use DurableCache or "evictable": False first.')
+        if records.evictable_alias:
+            raise CommandError(
+                f"The alias {alias!r} shares its keys with the evictable alias {records.evictable_alias!r}. Give that "
+                "one another folder or database first."
+            )
+        evicted = target.status().get("evicted", 0)
+        with Progress(self.stderr, "Rewrote", "records", total=None, quiet=not options["verbosity"]) as progress:
+            self.effects = lambda: so_far("Made durable", progress.done, "record")
+            busy = records.make_durable(progress.advance)
+        if busy:
+            raise CommandError(
+                f"{counted(len(busy), 'key')} kept changing, such as {busy[0]!r:.100}. Pause the writers, and run the "
+                "command again."
+            )
+        self.stdout.write(f"{counted(progress.done, 'record')} made durable.")
+        if (evicted := target.status().get("evicted", 0) - evicted) > 0:
+            self.write_warnings([f"{target.name} is full and evicted {counted(evicted, 'record')} meanwhile."])

@@ -1,0 +1,94 @@
+"""The records that a durable alias has inherited from a cache are reported, and can be made durable."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.cache import caches
+
+from django_keyspace.management.commands import keyspace_status
+from django_keyspace.management.evictable_records import EvictableRecords
+from tests.doc_pages import read
+from tests.management.conftest import Place, Ran, alias_at, run
+
+pytestmark = pytest.mark.node
+
+
+def use(settings: Any, entry: dict[str, Any], **others: Any) -> Any:
+    settings.CACHES = {"default": settings.CACHES["default"], "records": entry, **others}
+    return caches["records"]
+
+
+def check() -> Ran:
+    return run("keyspace_status", "--check", "--alias", "records")
+
+
+def make_durable() -> Ran:
+    (line,) = re.findall("manage.py (keyspace_make_durable.*)", read("docs/howto/sessions.md"))
+    return run(*line.split())
+
+
+def test_every_kind_of_record_survives_clear(place: Place, settings: Any) -> None:
+    cache = use(settings, alias_at(place.location, evictable=True))
+    values = {"count": 7, "pickle": {1}, "large": [os.urandom(100_000)]}
+    cache.set_many(values)
+    cache.set("old", 1, 600, version=2)
+    cache.set("tagged", 1, tags=["prices"])
+    cache.hset("hash", "a", [1]), cache.sadd("set", 1), cache.zadd("zset", {"a": 1.5})
+    cache.rpush("list", *range(5000)), cache.touch("list", 600)
+    assert "evictable record" not in check().out and "is evictable" in str(make_durable().error)
+    cache = use(settings, alias_at(place.location))
+    assert check().code == 1 and "has 8 evictable records" in check().out
+    assert make_durable().out == "8 records made durable.\n"
+    assert "evictable record" not in check().out and make_durable().out == "0 records made durable.\n"
+    cache.clear()
+    assert cache.get_many([*values, "tagged"]) == values and cache.lrange("list", 0, -1) == list(range(5000))
+    assert (cache.hgetall("hash"), cache.smembers("set"), cache.zscore("zset", "a")) == ({"a": [1]}, {1}, 1.5)
+    assert cache.ttl("list") and cache.ttl("old", version=2) and cache.ttl("hash") is None
+
+
+def test_copied_keys_of_a_redis_client(tmp_path: Path, settings: Any) -> None:
+    redis = {"BACKEND": "django_keyspace.backend.DjangoRedisCache"}
+    cache = use(settings, alias_at(tmp_path / "new") | redis, old=alias_at(tmp_path / "old", evictable=True) | redis)
+    caches["old"].client.get_client().incr("invoice")
+    run("keyspace_copy", "old", "records")
+    assert "has 1 evictable record" in check().out and make_durable().code == 0
+    assert cache.status()["kept_records_by_database"][0] == 1 and cache.client.get_client().get("invoice") == b"1"
+
+
+@pytest.mark.parametrize("prefix", ["", "pages"])
+def test_a_cache_in_the_same_database_is_left_alone(prefix: str, tmp_path: Path, settings: Any) -> None:
+    use(settings, alias_at(tmp_path), pages=alias_at(tmp_path, evictable=True) | {"KEY_PREFIX": prefix})
+    caches["pages"].set("page", 1)
+    assert "evictable record" not in check().out and make_durable().code == (not prefix)
+    caches["pages"].clear()
+    assert caches["pages"].get("page") is None
+
+
+def test_a_record_beyond_the_end_of_the_scan(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    use(settings, alias_at(tmp_path, evictable=True)).set("z", 1)
+    use(settings, alias_at(tmp_path)).set_many(dict.fromkeys(map(str, range(3000)), 1))
+    monkeypatch.setattr(keyspace_status, "SIGNATURE_SCAN_S", -1)
+    assert "has 1 evictable record" in check().out
+
+
+@pytest.mark.parametrize("races", [2, 100])
+def test_concurrent_writes_are_kept(races: int, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = use(settings, alias_at(tmp_path, evictable=True))
+    cache.rpush("list", cache.incr("count", default=0))
+    cache, rewrite, numbers = use(settings, alias_at(tmp_path)), EvictableRecords._rewrite, [1]
+
+    def write_first(*arguments: Any) -> Any:
+        if len(numbers) <= races:
+            numbers.append(cache.incr("count"))
+            cache.rpush("list", numbers[-1])
+        return rewrite(*arguments)
+
+    monkeypatch.setattr(EvictableRecords, "_rewrite", write_first)
+    ran = make_durable()
+    assert ran.out == "2 records made durable.\n" if races == 2 else "2 keys kept changing" in str(ran.error)
+    assert cache.get("count") == len(numbers) and cache.lrange("list", 0, -1) == numbers
