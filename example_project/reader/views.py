@@ -12,7 +12,7 @@ from django.core.cache import cache
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.utils import timezone
-from django.views.decorators.cache import cache_page
+from django.views.decorators.cache import cache_control, cache_page
 from django.views.decorators.http import require_safe
 
 from reader import catalogue, rendering, visitors
@@ -104,6 +104,7 @@ def most_read(request: HttpRequest) -> HttpResponse:
 
 
 @require_safe
+@cache_control(max_age=0)  # a browser's own copy could not be invalidated
 @cache_page(PYTHON_FACTS_TIMEOUT_S)
 def python_facts(request: HttpRequest) -> HttpResponse:
     """Facts about this Python. Django's ``cache_page`` keeps the whole response for a minute."""

@@ -66,6 +66,24 @@ def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
     assert not (tmp_path / "var").exists()
 
 
+def test_the_set_up_of_the_page_empties_a_durable_store(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=False, settings='CACHES["default"] = CACHES["records"]')
+    site.write("test_page.py", examples("docs/testing.md")[0] + "\nclass Again(VisitTests): pass")
+    assert "Ran 2 tests" in site.manage("test", "test_page")
+
+
+def test_the_commands_of_the_page_move_all_models(tmp_path: Path) -> None:
+    site = Site(tmp_path, has_model=True)
+    models = (tmp_path / "shop/models.py").read_text()
+    site.write("shop/models.py", models.replace('"records"', '"default"  # before the move'))
+    site.shell("Player.objects.create(name='ada')")
+    site.write("shop/models.py", models)
+    (commands,) = (block.text for block in blocks(read("docs/models.md")) if "objects.jsonl" in block.text)
+    for line in commands.splitlines():
+        site.python(*line.split()[1:])
+    assert site.shell("print(Player.objects.get().name)") == "ada"
+
+
 LOG_IN = """
 from django.contrib.auth.models import User
 from django.contrib.sessions.backends.db import SessionStore
