@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -16,7 +15,7 @@ from django_keyspace.kv.dump import dumped
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.models import storages
-from django_keyspace.management.output.files import create_beside, is_stream, writing
+from django_keyspace.management.output.files import copy_beside, create_beside, is_stream, writing
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.earlier_dump import EarlierDump
@@ -70,17 +69,17 @@ class Command(KeyspaceCommand):
                 self._dump(chosen, new := create_beside(output, NEW), options)
                 raise CommandError(kept_sentence(store.name, "dump", output, new))
         if moved := earlier.moved:  # the name keeps a later move of another model from replacing this copy
-            old = shutil.copyfile(output, create_beside(output, f".{moved[0].lower()}.prev"))
+            old = copy_beside(output, f".{moved[0].lower()}.prev")
             self.stderr.write(
                 f"The earlier dump has objects of {', '.join(moved)} from another alias, so it was kept as {old}. "
                 "Check that they were all copied before you delete it.",
                 self.style.WARNING,
             )
         if stores:
-            old = shutil.copyfile(output, create_beside(output, OLD))  # the file itself keeps its owner and links
+            old = copy_beside(output, OLD)  # the file itself keeps its owner and links
             self.stderr.write(moved_sentence(stores[0].name, "dump", old), self.style.WARNING)
         elif doubtful:  # a mere doubt must not replace the dump of a store that was certainly lost
-            old = shutil.copyfile(output, create_beside(output, ".prev"))
+            old = copy_beside(output, ".prev")
             fewer = f"The store has far fewer objects of {', '.join(doubtful)} than the earlier dump"
             self.stderr.write(f"{fewer}, which was kept as {old}.", self.style.WARNING)
 
@@ -103,5 +102,5 @@ class Command(KeyspaceCommand):
         if output == "-":
             yield lambda text: self.stdout.write(text, ending="")
             return
-        with writing(output) as stream:
+        with writing(output, syncs=True) as stream:
             yield stream.write

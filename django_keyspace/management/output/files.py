@@ -9,9 +9,9 @@ import stat
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 
-from django_keyspace._platform import change_owner, replace_file
+from django_keyspace._platform import change_owner, replace_file, sync_file, sync_folder
 from django_keyspace._platform.temporary_files import folder_for_large_files
 from django_keyspace.store.files.file_ownership import give_to_owner
 
@@ -33,13 +33,23 @@ def create_beside(path: str, suffix: str) -> str:
     return name
 
 
+def copy_beside(path: str, suffix: str) -> str:
+    """Copy a file to the name that :func:`create_beside` returns, sync the copy to the disk, and return that name."""
+    name = create_beside(path, suffix)
+    _overwrite(path, name)
+    _sync_name(name)
+    return name
+
+
 @contextlib.contextmanager
-def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
+def writing(path: str | os.PathLike[str], *, syncs: bool = False) -> Iterator[IO[str]]:
     """Open a UTF-8 text file whose content is replaced only if the block ends without an error.
 
     A pipe or a device is written to directly. Links are followed. An existing file keeps its owner, mode and hard
     links.
 
+    Arguments:
+        syncs: wait for the disk, so that a power cut cannot leave an empty file in place of the earlier one.
     Raises:
         OSError: it cannot be written.
     """
@@ -63,7 +73,11 @@ def writing(path: str | os.PathLike[str]) -> Iterator[IO[str]]:
     try:
         with open(descriptor, "w", encoding="utf-8", newline="\n") as stream:
             yield stream
+            if syncs:
+                _sync(stream)
         _put(temporary, target, status)
+        if syncs:
+            _sync_name(target)
     finally:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(temporary)
@@ -89,6 +103,21 @@ def _put(temporary: str, target: str, status: os.stat_result | None) -> None:
             os.utime(temporary)
             replace_file(temporary, target)
             return
-    with open(temporary, "rb") as source, open(target, "r+b") as file:
+    _overwrite(temporary, target)
+
+
+def _overwrite(path: str, target: str) -> None:
+    with open(path, "rb") as source, open(target, "r+b") as file:
         shutil.copyfileobj(source, file)
         file.truncate()
+        _sync(file)
+
+
+def _sync(file: IO[Any]) -> None:
+    file.flush()
+    sync_file(file.fileno())
+
+
+def _sync_name(path: str) -> None:
+    with contextlib.suppress(PermissionError):  # a user may be allowed to write to a folder, but not to list it
+        sync_folder(os.path.dirname(path))

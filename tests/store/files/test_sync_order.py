@@ -13,6 +13,7 @@ from django_keyspace._platform import SYSTEM
 from django_keyspace.node.io import disk
 from django_keyspace.store import Store
 from django_keyspace.store.files.compaction import compact
+from tests.kv.samples import Note
 from tests.management.conftest import alias_at, run
 from tests.node.journal.helpers import append, open_journal
 from tests.store.files.helpers import cut_power, make
@@ -131,3 +132,23 @@ def test_a_salvaged_store(store: Store, trace: Trace, tmp_path: Path) -> None:
     store.shutdown()
     assert run("keyspace_salvage", store.path, "--to", tmp_path / "saved").code == 0
     assert trace.after("rename to saved") == ["sync ."]
+
+
+@pytest.mark.parametrize("has_link", [False, True])
+def test_a_dump_and_the_copy_of_the_earlier_one(has_link: bool, trace: Trace, tmp_path: Path, settings: Any) -> None:
+    def dump() -> list[str]:
+        trace.calls.clear()
+        assert run("keyspace_dump_models", "samples.Note", "-o", file).code == 0 and trace.is_synced(file)
+        return [call for call in trace.calls if " out" in call and "out/." not in call]
+
+    file = tmp_path / "out" / "dump"
+    file.parent.mkdir()
+    settings.CACHES = {"default": alias_at(tmp_path / "store")}
+    Note.objects.create()
+    replacement = ["rename to out/dump", "sync out"]
+    assert dump() == replacement
+    if has_link:
+        os.link(file, tmp_path / "link")
+        replacement = ["sync out/dump", "sync out"]
+    settings.CACHES = {"default": alias_at(tmp_path / "store", model_prefix="west")}
+    assert dump() == ["sync out/dump.prev", "sync out", *replacement] and trace.is_synced(file.with_suffix(".prev"))
