@@ -165,6 +165,18 @@ def test_a_model_that_moved_without_its_objects(
     assert lines(file) == {"": new_objects, ".prev": 3} and not (tmp_path / "gone").exists()
 
 
+@pytest.mark.parametrize("new_objects", [0, 1])
+def test_a_model_whose_objects_are_still_in_the_cache(new_objects: int, tmp_path: Path, settings: Any) -> None:
+    file = tmp_path / "dump"
+    settings.CACHES = {"default": alias_at(tmp_path / "first"), "records": alias_at(tmp_path / "second")}
+    Note.objects.bulk_create(Note() for _ in range(3))
+    dump(file)
+    Note.objects.using("records").bulk_create(Note() for _ in range(new_objects))
+    with patch.object(Note._meta, "using", "records"):
+        ran = run("keyspace_dump_models", "samples.Note", "--alias", "records", "-o", file)
+    assert lines(file) == {"": new_objects, ".prev": 3} and "dump.samples.note.prev" in ran.err
+
+
 def test_a_changed_model_prefix_keeps_the_earlier_dump(tmp_path: Path, settings: Any) -> None:
     file = tmp_path / "dump"
     settings.CACHES = {"default": alias_at(tmp_path / "store")}

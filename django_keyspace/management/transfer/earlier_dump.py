@@ -73,8 +73,17 @@ class EarlierDump:
             if alias == storage.alias:  # only the model_prefix differs
                 if not names_alias and has_far_less(storage._run(storage.number_of_records()), count):
                     self.doubtful.append(meta.label)
-            elif not names_alias or (storage.alias == meta.using and has_far_less(_held_in(alias, storage), count)):
+            elif not names_alias or _has_left(alias, storage, count):
                 self.moved.append(meta.label)
+
+
+def _has_left(alias: str, storage: Storage, count: int) -> bool:
+    """Return whether a model seems to have left an alias that had ``count`` objects. Otherwise, that is another site's."""
+    if storage.alias != storage.meta.using:
+        return False
+    if alias == "default" and has_far_less(storage._run(storage.number_of_records()), count):
+        return True  # a model without Meta.using lives there
+    return has_far_less(_held_in(alias, storage), count)
 
 
 def _held_in(alias: str, storage: Storage) -> int:
