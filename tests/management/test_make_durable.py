@@ -92,3 +92,14 @@ def test_concurrent_writes_are_kept(races: int, tmp_path: Path, settings: Any, m
     ran = make_durable()
     assert ran.out == "2 records made durable.\n" if races == 2 else "2 keys kept changing" in str(ran.error)
     assert cache.get("count") == len(numbers) and cache.lrange("list", 0, -1) == numbers
+
+
+def test_it_asks_before_it_risks_evictions(tmp_path: Path, settings: Any) -> None:
+    cache = use(settings, alias_at(tmp_path, evictable=True, max_bytes=8 << 20))
+    for number in range(700):  # three quarters of the store, but they grow once they are stored whole
+        cache.set(number, os.urandom(8300))
+    cache = use(settings, alias_at(tmp_path, max_bytes=8 << 20))
+    refused = make_durable()
+    assert cache.count() == 700 and "raise max_bytes" in str(refused.error)
+    assert "is full and evicted" in run("keyspace_make_durable", "--alias", "records", "--yes").out
+    assert make_durable().out == "0 records made durable.\n"

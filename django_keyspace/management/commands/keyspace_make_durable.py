@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from argparse import ArgumentParser
 
 from django.core.management.base import CommandError
 
 from django_keyspace.management.base import KeyspaceCommand, Options, so_far
 from django_keyspace.management.evictable_records import EvictableRecords
+from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.progress import Progress
-from django_keyspace.management.output.tables import counted
+from django_keyspace.management.output.tables import counted, size
 from django_keyspace.management.targets import target_from
 
 
@@ -18,7 +20,8 @@ class Command(KeyspaceCommand):
 
     help = (
         "Make the evictable records of a durable alias non-evictable, after a switch to DurableCache or a copy from a "
-        "cache. Values and expiries stay the same. The site can keep running."
+        "cache. Values and expiries stay the same. The site can keep running. If the store is more than half full, the "
+        "command asks first, because rewriting could evict records."
     )
     example = "keyspace_make_durable --alias records"
     json_help = None
@@ -27,6 +30,7 @@ class Command(KeyspaceCommand):
         """Add the command's arguments."""
         text = 'Alias in CACHES to use (default: "default").'
         parser.add_argument("--alias", "--using", dest="using", metavar="ALIAS", help=text)
+        add_yes_argument(parser)
 
     def run(self, options: Options) -> None:
         """Rewrite the records, and print the count."""
@@ -40,7 +44,15 @@ class Command(KeyspaceCommand):
                 f"The alias {alias!r} shares its keys with the evictable alias {records.evictable_alias!r}. Give that "
                 "one another folder or database first."
             )
-        evicted = target.status().get("evicted", 0)
+        figures = target.status()
+        evicted, used_bytes = figures.get("evicted", 0), figures["used_bytes"]
+        # A collection exists twice for a moment, and a value that was stored in pieces now takes whole pages.
+        if 0 < figures["max_bytes"] < 2 * used_bytes and records.count(math.inf):
+            confirm(
+                f"{target.name} is more than half full, so rewriting its records could evict some of them. To avoid "
+                f"that, first raise max_bytes above {size(2 * used_bytes)}.",
+                yes=options["yes"],
+            )
         with Progress(self.stderr, "Rewrote", "records", total=None, quiet=not options["verbosity"]) as progress:
             self.effects = lambda: so_far("Made durable", progress.done, "record")
             busy = records.make_durable(progress.advance)
