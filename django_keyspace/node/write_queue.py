@@ -65,7 +65,7 @@ class WriteQueue:
         self._group_calls_max = group_calls_max
         self._group_bytes_max = group_bytes_max
         self._waiting: deque[Proposal] = deque()
-        self._bulk = BulkWindow(now_ms)
+        self._bulk = BulkWindow(self._enqueue, now_ms)
         self.calls = self.bytes = self.waiting_bytes = 0
 
     @property
@@ -92,16 +92,11 @@ class WriteQueue:
                 f"The node has {self.calls:,} writes of {self.bytes:,} bytes waiting. Nothing was done. Try again later."
             )
         self.calls, self.bytes = calls, size_bytes
-        if self._bulk.defers(proposal):
-            self._release_bulk()
-        else:
-            self.waiting_bytes += proposal.size_bytes
-            self._waiting.append(proposal)
+        self._bulk.put(proposal)
 
-    def _release_bulk(self) -> None:
-        for proposal in self._bulk.release():
-            self.waiting_bytes += proposal.size_bytes
-            self._waiting.append(proposal)
+    def _enqueue(self, proposal: Proposal) -> None:
+        self.waiting_bytes += proposal.size_bytes
+        self._waiting.append(proposal)
 
     def account(self, proposal: Proposal) -> None:
         """Count a proposal that bypasses the queue."""
@@ -139,7 +134,7 @@ class WriteQueue:
             done(results[begin:end])
             begin = end
         if self.calls:
-            self._release_bulk()
+            self._bulk.release()
 
 
 def calls_of(group: Sequence[Proposal]) -> Sequence[Call]:

@@ -7,14 +7,16 @@ from random import Random
 import pytest
 
 from django_keyspace.exceptions import NotLeader
-from django_keyspace.node.bulk_writes import BULK_BYTES, BULK_KEYS, SMALL_BYTES, TARGET_MS
+from django_keyspace.node.bulk_writes import BULK_BYTES, BULK_ITEMS, SMALL_BYTES, TARGET_MS
 from django_keyspace.node.replication.proposals import Proposals
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.write_queue import Proposal, bytes_of, calls_of
-from tests.node.replicas import incr, val
+from django_keyspace.operations.collections import collection_call
+from tests.node.replicas import delete, incr, val
 
 VISITOR = 99
-MANY_KEYS = ("set_many", 0, [(b"%d" % number, val()) for number in range(BULK_KEYS)], None)
+MANY_KEYS = ("set_many", 0, [(b"%d" % number, val()) for number in range(BULK_ITEMS)], None)
+MANY_MEMBERS = collection_call(0, "sadd", [b"%d" % number for number in range(BULK_ITEMS)], 0)
 
 
 class Log:
@@ -27,7 +29,9 @@ class Log:
 
     def put(self, writer, size_bytes, call=None, name=None) -> None:
         label = writer if name is None else name
-        self.queue.put(Proposal([call or incr()], size_bytes, lambda _: self.answered.append(label), writer))
+        self.queue.put(
+            Proposal([call or incr(b"w%d" % writer)], size_bytes, lambda _: self.answered.append(label), writer)
+        )
 
     def commit(self, ms_per_bulk_write=TARGET_MS) -> list[int]:
         group = self.queue.take()
@@ -36,7 +40,15 @@ class Log:
         return [proposal.writer for proposal in group]
 
 
-@pytest.mark.parametrize(("size_bytes", "call"), [(BULK_BYTES, None), (8 * SMALL_BYTES, MANY_KEYS)])
+@pytest.mark.parametrize(
+    ("size_bytes", "call"),
+    [
+        (BULK_BYTES, None),
+        (SMALL_BYTES, MANY_KEYS),
+        (SMALL_BYTES, MANY_MEMBERS),
+        (SMALL_BYTES, ("batch", [MANY_MEMBERS])),
+    ],
+)
 def test_a_small_write_waits_for_two_bulk_writes(size_bytes, call) -> None:
     log = Log()
     for writer in range(16):
@@ -98,3 +110,26 @@ def test_deferred_writes_are_refused_when_leadership_ends() -> None:
     log.queue.leadership_ended(NotLeader("no longer"))
     assert log.answered == list(range(5))
     assert (log.queue.bytes, log.queue.in_flight_bytes, log.queue.is_waiting) == (0, 0, False)
+
+
+@pytest.mark.parametrize("call", [delete(b"w4"), ("prune", 0, b"w"), ("clear", 0, True)])
+def test_no_write_passes_an_earlier_write_to_its_key(call) -> None:
+    log = Log()
+    for writer in range(8):
+        log.put(writer, BULK_BYTES)
+    log.put(VISITOR, 100, call)
+    log.put(VISITOR + 1, 100, incr(b"w4"))
+    while log.queue.is_waiting:
+        log.commit()
+    assert [writer for writer in log.answered if writer in (4, VISITOR, VISITOR + 1)] == [4, VISITOR, VISITOR + 1]
+
+
+def test_a_busy_key_waits_only_for_the_bulk_write_that_uses_it() -> None:
+    log = Log()
+    for writer in range(16):
+        log.put(writer, BULK_BYTES)
+    groups = []
+    for visitor in (100, 101, 102):
+        log.put(visitor, 100, incr(b"w2"))
+        groups.append(log.commit())
+    assert groups == [[0, 1], [2, 100, 3, 101], [4, 5, 102]]

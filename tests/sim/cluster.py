@@ -18,7 +18,7 @@ from tests.sim.backlogs import BacklogWatch
 from tests.sim.checker import check
 from tests.sim.clients import Call, SimClient
 from tests.sim.door import serve
-from tests.sim.faults import Spirit
+from tests.sim.faults import BACKLOG_US_MAX, Spirit
 from tests.sim.history import History
 from tests.sim.network import Network
 from tests.sim.node import SimNode
@@ -179,6 +179,8 @@ class SimCluster:
         """Ask the checker about what clients have seen."""
         pauses = any("pause" in name for name in self.plan.profile.faults)
         slack_us = AGE_SLACK_US + (PAUSE_SLACK_US if pauses else 0)
+        if "backlog" in self.plan.profile.faults:  # a node measures its long delay with a clock that drifts
+            slack_us += int(self.plan.drift_max * BACKLOG_US_MAX)
         report = check(self.history, evicting=self.plan.tight, slack_us=slack_us)
         self.world.counts["undecided"] += len(report.undecided)
         if report.violations:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from tests.sim.cluster import SimCluster
     from tests.sim.node import SimNode
 
+BACKLOG_US_MAX = 12_000_000
+
 
 class Spirit:
     """The fault injector: injects one fault after the other.
@@ -310,7 +312,7 @@ class Spirit:
         node = self.some()
         if node is None:
             return False
-        node.applies_at_us = self.world.now_us + self.random.randint(500_000, 12_000_000)
+        node.applies_at_us = self.world.now_us + self.random.randint(500_000, BACKLOG_US_MAX)
         return True
 
     def bit_flip(self) -> bool:

@@ -68,6 +68,10 @@ class EtcdReads(LogReads):
         """See :attr:`LogReads.age_ms`."""
         return self._freshness.age_ms(self._machine.applied_index)
 
+    def check_caught_up(self) -> bool:
+        """See :meth:`LogReads.check_caught_up`. As with Raft, the leader has every write that it has acknowledged."""
+        return super().check_caught_up() or (self._etcd_driver.leads and self._driver.can_read)
+
     def heard_leader(self, published: Published) -> None:
         """Update the log clock and the store's staleness from the leader's heartbeat."""
         self._freshness.heard(published.index, published.log_ms)

@@ -33,10 +33,18 @@ def tick(state: State) -> None:
         state.timeout_ticks += _SYNCS_PER_ELECTION  # or on slow disks, every election would time out
     if not needs_no_timeout(state) and state.elapsed_ticks < state.timeout_ticks + backlogs.campaign_delay_ticks(state):
         return
+    if state.role is Role.CANDIDATE and state.config.pre_vote:
+        back_off(state)  # the pre-vote showed that a majority is there
     if may_campaign(state):
         campaign(state, forced=False)
     elif state.role is not Role.FOLLOWER:
         state.become_follower(state.term, None)
+
+
+def back_off(state: State) -> None:
+    """Give the next election more time. A voter with a slow disk would otherwise be too late for every one."""
+    config = state.config
+    state.backoff_ticks = min(2 * state.backoff_ticks + config.election_ticks, _SYNCS_PER_ELECTION * config.stuck_ticks)
 
 
 def needs_no_timeout(state: State) -> bool:
@@ -91,6 +99,7 @@ def others(state: State) -> list[str]:
 def stand(state: State, forced: bool) -> None:
     """Become a candidate in a new term. Its own vote counts like any other: only once it is durable."""
     state.change_role(Role.CANDIDATE, None)
+    state.timeout_ticks += state.backoff_ticks
     state.set_term(state.term + 1, state.node)
     last_index, last_term = state.log.last_index, state.log.last_term
     for voter in others(state):
@@ -185,6 +194,7 @@ def on_vote_response(state: State, message: VoteResponse) -> None:
 def become_leader(state: State) -> None:
     """Become the leader and append a no-op, since older entries commit only through one of the current term (rule 14)."""
     state.change_role(Role.LEADER, state.node)
+    state.backoff_ticks = 0
     next_index = state.log.last_index + 1
     state.peers = {
         member: Progress(next_index, state.ticks) for member in state.membership.members if member != state.node

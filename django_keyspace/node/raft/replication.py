@@ -202,7 +202,7 @@ def follow(state: State, leader: str) -> None:
     if state.role is not Role.FOLLOWER:
         state.become_follower(state.term, leader)
     state.leader = leader
-    state.elapsed_ticks = 0
+    state.elapsed_ticks = state.backoff_ticks = 0
     state.leader_tick = state.ticks
 
 

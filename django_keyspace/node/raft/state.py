@@ -112,6 +112,8 @@ class State:
         self.elapsed_ticks = 0
         """Ticks since the leader was heard, a vote was granted, or an election began."""
         self.timeout_ticks = 0
+        self.backoff_ticks = 0
+        """Extends a candidate's timeout. It grows with each election that times out, until there is a leader."""
         self.leader_tick = 0
         """When the leader's last message came. Signs of life do not count."""
         self.may_lead = True

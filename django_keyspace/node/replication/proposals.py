@@ -131,7 +131,8 @@ class Proposals(WriteQueue):
         if packing is not None:
             self.put_back(packing.group)
         in_flight, self._in_flight = list(self._in_flight.values()), {}
-        waiting, self._waiting = [*self._waiting, *self._bulk.release(everything=True)], deque()
+        self._bulk.release(everything=True)
+        waiting, self._waiting = list(self._waiting), deque()
         self.waiting_bytes, self.came_together = 0, 1
         error = _lost()
         for found in in_flight:

@@ -144,3 +144,20 @@ def test_a_node_that_has_fetched_the_log_answers_no_read_before_applying_it(memb
     empty.start()
     members.until(lambda: empty.runtime.can_read)
     assert empty.get(b"k", "dirty") == b"v"
+
+
+def test_a_leader_stays_caught_up_during_a_long_write(members) -> None:
+    leader = members.leader()
+    leader.thread_us["applier"] = HOUR_US
+    leader.propose(incr())
+    members.run(5_000)
+    assert all(map(is_caught_up, members))
+
+
+@bundled
+@pytest.mark.parametrize("sync_ms", [2 * ELECTION_MS, 5 * ELECTION_MS])
+def test_an_election_waits_for_a_voter_with_a_slow_disk(members, sync_ms) -> None:
+    leader, (slow, _) = members.leader(), members.followers()
+    slow.write_us = sync_ms * 1_000
+    leader.end()
+    assert members.leader().write(incr()) == [1]
