@@ -79,7 +79,8 @@ class Cluster:
         self.leader: Endpoint | None = None
         self.learn_at_s = float("-inf")
         self._members: tuple[Member, ...] = ()
-        self._names: dict[Endpoint, str] = {}  # the name in the hello from each address
+        self._names: dict[Endpoint, str] = {}  # the name in the latest hello from each address
+        self._hellos: set[tuple[Endpoint, str]] = set()  # the addresses and names of all hellos
         self._breakers: dict[Endpoint, Breaker] = {}
         self._answered_s = float("-inf")
         self._turn = itertools.count(int(self._jitter() * 1000))
@@ -107,10 +108,11 @@ class Cluster:
                     f"Node {node.node} at {endpoint} belongs to cluster {node.cluster:.80}, and the others of this "
                     f"location to {known:.80}. Nothing was sent to it. Correct LOCATION."
                 )
-            self.leader, self._members, self._names = None, (), {}
+            self.leader, self._members, self._names, self._hellos = None, (), {}, set()
             self.learn_at_s = float("-inf")
             self.id = self._first["id"] = node.cluster
             logger.warning("Cluster %s was replaced by %s at the same addresses", known, node.cluster)
+        self._hellos.add((endpoint, node.node))
         self._names[endpoint] = node.node
         self._order()
 
@@ -240,6 +242,10 @@ class Cluster:
         breaker = self._breakers.get(endpoint)
         return breaker is None or not breaker.failures
 
+    def _is_balanced(self, endpoint: Endpoint) -> bool:
+        """Return True if an address has led to several members, so that a pooled connection may lead to any of them."""
+        return sum((endpoint, member.name) in self._hellos for member in self._members) > 1
+
     def _endpoint_of(self, name: str) -> Endpoint | None:
         """Return the most promising address of a member.
 
@@ -249,7 +255,7 @@ class Cluster:
         member = next((member for member in members if member.name == name), None)
         if member is None:
             return None
-        known = [seed for seed in self._seeds if names.get(seed) == name]
+        known = [seed for seed in self._seeds if names.get(seed) == name and not self._is_balanced(seed)]
         if member.endpoint is not None and (member.endpoint in names or member.endpoint in self._seeds):
             known.append(member.endpoint)
         if known:

@@ -641,3 +641,24 @@ def test_a_member_that_left_its_address_in_location_is_found_at_its_own() -> Non
     world.cluster.met(AT["c"], HELLO["a"])
     assert world.know().run(*SET) is True
     assert world.run(*SET) is True and world.asked == ["a"]
+
+
+def test_a_load_balancer_does_not_hide_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, balancer = World(), Endpoint("balancer", 7080)
+    world.cluster = Cluster([balancer], jitter=lambda: 0.5)
+    world.cluster.met(balancer, HELLO["b"])
+    world.cluster.met(balancer, HELLO["a"])
+    world.know()
+    # The pool reuses its first connection, which sends no further hello.
+    monkeypatch.setitem(OF, balancer, "b")
+    monkeypatch.setattr(world.cluster, "met", lambda *hello: None)
+    assert world.run(*SET) is True and world.asked == ["a"]
+    assert balancer in world.cluster.endpoints
+
+
+def test_a_published_port_passes_to_a_new_member() -> None:
+    world = PublishedPorts()
+    world.cluster.met(AT["a"], NodeHello(1, "removed", "c1", 16, 1000, 2000))
+    for name in NAMES:
+        world.cluster.met(AT[name], HELLO[name])
+    assert world.know().cluster.leader == AT["a"]
