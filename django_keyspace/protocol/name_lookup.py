@@ -8,6 +8,7 @@ No lock guards the shared state, since a signal handler may make a call at any l
 
 from __future__ import annotations
 
+import _socket
 import asyncio
 import contextlib
 import math
@@ -193,8 +194,11 @@ def _name(host: str) -> _Name:
 
 
 def _resolve(host: str) -> list[str]:
+    # On each real thread, gevent's resolver would start an event loop and a thread that never end.
+    only_sockets_are_patched = socket.socket.__module__.startswith("gevent") and not threads_are_greenlets()
+    getaddrinfo = _socket.getaddrinfo if only_sockets_are_patched else socket.getaddrinfo
     addresses = []
-    for *_, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
+    for *_, address in getaddrinfo(host, 0, type=socket.SOCK_STREAM):
         match address:
             case (number, _, _, scope) if scope:  # a link-local IPv6 address
                 addresses.append(f"{number}%{scope}")

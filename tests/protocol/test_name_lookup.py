@@ -156,6 +156,21 @@ assert look_up("localhost", steady_s() + 60)
     subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+def test_lookups_leak_nothing_if_gevent_has_left_threads_unpatched() -> None:
+    program = """
+import gevent.monkey, os
+gevent.monkey.patch_all(thread=False, select=False)
+from django_keyspace.protocol.name_lookup import look_up, steady_s
+before = len(os.listdir("/dev/fd"))
+for _ in range(20):
+    assert look_up("localhost", steady_s() + 60)
+assert len(os.listdir("/dev/fd")) < before + 10
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)
+
+
 @pytest.mark.parametrize(
     ("host", "peer", "warns"),
     [
