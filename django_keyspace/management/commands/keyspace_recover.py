@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import ssl
 import sys
 from argparse import ArgumentParser
 from collections.abc import Sequence
@@ -13,10 +14,11 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.features import require_cluster_members
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.remote import ask_node
-from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection
+from django_keyspace.exceptions import AuthenticationFailed, DeadlineExceeded, KeyspaceError, NoConnection
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.cluster.diagnosis import Answer
 from django_keyspace.management.cluster.node_client import ASK_TIMEOUT_MS, endpoint_of
@@ -32,6 +34,8 @@ from django_keyspace.node.raft import COMMANDS, Entry, HardState
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls
 from django_keyspace.node.suggested_commands import adding_command
 from django_keyspace.operations import Call
+from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.name_lookup import connect_socket
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.protocol.shared_secret import find_secret
 from django_keyspace.store.clock import revision_floor
@@ -152,11 +156,14 @@ class Command(KeyspaceCommand):
             raise CommandError("Nothing was changed.")
 
 
+def _is_running(answer: Answer) -> bool:
+    """Return whether a node has answered, if only with an error such as a demand for the secret."""
+    return not isinstance(answer.error, NoConnection | DeadlineExceeded)
+
+
 def _require_free(address: str, findings: Findings, answers: Sequence[Answer], *, is_copy: bool) -> None:
     """Refuse an address at which clients of the new cluster would find the old one."""
-    taken = {
-        str(answer.endpoint) for answer in answers if not isinstance(answer.error, NoConnection | DeadlineExceeded)
-    }
+    taken = {str(answer.endpoint) for answer in answers if _is_running(answer)}
     if is_copy:
         taken |= {known for _, _, known in findings.others if known} | (
             {findings.address} if findings.address else set()
@@ -174,12 +181,7 @@ def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
         answer
         for answer in answers
         if answer.member_id in voters
-        # A node that answers with an error, such as a demand for a certificate, is running too.
-        and (
-            answer.facts["cluster"] == own.cluster
-            if answer.status is not None
-            else not isinstance(answer.error, NoConnection | DeadlineExceeded)
-        )
+        and (answer.facts["cluster"] == own.cluster if answer.status is not None else _is_running(answer))
     ]
     if 2 * (len(there) + (own.member_id in voters)) > len(voters):
         names = ", ".join(answer.name for answer in there)
@@ -216,8 +218,24 @@ def _ask_others(findings: Findings, options: Options) -> list[Answer]:
             status = ask_node(endpoint, security, "node_status", timeout_ms=ASK_TIMEOUT_MS)
             answers.append(Answer(endpoint, status, None, status["node"], status.get("member_id", "")))
         except KeyspaceError as error:
-            answers.append(Answer(endpoint, None, error, name, member))
+            reason = error
+            if isinstance(error, NoConnection) and _offers_tls(endpoint):
+                reason = AuthenticationFailed(
+                    f"A server with TLS answers at {endpoint}. Check it with keyspace_status."
+                )
+            answers.append(Answer(endpoint, None, reason, name, member))
     return answers
+
+
+def _offers_tls(endpoint: Endpoint) -> bool:
+    """Return whether a server presents a certificate. This needs no credentials, so an operator cannot forget them."""
+    trusting_none = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        with connect_socket(endpoint.host, endpoint.port, steady_s() + ASK_TIMEOUT_MS / 1000) as plain:
+            trusting_none.wrap_socket(plain, server_hostname=endpoint.host).close()
+    except (OSError, UnicodeError) as error:
+        return isinstance(error, ssl.SSLCertVerificationError)
+    return True
 
 
 def sentences(findings: Findings, answers: Sequence[Answer]) -> list[str]:
@@ -234,6 +252,8 @@ def sentences(findings: Findings, answers: Sequence[Answer]) -> list[str]:
     for answer in answers:
         if answer.status is not None:
             lines.append(f"! Node {answer.name} answers at {answer.endpoint}.")
+        elif _is_running(answer):
+            lines.append(f"! Node {answer.name} seems to be running: {answer.error}")
         else:
             lines.append(f"Node {answer.name} does not answer: {answer.error}")
     return lines
