@@ -120,6 +120,8 @@ def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
     (text,) = (text for text in BLOCKS if text.startswith('"LOCATION": "keyspaces://'))
     alias = ast.literal_eval("{" + text.replace("/etc/keyspace", str(folder)) + "}")
     alias["OPTIONS"]["timeout_ms"] = timeout_ms
+    # Otherwise the longest wait would mostly measure how long recycled workers take to import Django.
+    os.environ["GUNICORN_CMD_ARGS"] = "--preload"
     os.environ.pop("KEYSPACE_SECRET", None)
     os.environ["KEYSPACE_SECRET_FILE"] = str(folder / "keyspace.secret")
     settings.configure(SECRET_KEY="k" * 50)
