@@ -10,7 +10,9 @@ import sys
 import threading
 from collections.abc import Iterator
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,6 +21,7 @@ from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import DeadlineExceeded, NoConnection
 from django_keyspace.node.cluster import connect
 from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.process import node_environment
 from django_keyspace.node.reachability import warn_about_loopback
 from django_keyspace.protocol import name_lookup
 from django_keyspace.protocol.addresses import Endpoint
@@ -126,6 +129,16 @@ def test_only_a_slow_answer_stands_in_for_a_lookup(names: NameServer, monkeypatc
     give_up_on("node.test", names)
 
 
+def test_a_slow_answer_expires(names: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(name_lookup, "REPEAT_S", WAIT_S)
+    monkeypatch.setattr(name_lookup, "SLOW_ANSWER_KEPT_S", 0)
+    give_up_on("node.test", names)
+    names.addresses["node.test"] = ["127.0.0.2"]
+    names.release()
+    names.addresses.clear()
+    give_up_on("node.test", names)
+
+
 async def test_each_address_of_a_name_is_tried(names: NameServer) -> None:
     class Closing(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -188,3 +201,22 @@ def test_a_name_on_loopback_gets_a_warning(
     with socket.create_server(("127.0.0.1", 0)) as listening:
         warn_about_loopback(config, listening)
     assert ("--advertise own.test" in caplog.text) == bool(caplog.text) == warns
+
+
+def test_a_name_off_loopback_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    config = NodeConfig("n1", "own.test", 7080, "data", secret=b"s" * 16)
+    warn_about_loopback(config, Mock(getsockname=lambda: ("192.0.2.1", 7080)))
+    assert not caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.node
+def test_a_starting_node_warns_about_loopback(tmp_path: Path) -> None:
+    # To the node, 127.1 is a name. The resolver expands it without a name server.
+    flags = ["--id=n1", f"--data={tmp_path}", "--listen=127.1:0", "--attended"]
+    command = [sys.executable, "-m", "django_keyspace.node", *flags]
+    environment = node_environment() | {"KEYSPACE_SECRET": "s" * 16}
+    node = subprocess.run(
+        command, env=environment, input="", capture_output=True, text=True, timeout=WAIT_S, check=True
+    )
+    assert "Other hosts cannot reach this node" in node.stderr
