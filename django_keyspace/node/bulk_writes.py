@@ -30,8 +30,8 @@ SMALL_BYTES: Final = 4 * 1024
 """The items of a smaller write are not worth counting."""
 RELEASED_MIN: Final = 2
 """The window always has room for one write that is applied, and for the next one."""
-TARGET_MS: Final = 250
-"""The window holds about as much as the log completes in this time."""
+TARGET_MS: Final = 800
+"""The window holds about as much as the log completes in this time. Smaller transactions would slow a job down."""
 
 _Name = bytes | int
 """A key, or the number of a connection."""
