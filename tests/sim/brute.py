@@ -13,7 +13,7 @@ def must_come_first(one: Event, other: Event) -> bool:
     ended = one.returned_us < other.invoked_us
     if other.level == "session":
         # What the client has seen itself, by calls that see the newest state or by session reads.
-        return ended and one.client == other.client and one.level != "dirty"
+        return ended and one.client == other.client and one.level != "dirty" and one.outcome == "ok"
     if other.level == "dirty":
         bounds = [bound for bound in (other.max_staleness_us, other.age_us) if bound is not None]
         return bool(bounds) and one.returned_us < other.invoked_us - min(bounds)

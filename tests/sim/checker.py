@@ -3,7 +3,7 @@
 - *Safe* and *lease* reads, and all writes, have to be linearizable: there is one order in which each takes effect between its
   beginning and its answer, and which explains all answers. Keys that no call joins are checked apart (linearizability is local).
 - A *session* read may see an older state, but none older than what its client has written or read before with a level other
-  than dirty.
+  than dirty. A write that failed does not count: an error reply carries no index.
 - A *dirty* read may see any state from the beginning on, or none older than its bound or its reported age, whichever is smaller,
   and ``slack_us``: what a message's way and the drift of clocks may add.
 
@@ -201,7 +201,7 @@ def _beginnings(events: Iterable[Event], slack_us: int) -> dict[tuple[str, int],
             seen = [begins[e.client, e.call_id] for e in earlier.get(event.client, ()) if _ended(e) < _moment(event)]
             moment = max(seen, default=(-NEVER, 0))
         begins[event.client, event.call_id] = moment
-        if event.level != "dirty" and event.outcome in ("ok", "error"):
+        if event.level != "dirty" and event.outcome == "ok":
             earlier.setdefault(event.client, []).append(event)
     return begins
 
@@ -232,7 +232,7 @@ def _ops(events: Iterable[Event], begins: dict[tuple[str, int], tuple[int, int]]
         if event.level == "session":
             op.after = [e for e in earlier.get(event.client, ()) if op.begins <= e.ends < _moment(event)]
             op.begins = max([op.begins, *(leader.begins for leader in op.after)])
-        if event.level != "dirty" and event.outcome != "unknown":
+        if event.level != "dirty" and event.outcome == "ok":
             earlier.setdefault(event.client, []).append(op)
         ops.append(op)
     return ops

@@ -156,7 +156,7 @@ class SimCluster:
             if not node.is_up and not node.is_removed:
                 self.start_later(node)
         deadline_us = world.now_us + (HEAL_MS + HEAL_PASSES * self.plan.profile.pass_ms) * 1000
-        world.run_until(world.now_us + 2_000_000)
+        world.run_until(max(world.now_us + 2_000_000, *(node.applies_at_us for node in self.nodes.values())))
         for client in self.clients:
             client.is_stopping = True
         last: Call | None = None

@@ -312,7 +312,7 @@ class Spirit:
         node = self.some()
         if node is None:
             return False
-        node.applies_at_us = self.world.now_us + self.random.randint(500_000, BACKLOG_US_MAX)
+        node.applies_at_us = max(node.applies_at_us, self.world.now_us + self.random.randint(500_000, BACKLOG_US_MAX))
         return True
 
     def bit_flip(self) -> bool:
@@ -419,7 +419,6 @@ class Spirit:
         self.cluster.network.weather = Weather()
         for node in self.cluster.nodes.values():
             node.slow_disk = node.slow_apply = False
-            node.applies_at_us = 0
             node.free_disk()
             node.disk.calm()
             node.store_disk.cut_after = None

@@ -397,6 +397,7 @@ class RaftDriver(LogDriver):
             logger.info("Node %s leads in term %d", self.node, now[1])
             logged_ms = log_time_of(self.raft.newest_commands())  # a former leader's entry may not be applied yet
             self._log_clock.lead(max(self.raft.log_time_ms, self._machine.log_ms, logged_ms))
+            self.raft.raise_log_time(self._log_clock.now_ms())  # a heartbeat may leave before the first tick
             self.flush_soon()
 
     def _lead_no_more(self, refusal: KeyspaceError) -> None:

@@ -371,3 +371,14 @@ def test_old_leaders_heartbeat_does_not_reduce_staleness(cluster: Cluster) -> No
     before = other.runtime.status().heard_ms_ago
     other.runtime.receive(old.id, beats[-1:])
     assert before is not None and other.runtime.status().heard_ms_ago == before >= 490
+
+
+def test_rule_30_log_time_is_steady_after_a_first_leader_that_never_ticked(make_cluster: Make) -> None:
+    cluster = make_cluster()
+    first = cluster.start()
+    cluster.settle()
+    first.end()
+    second = cluster.leader()
+    before_ms = second.runtime.log_time_ms()
+    second.clock.jump(-3_600_000)
+    assert second.runtime.log_time_ms() >= before_ms
