@@ -26,6 +26,8 @@ SLOW_MS = 20
 """A group that takes this long is too slow for the loop's thread."""
 GROUP_ENTRIES_MAX = 256
 GROUP_BYTES_MAX = 4 * 1024 * 1024
+SMALL_GROUP_BYTES_MAX = 1024 * 1024
+"""Limits a group of small entries. A follower that waited for a snapshot before each of them would fall ever further behind."""
 
 Applied = Callable[[Sequence[Entry], list[list[Any]]], None]
 
@@ -151,8 +153,11 @@ class Applier:
         queue = self._queue
         group = [queue.popleft()]
         size_bytes = group[0].size_bytes
-        most = self._here_bytes_max if size_bytes <= self._here_bytes_max else GROUP_BYTES_MAX
+        is_small = size_bytes <= self._here_bytes_max
+        most = SMALL_GROUP_BYTES_MAX if is_small else GROUP_BYTES_MAX
         while queue and len(group) < GROUP_ENTRIES_MAX and size_bytes + queue[0].size_bytes <= most:
+            if is_small and queue[0].size_bytes > self._here_bytes_max:
+                break
             group.append(queue.popleft())
             size_bytes += group[-1].size_bytes
         return group, size_bytes

@@ -282,3 +282,10 @@ def test_after_a_slow_group_entries_stay_off_the_loop_until_one_is_quick() -> No
     bench.finish()
     bench.applier.put([entry(3)])
     assert bench.applied_groups == [[1], [2], [3]]
+
+
+def test_a_backlog_of_small_entries_shares_a_transaction() -> None:
+    bench = Bench()
+    bench.applier.put([*(entry(index, 700) for index in (1, 2, 3)), entry(4, 5_000)])
+    bench.finish()
+    assert bench.applied_groups == [[1, 2, 3]]
