@@ -284,7 +284,7 @@ ACTIONS: Final[dict[str, tuple[str, Callable[[Command, NodeGroup, dict[str, Any]
     "promote": ("Promote a learner to voter once it has caught up.", Command.promote),
     "remove": ("Remove a member. Its id is never used again.", Command.remove),
     "move": ("Change the address of a member.", Command.move),
-    "transfer": ("Transfer leadership to NAME, or to the voter with the longest log.", Command.transfer),
+    "transfer": ("Transfer leadership to NAME, or to the most up-to-date voter.", Command.transfer),
 }
 
 
