@@ -30,7 +30,7 @@ from django_keyspace.node.raft import (
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.replication.member_addresses import MemberDirectory
 from django_keyspace.node.replication.ticks import AT_ONCE_MAX
-from tests.node.replicas import ELECTION_MS, TICK_MS, Cluster, Node, entries_of, incr, once, put, session_of
+from tests.node.replicas import ELECTION_MS, Cluster, Node, entries_of, incr, once, put, session_of
 
 Make = Callable[..., Cluster]
 
@@ -82,7 +82,6 @@ def test_server_is_notified_of_reply_counts_and_entry_latency(cluster: Cluster) 
 
 
 def test_status_and_members(cluster: Cluster) -> None:
-    cluster.run(2 * TICK_MS)  # followers date their copies from the second heartbeat on
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(incr())
     cluster.settle()

@@ -268,7 +268,6 @@ def test_rule_49_lease_is_invalid_after_a_pause(make_cluster: Make) -> None:
 
 
 def test_session_read_waits_for_the_sessions_index(cluster: Cluster) -> None:
-    cluster.run(2 * TICK_MS)  # followers date their copies from the second heartbeat on
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(put(b"k", b"1"))
     index = leader.runtime.applied_index
@@ -323,7 +322,6 @@ def test_follower_read_sees_its_known_commits(cluster: Cluster) -> None:
 
 
 def test_rule_22_dirty_read_reports_its_node_and_staleness(cluster: Cluster) -> None:
-    cluster.run(2 * TICK_MS)  # followers date their copies from the second heartbeat on
     leader, follower = cluster.leader(), cluster.followers()[0]
     leader.write(put(b"k", b"1"))
     cluster.settle()

@@ -57,7 +57,6 @@ def test_log_clock_jumps_or_drift_do_not_increase_staleness() -> None:
     clock = Clock()
     freshness = Freshness(clock)
     log_ms = 0
-    hear(freshness, clock, 1, log_ms, passed_ms=0)
     for number in range(300):
         log_ms += 1_000 if number < 100 else 90
         hear(freshness, clock, 1, log_ms, passed_ms=100)
@@ -80,13 +79,3 @@ def test_a_copy_that_steadily_lags_by_many_heartbeats_does_not_look_ever_staler(
         hear(freshness, clock, commit, commit, passed_ms=1)
         age_ms = freshness.age_ms(commit - 500)
     assert age_ms is not None and 500 <= age_ms <= 1_000
-
-
-def test_first_heartbeats_may_be_as_old_as_the_process() -> None:
-    clock = Clock()
-    freshness = Freshness(clock)
-    hear(freshness, clock, 1, 0, passed_ms=8_000)  # they have waited in the socket of a paused process
-    hear(freshness, clock, 9, 8_000, passed_ms=0)
-    assert freshness.age_ms(1) == 8_000
-    hear(freshness, clock, 9, 8_100, passed_ms=100)
-    assert freshness.age_ms(9) == 0

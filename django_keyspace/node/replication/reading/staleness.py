@@ -8,8 +8,6 @@ from typing import Final, NamedTuple
 from django_keyspace.node.io.clock import NodeClock
 
 NOTES_MAX: Final = 64
-BURST_MS: Final = 30
-"""Heartbeats that have waited in a socket are all read within this time."""
 CREEP: Final = 6
 """The log clock may lose one part in this many against another node's monotonic clock, through slewing and drift."""
 
@@ -39,25 +37,21 @@ class Freshness:
         self._notes: deque[_Note] = deque()
         self._reached_ms: int | None = None
         self._least_behind_ms: int | None = None
-        self._heard_ms = self._first_heard_ms = 0
-        self._started_ms = clock.monotonic_ms()
+        self._heard_ms = 0
 
     def heard(self, leader_commit: int, log_ms: int) -> None:
         """Record a heartbeat: the last index that may have been acknowledged, and the leader's log time."""
         now_ms = self._clock.monotonic_ms()
         behind_ms = now_ms - log_ms
         if self._least_behind_ms is None:
-            self._least_behind_ms, self._first_heard_ms = behind_ms, now_ms
+            self._least_behind_ms = behind_ms
         crept_ms = (now_ms - self._heard_ms) // CREEP
         self._least_behind_ms = min(behind_ms, self._least_behind_ms + crept_ms)
         self._heard_ms = now_ms
         notes = self._notes
         while notes and notes[-1].commit >= leader_commit:
             notes.pop()  # the new note supersedes it: a later moment, and no higher index
-        sent_ms = now_ms - (behind_ms - self._least_behind_ms)
-        if now_ms - self._first_heard_ms < BURST_MS:  # there is no prompt heartbeat to compare it with yet
-            sent_ms = min(sent_ms, self._started_ms)
-        notes.append(_Note(leader_commit, sent_ms))
+        notes.append(_Note(leader_commit, now_ms - (behind_ms - self._least_behind_ms)))
         if len(notes) > NOTES_MAX:  # thin out the notes; a lagging copy then looks a little staler
             self._notes = deque(list(notes)[::2])  # the oldest stays, or that copy might never reach a note
 
