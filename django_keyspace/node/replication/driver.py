@@ -465,6 +465,8 @@ class RaftDriver(LogDriver):
         self._set_full(is_full)
         if self._has_core:
             self.raft.set_may_lead(not is_full)
+            if not is_full:
+                self._keeper.report_room()  # or the leader might refuse writes until the next report
 
     def _no_room(self) -> KeyspaceError:
         return self._directory.no_room(self._room.full_voters())

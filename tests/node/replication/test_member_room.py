@@ -170,3 +170,22 @@ def test_the_report_of_an_earlier_release_is_understood(make_cluster: Make) -> N
     cluster, leader = started(make_cluster)
     leader.runtime.receive(cluster["n3"].id, [("room", OPTIONS.max_bytes // 2, False)])
     assert leader.machine.store.limit_bytes == OPTIONS.max_bytes // 2
+
+
+def test_a_member_whose_store_has_room_again_counts_at_once(
+    make_cluster: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(upkeep_ms=5_000)
+    leader, (recovered, other) = cluster.start(), cluster.followers()
+
+    def full(entries: object) -> None:
+        raise NoSpace("The disk has no room.")
+
+    with monkeypatch.context() as trouble:
+        trouble.setattr(recovered.machine, "apply", full)
+        leader.write(incr())
+        cluster.run(20_000)
+    cluster.until(lambda: not recovered.runtime.is_full)
+    cluster.run(10)
+    other.end()
+    assert leader.write(incr()) == [2]
