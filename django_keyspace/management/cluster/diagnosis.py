@@ -280,7 +280,11 @@ def about_lag(answers: Answers) -> list[str]:
         f"{answer.name} has not caught up: it is {counted(lag_of(answer, answers) or 0, 'entry')} behind. "
         "If that lasts, check its processor, disk and network."
         for answer in answers.answers
-        if answers.leader is not None and answer.facts.get("leader") and answer.facts.get("is_caught_up") is False
+        if answers.leader is not None
+        and answer.facts.get("leader")
+        and answer.facts.get("is_caught_up") is False
+        # A node on etcd learns who leads before it gets its first heartbeat. Until then, only its lag tells.
+        and (answer.facts["heard_ms_ago"] is not None or lag_of(answer, answers))
     ]
 
 

@@ -137,6 +137,15 @@ def test_one_node_cut_off_from_etcd_is_a_warning() -> None:
     assert health is Health.WARNING and sentence.endswith("n2: Cut off.")
 
 
+@pytest.mark.parametrize(
+    ("heard_ms_ago", "applied", "expected"),
+    [(None, 9, Health.OK), (None, 5, Health.WARNING), (5_000, 9, Health.WARNING)],
+)
+def test_a_new_node_that_has_all_entries_is_not_called_behind(heard_ms_ago, applied, expected) -> None:
+    new = answer("n2", is_caught_up=False, heard_ms_ago=heard_ms_ago, commit=9, applied=applied)
+    assert health_of_nodes(answers_of(answer("n1", "leader", commit=9, applied=9), new)).health is expected
+
+
 def test_a_refused_compaction_is_shown_without_failing_the_check() -> None:
     health, sentence = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Not compacted.")))
     assert health is Health.OK and sentence.endswith("n1: Not compacted.")

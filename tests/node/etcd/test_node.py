@@ -145,7 +145,7 @@ def says(words: str, *arguments: str) -> bool | None:
     """Whether a command prints such words, as soon as some node leads."""
 
     def look() -> bool | None:
-        with contextlib.suppress(CommandError):
+        with contextlib.suppress(CommandError, SystemExit):
             return re.search(words, run(*arguments)) is not None or None
         return None
 
