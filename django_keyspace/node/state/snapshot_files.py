@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import DamagedSnapshot, StorageError
 from django_keyspace.node.io.disk import NEW_SUFFIX, Disk, DiskFile
 from django_keyspace.node.raft.errors import BadMessage
@@ -104,7 +105,7 @@ class SnapshotWriter:
         self._temporary = name + NEW_SUFFIX
         disk.remove(self._temporary)
         self._file = disk.create(self._temporary)
-        self._end = 0
+        self._end = self._crc = 0
         self._digest = b""
         self._total = 0
         try:
@@ -133,8 +134,7 @@ class SnapshotWriter:
         self._file.sync()
         self._file.close()
         with SnapshotReader(self._disk, self._temporary, self._cancelled) as reader:
-            for _ in reader:
-                pass
+            reader.require_crc(self._crc)
         return self._temporary
 
     def abort(self) -> None:
@@ -151,6 +151,7 @@ class SnapshotWriter:
     def _put(self, data: bytes) -> None:
         self._file.write_at(self._end, data)
         self._end += len(data)
+        self._crc = crc32(data, self._crc)
 
 
 class SnapshotReader:
@@ -202,6 +203,15 @@ class SnapshotReader:
         expected = _TOTAL.pack(total)
         if tail != _digest(self._digest, expected) + expected:
             raise self._damaged("its end is missing or was changed")
+
+    def require_crc(self, expected: int) -> None:
+        """Verify the whole file by the CRC-32 of what was written, which costs far less than its digests."""
+        crc = 0
+        for offset in range(0, self._file.size, CHUNK_BYTES):
+            _stop_if(self._cancelled)
+            crc = crc32(self._file.read_at(offset, CHUNK_BYTES), crc)
+        if crc != expected:
+            raise self._damaged("it differs from what was written")
 
     def _chunk(self) -> bytes | None:
         """The next chunk; None at the end."""

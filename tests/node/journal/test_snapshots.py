@@ -105,6 +105,16 @@ def test_snapshot_with_an_invalid_header_is_refused(head: bytes) -> None:
         writer.finish()
 
 
+@pytest.mark.parametrize("offset", [1_000, 300_000, 600_000])
+def test_a_snapshot_that_reads_back_differently_is_refused(offset: int) -> None:
+    disk = SimDisk(Random(1))
+    writer = SnapshotStore(disk).writer(snapshot(10))
+    writer.write(bytes(600_000))
+    writer._file.write_at(offset, b"x")
+    with pytest.raises(DamagedSnapshot, match="differs from what was written"):
+        writer.finish()
+
+
 def test_a_chunk_of_impossible_size_is_not_read() -> None:
     disk = sim_disk()
     snapshots = SnapshotStore(disk)
