@@ -199,7 +199,7 @@ _CLUSTER: Final = (
         "snapshot_entries",
         "N",
         SNAPSHOT_ENTRIES_DEFAULT,
-        "Number of log entries between snapshots, in a cluster.",
+        "Number of log entries between snapshots, in a cluster. Unless you set it, it grows with a store above 512 MiB.",
         is_number=True,
     ),
     Flag(
@@ -366,7 +366,8 @@ def config_from(
         values |= {"peer": None, "join": None}
     values |= given
     for row in FLAGS:
-        _check_value(row, values[row.word])
+        if values[row.word] is not row.default:
+            _check_value(row, values[row.word])
     for name in ("id", "data"):
         if not values[name]:
             raise ConfigurationError(f"The node needs --{name}.")

@@ -17,6 +17,7 @@ from django_keyspace.node.runtime_settings import (
     ELECTION_TIMEOUT_MS,
     STUCK_DISK_MS,
     TICKS_PER_ELECTION,
+    Growing,
     RuntimeSettings,
 )
 from django_keyspace.operations import DATABASES_DEFAULT, VALUE_BYTES_MAX_DEFAULT
@@ -70,7 +71,7 @@ class NodeConfig:
         election_timeout_ms: followers start an election after this long without hearing from a leader.
         lease_drift_max: the largest fraction by which one node's clock may run faster than another's. If clocks drift
             more, a lease read can be stale. None disables lease reads.
-        snapshot_entries: the number of applied log entries between snapshots.
+        snapshot_entries: the number of applied log entries between snapshots. The default grows with the store.
         tls_peer_ca: file with the authorities of the other nodes' certificates; None for ``tls_ca``, or the system's.
         replica_group: the Unix group that may read the node's store; None for the node's user only.
         secret_file: where the secret was read from, None if it was given in another way.
@@ -259,5 +260,5 @@ def _require_distinct(what: str, texts: Iterable[str]) -> None:
 
 
 def _check_number(what: str, number: int, lowest: int, highest: int) -> None:
-    if type(number) is not int or not lowest <= number <= highest:
+    if type(number) not in (int, Growing) or not lowest <= number <= highest:
         raise ConfigurationError(f"{what} must be an integer from {lowest:,} to {highest:,}, not {number!r:.80}.")

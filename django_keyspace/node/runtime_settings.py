@@ -15,6 +15,10 @@ STUCK_DISK_MS: Final = 2_000
 _MIB: Final = 1024 * 1024
 
 
+class Growing(int):
+    """A default snapshot interval. It grows with the store, unlike the same number when an operator has chosen it."""
+
+
 @dataclass(frozen=True, slots=True)
 class RuntimeSettings:
     """Settings of one node's runtime; the same on all nodes of a cluster.
@@ -30,7 +34,8 @@ class RuntimeSettings:
         apply_here_bytes_max: committed entries up to this size are applied on the loop's thread.
         upkeep_ms: the interval of periodic maintenance: sweeps, sessions, snapshots and disk space.
         snapshot_entries: the number of applied entries between snapshots.
-        snapshot_bytes: the same in bytes; the limit that is reached first applies.
+        snapshot_bytes: the same in bytes; the limit that is reached first applies. With the bundled log, both defaults
+            are :class:`Growing`.
         tail_entries: entries before the snapshots that are kept for slow followers, so that a brief outage needs no snapshot.
         session_wait_ms: how long a session read waits for this node to catch up before it is sent to the leader.
         transfer_retry_ms: a snapshot's chunks are resent if they are not acknowledged within this time.
@@ -45,8 +50,8 @@ class RuntimeSettings:
     entries_max: int = 16
     apply_here_bytes_max: int = 128 * 1024
     upkeep_ms: int = 1_000
-    snapshot_entries: int = 200_000
-    snapshot_bytes: int = 256 * _MIB
+    snapshot_entries: int = Growing(200_000)
+    snapshot_bytes: int = Growing(256 * _MIB)
     tail_entries: int = 10_000
     session_wait_ms: int = 100
     transfer_retry_ms: int = 1_000

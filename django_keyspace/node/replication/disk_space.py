@@ -3,8 +3,11 @@
 =============  ============================================================================================================
 store          ``max_bytes``, plus the pages that LMDB needs for copy-on-write
 snapshots      two. For a large store, the older one is removed before the next one is made
-journal        a quarter of ``max_bytes`` between two snapshots, plus the writes that arrive while one is being made
+journal        half the store's size between two snapshots, plus the writes that arrive while one is being made
 =============  ============================================================================================================
+
+A snapshot copies the whole store, so only an interval that grows with the store keeps the cost of a write constant (section
+5.1.2 of Ongaro's dissertation). The interval grows only into space that the store does not need.
 
 On a nearly full disk, the node keeps only one snapshot, and the journal starts right after it. Space for the next
 snapshot stays reserved, because the journal cannot be compacted without one.
@@ -21,6 +24,7 @@ from typing import Final, NamedTuple
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.node.replication.parts import NodeParts, Parts
+from django_keyspace.node.runtime_settings import Growing
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -28,7 +32,9 @@ _MIB: Final = 1024 * 1024
 VOLUME_SHARE: Final = 5
 """A volume should hold this many times ``max_bytes``. On a smaller one, the store is limited to a fifth of it."""
 SNAPSHOT_SHARE: Final = 4
-"""A snapshot is made when a quarter of ``max_bytes`` was written since the last one."""
+"""The shortest interval between snapshots is a quarter of ``max_bytes``, or the ``snapshot_bytes`` setting if that is less."""
+JOURNAL_INTERVALS: Final = 3
+"""The journal's share of the disk: two intervals with their jitter, and the writes during a snapshot."""
 SNAPSHOT_BYTES_LEAST: Final = _MIB // 4
 SEGMENTS_PER_SNAPSHOT: Final = 4
 SEGMENT_BYTES_LEAST: Final = _MIB
@@ -53,6 +59,7 @@ class Room(NamedTuple):
         store_bytes: how large the store is.
         volume_bytes: the free space plus the space that the node uses.
         is_crowded: whether other programs' files, not the size of the disk, leave too little room for ``max_bytes``.
+        extra_bytes: by how much the interval between snapshots exceeds the shortest one.
     """
 
     is_short: bool
@@ -61,6 +68,7 @@ class Room(NamedTuple):
     store_bytes: int
     volume_bytes: int
     is_crowded: bool = False
+    extra_bytes: int = 0
 
     @property
     def steady_bytes_max(self) -> int:
@@ -99,6 +107,20 @@ class StoreSpace:
         """Return the space that the journal needs in addition to the next snapshot."""
         return 0
 
+    def _extra_bytes(self, store_bytes: int, left_bytes: int) -> int:
+        """Return :attr:`Room.extra_bytes`, given the result of :meth:`_left_bytes`."""
+        return 0
+
+    def _left_bytes(self, store_bytes: int) -> int:
+        """Return the space beyond the store, the newest snapshot, the next one, and the journal's least share."""
+        snapshots = self._snapshots
+        usable_bytes = snapshots.disk.free_bytes() + snapshots.size_of(snapshots.kept[:-1]) + self._journal_bytes()
+        return usable_bytes - store_bytes - self.journal_bytes_max - self._spare_bytes()
+
+    def _growth_bytes(self, store_bytes: int) -> int:
+        """Return by how much the store and two snapshots may grow within one interval."""
+        return 3 * max(min(self._machine.store.options.max_bytes - store_bytes, store_bytes // 2), 0)
+
     def _volume_bytes(self) -> int:
         """Return the disk space available to this node: the free space plus the space that it uses."""
         snapshots = self._snapshots
@@ -114,6 +136,12 @@ class StoreSpace:
         """
         snapshots, spare_bytes = self._snapshots, self._spare_bytes()
         needed_bytes = self._machine.store.copy_bytes()
+        left_bytes = self._left_bytes(needed_bytes)
+        extra_bytes = self._extra_bytes(needed_bytes, left_bytes)
+        older_bytes = snapshots.size_of(snapshots.kept[:-1])
+        planned_bytes = JOURNAL_INTERVALS * extra_bytes + self._growth_bytes(needed_bytes)
+        if extra_bytes and older_bytes and older_bytes + planned_bytes > left_bytes:
+            snapshots.keep_newest()  # now, so that the longer journal never finds the disk full
         free_bytes = snapshots.disk.free_bytes()
         is_short = free_bytes < needed_bytes + spare_bytes
         all_bytes = 4 * needed_bytes + self._journal_bytes()  # the store, three snapshots and the journal
@@ -123,13 +151,10 @@ class StoreSpace:
         keep_free_bytes = needed_bytes
         if free_bytes < needed_bytes:  # no snapshot of this store fits, but the leader may send a smaller one
             keep_free_bytes = RESERVE_BYTES if needed_bytes > RESERVE_BYTES else 0
-        others_bytes = (
-            snapshots.size_of(snapshots.kept[:-1]) + self._journal_bytes() - self.journal_bytes_max - spare_bytes
-        )
-        left_bytes = free_bytes + others_bytes - needed_bytes
         # When the store grows, both snapshots grow with it. When it shrinks, only the next snapshot gets smaller.
         change_bytes = left_bytes // 4 if left_bytes > 0 else left_bytes
-        return self._room(is_short, keep_free_bytes, needed_bytes + change_bytes, needed_bytes)
+        room = self._room(is_short, keep_free_bytes, needed_bytes + change_bytes, needed_bytes)
+        return room._replace(extra_bytes=extra_bytes)
 
     def _room(self, is_short: bool, keep_free_bytes: int, store_bytes_max: int, store_bytes: int) -> Room:
         max_bytes = self._machine.store.options.max_bytes
@@ -159,8 +184,8 @@ class DiskSpace(StoreSpace):
         parts: the node's components.
 
     Attributes:
-        snapshot_bytes: the number of applied bytes between snapshots.
-        journal_bytes_max: the journal's share of the disk.
+        snapshot_bytes: the least number of applied bytes between snapshots.
+        journal_bytes_max: the journal's share of the disk at that interval.
     """
 
     def __init__(self, parts: Parts) -> None:
@@ -168,16 +193,24 @@ class DiskSpace(StoreSpace):
         super().__init__(parts)
         snapshot_bytes = max(self._max_bytes // SNAPSHOT_SHARE, SNAPSHOT_BYTES_LEAST)
         self.snapshot_bytes = min(parts.settings.snapshot_bytes, snapshot_bytes)
-        self.journal_bytes_max = (SNAPSHOT_SHARE - 1) * self.snapshot_bytes
+        self.journal_bytes_max = JOURNAL_INTERVALS * self.snapshot_bytes
+        self._is_growing = isinstance(parts.settings.snapshot_bytes, Growing)
         self._backlog_bytes_max = max(self._max_bytes, SNAPSHOT_SHARE * parts.settings.snapshot_bytes)
         segment_bytes = max(self.snapshot_bytes // SEGMENTS_PER_SNAPSHOT, SEGMENT_BYTES_LEAST)
         parts.journal.segment_bytes = min(parts.journal.segment_bytes, segment_bytes)
+        store_bytes = self.first_room.store_bytes
+        extra_bytes = self._extra_bytes(store_bytes, self._left_bytes(store_bytes))
+        self.first_room = self.first_room._replace(extra_bytes=extra_bytes)
 
     def _journal_bytes(self) -> int:
         return sum(self._journal.file_sizes)
 
     def _spare_bytes(self) -> int:
         return max(SPARE_SEGMENTS * self._journal.segment_bytes, 2 * max(self._journal.file_sizes))
+
+    def _extra_bytes(self, store_bytes: int, left_bytes: int) -> int:
+        wanted_bytes = store_bytes // 2 - self.snapshot_bytes if self._is_growing else 0
+        return max(min(wanted_bytes, (left_bytes - self._growth_bytes(store_bytes)) // JOURNAL_INTERVALS), 0)
 
     def pieces_of(self, copy: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the pieces of a copy, and shrink the space reserved for the snapshot as they are written."""
@@ -196,10 +229,10 @@ class DiskSpace(StoreSpace):
         """Whether the journal has outgrown its share of the disk, and the disk has little more to give."""
         return self._journal_bytes() > self.journal_bytes_max and not self._has_free(self.snapshot_bytes)
 
-    @property
-    def may_keep_backlog(self) -> bool:
+    def may_keep_backlog(self, room: Room) -> bool:
         """Whether the journal may keep old entries for a peer. This ends well before writes would have to wait."""
-        is_bounded = self._journal_bytes() <= self.journal_bytes_max + self._backlog_bytes_max
+        share_bytes = self.journal_bytes_max + JOURNAL_INTERVALS * room.extra_bytes
+        is_bounded = self._journal_bytes() <= share_bytes + self._backlog_bytes_max
         return is_bounded and self._has_free(2 * self.snapshot_bytes)
 
     def _has_free(self, size_bytes: int) -> bool:

@@ -16,6 +16,7 @@ from django_keyspace.node.replication.disk_space import DiskSpace, Room
 from django_keyspace.node.replication.member_room import ROOM, MemberRoom, Report
 from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.replication.snapshot_sending import BEGIN, CHUNK, SnapshotSending
+from django_keyspace.node.runtime_settings import Growing
 from django_keyspace.node.state.snapshot_files import THREAD, Snapshot
 from django_keyspace.node.state.snapshot_transfer import (
     DONE,
@@ -62,14 +63,12 @@ class SnapshotKeeper:
     ) -> None:
         settings = parts.settings
         # Add jitter, so that nodes do not all slow down for a snapshot at the same entry.
-        share = 1 + JITTER * parts.random.random()
-        self._entries_max = int(settings.snapshot_entries * share)
+        self._share = 1 + JITTER * parts.random.random()
         self._space = DiskSpace(parts)
         self._room = self._space.first_room
         self._members = members
         # The largest size that the store may reach during replay. After a start, file sizes are the only hint.
         self._peak_bytes = parts.snapshots.size_of(parts.snapshots.kept) + sum(parts.journal.file_sizes)
-        self._bytes_max = int(self._space.snapshot_bytes * share)
         self._cluster = cluster
         self._driver = driver
         self._machine = parts.machine
@@ -93,6 +92,17 @@ class SnapshotKeeper:
     def _latest_index(self) -> int:
         latest = self._snapshots.latest
         return latest.last_index if latest is not None else 0
+
+    @property
+    def _bytes_max(self) -> int:
+        return int((self._space.snapshot_bytes + self._room.extra_bytes) * self._share)
+
+    @property
+    def _entries_max(self) -> int:
+        entries, share = self._settings.snapshot_entries, self._share
+        if isinstance(entries, Growing):
+            share = max(share, self._bytes_max / self._settings.snapshot_bytes)
+        return int(entries * share)
 
     @property
     def is_short_of_room(self) -> bool:
@@ -246,7 +256,7 @@ class SnapshotKeeper:
         if not self._room.is_short and not self._drops_history:
             tail = self._machine.applied_index - self._settings.tail_entries
             index = min(index, max(tail, journal.tail_index(self._space.snapshot_bytes)))
-            if (needed := self.sending.limit_compaction(index)) < index and self._space.may_keep_backlog:
+            if (needed := self.sending.limit_compaction(index)) < index and self._space.may_keep_backlog(self._room):
                 index = needed
         if index >= journal.first_index() and index <= min(journal.hard_state().commit, journal.snapshot().index):
             journal.forget(index)

@@ -11,6 +11,7 @@ import pytest
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.cli import add_arguments, config_from
 from django_keyspace.node.config import NodeConfig
+from django_keyspace.node.runtime_settings import Growing
 
 OTHERS = ["--peer", "n2=10.0.0.2:7080", "--peer", "n3=[::1]:7081"]
 
@@ -95,3 +96,8 @@ def test_invalid_options_are_refused(flags: list[str], words: str) -> None:
 def test_peers_of_a_file_are_a_list(peer: Any) -> None:
     with pytest.raises(ConfigurationError, match="peer must be a list"):
         configured(defaults={"PEER": peer})
+
+
+def test_snapshot_entries_grow_unless_they_are_set() -> None:
+    assert isinstance(configured().runtime_settings().snapshot_entries, Growing)
+    assert not isinstance(configured("--snapshot-entries=200000").runtime_settings().snapshot_entries, Growing)
