@@ -17,6 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -98,6 +99,20 @@ class Operator:
         call_command(command, *arguments, "--location", self.cluster.location, verbosity=0, stdout=io.StringIO())
 
 
+class SnapshotCounter:
+    """Adds up the snapshots that the members make or receive, by looking into their folders."""
+
+    def __init__(self, cluster: RunningCluster) -> None:
+        self.cluster = cluster
+        self.sizes: dict[Path, int] = {}
+
+    def total_bytes(self) -> int:
+        for node in list(self.cluster.nodes.values()):
+            with suppress(FileNotFoundError):
+                self.sizes |= {file: file.stat().st_size for file in Path(node.data).glob("snapshots/*.snapshot")}
+        return sum(self.sizes.values())
+
+
 class Visitors:
     """Count a visit, read two values and save a session, up to twenty times a second."""
 
@@ -105,6 +120,7 @@ class Visitors:
         self.cluster = cluster
         self.cache, self.sessions = connect(cluster, 0), connect(cluster, 1, evictable=False)
         self.counted = 0
+        self.snapshots = SnapshotCounter(cluster)
 
     def visit(self) -> None:
         self.sessions.incr("visits", default=0)
@@ -117,6 +133,7 @@ class Visitors:
 
     def visit_during(self, step: Callable[[], object]) -> dict[str, Any]:
         term, began_s, waits_s, errors = self.term(), time.monotonic(), list[float](), Counter[str]()
+        before_bytes = snapshot_bytes = self.snapshots.total_bytes()
         with ThreadPoolExecutor(1) as thread:
             running = thread.submit(step)
             while not (waits_s and running.done()):
@@ -127,6 +144,7 @@ class Visitors:
                 except KeyspaceError as error:
                     errors[type(error).__name__] += 1
                 waits_s.append(time.monotonic() - asked_s)
+                snapshot_bytes = self.snapshots.total_bytes()
             running.result()
         return {
             "seconds": round(time.monotonic() - began_s),
@@ -134,6 +152,7 @@ class Visitors:
             "errors": dict(errors) or 0,
             "longest_wait_s": round(max(waits_s), 2),
             "elections": self.term() - term,
+            "snapshots_mib": round((snapshot_bytes - before_bytes) / 2**20),
         }
 
 
@@ -151,7 +170,8 @@ def main() -> int:
         running_cluster(data=folder, max_bytes=max_bytes) as cluster,
     ):
         visitors = Visitors(cluster)
-        print("| Step | Seconds | Visits | Errors | Longest wait, s | Elections |\n|---|--:|--:|--:|--:|--:|")
+        print("| Step | Seconds | Visits | Errors | Longest wait, s | Elections | All members' snapshots, MiB |")
+        print("|---|--:|--:|--:|--:|--:|--:|")
         for title, step in Operator(cluster, Path(folder), max_bytes, options.value_bytes).steps().items():
             found[title] = visitors.visit_during(step)
             print(f"| {title} | {' | '.join(map(str, found[title].values()))} |", flush=True)

@@ -22,3 +22,4 @@ def test_a_short_run(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     steps = json.loads(result.read_text())
     assert len(steps) == 7 and steps["Kill each member"]["elections"] >= 1
+    assert sum(step["snapshots_mib"] for step in steps.values()) >= 8
