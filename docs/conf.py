@@ -16,7 +16,7 @@ release = version = django_keyspace.__version__
 
 extensions = ["myst_parser"]
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/**.md", "benchmarks/README.md", "example_project/README.md"]
+include_patterns = ["*.md", "docs/**.md", "benchmarks/*.md", "example_project/README.md"]
 # Sphinx searches all other folders, and follows links. In the environment, Wine links a drive to the root of the filesystem.
 exclude_patterns = [".*", "**/dosdevices"]
 source_suffix = {".md": "markdown"}

@@ -53,6 +53,7 @@ from tests.kyoto.signatures import KYOTO, TOKYO
 PAGES = [
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),
     *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted((ROOT / "benchmarks").glob("*.md")),
 ]
 TESTED_ELSEWHERE = {"docs/keyspace-api.md", "docs/kyoto-api.md"}  # on every engine, by tests/keyspace/ and tests/kyoto/
 EXECUTED = [
@@ -304,10 +305,10 @@ def test_options_of_the_store_are_marked() -> None:
             value = {"MAX_ENTRIES": 1, "reverse_key_function": str}[name]
         is_taken = is_legal("keyspace://127.0.0.1:7080/0", **{name: value})
         if name in ("durability", "max_bytes", "map_bytes", "databases"):
-            assert is_taken and cells[1] == "embedded", name  # accepted, but the node's flag applies
+            assert is_taken and cells[1] == "folder", name  # accepted, but the node's flag applies
             continue
         is_taken_by_a_folder = is_legal("/folder", **{name: value})
-        expected = {(True, True): "both", (False, True): "embedded", (True, False): "node"}
+        expected = {(True, True): "both", (False, True): "folder", (True, False): "node"}
         assert cells[1] == expected[is_taken, is_taken_by_a_folder], name
 
 

@@ -15,6 +15,7 @@ from django_keyspace._platform.features import HAS_LOCAL_READS
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import ask_node
 from tests.certificates import Certificates
+from tests.doc_pages import blocks, read
 from tests.project.site import Site
 
 pytestmark = pytest.mark.slow
@@ -83,6 +84,12 @@ def test_mypy(site: Site, tmp_path_factory: pytest.TempPathFactory) -> None:
         "[mypy.plugins.django-stubs]\ndjango_settings_module = mysite.settings\n",
     )
     modules = ["apps", "models", "admin", "typed"] if site.has_model else ["apps"]
+    for name, page in {"seats": "README.md", "login": "docs/cache.md"}.items():
+        code = [block.text for block in blocks(read(page))]
+        (cache_import,) = re.findall(r"^from \S+ import cache\b", "\n".join(code), re.MULTILINE)
+        (view,) = (text for text in code if f"def {name}(" in text)
+        site.write(f"shop/{name}.py", f"# mypy: check-untyped-defs\n{cache_import}\n{view}")
+        modules.append(name)
     assert "Success" in site.python("-m", "mypy", *(f"shop/{name}.py" for name in modules))
 
 
