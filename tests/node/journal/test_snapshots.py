@@ -107,7 +107,7 @@ def test_snapshot_with_an_invalid_header_is_refused(head: bytes) -> None:
 
 @pytest.mark.parametrize("offset", [1_000, 300_000, 600_000])
 def test_a_snapshot_that_reads_back_differently_is_refused(offset: int) -> None:
-    disk = SimDisk(Random(1))
+    disk = sim_disk()
     writer = SnapshotStore(disk).writer(snapshot(10))
     writer.write(bytes(600_000))
     writer._file.write_at(offset, b"x")
