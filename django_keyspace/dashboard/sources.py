@@ -15,6 +15,7 @@ from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.dashboard.charts import Chart, fill, hit_ratio, polylines
 from django_keyspace.dashboard.masking import display
 from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.kv.persistence.key_labels import model_key_label
 from django_keyspace.management.cluster.diagnosis import lag_of
 from django_keyspace.management.cluster.health import Verdict, health_of_nodes, health_of_store
 from django_keyspace.management.cluster.node_client import ask_all
@@ -62,6 +63,7 @@ def figures_of_alias(target: Target) -> dict[str, Any]:
     used, most, ratio = figures["used_bytes"], figures["max_bytes"], figures.get("hit_ratio")
     return {
         "where": plain(target.name),
+        "where_parts": re.split("(?<=[,/])", plain(target.name)),
         "number": figures["records"],
         "records": f"{figures['records'] + sum(figures['model_records_by_database']):,}",
         "used": size(used),
@@ -146,7 +148,7 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
             for group in found.missing[:ROWS]
         ],
         "is_counted": is_counted,
-        "keys": [{**key, "key": display(key["key"])} for key in found.keys[:ROWS]],
+        "keys": [{**key, "key": display(model_key_label(key["key"]) or key["key"])} for key in found.keys[:ROWS]],
     }
 
 
@@ -157,6 +159,8 @@ def _is_searchable(prefix: str) -> bool:
 
 def _slow_key(key: str) -> str:
     """Mask a key of the slow log, which may have cut it in the middle of a session id."""
+    if label := model_key_label(key):
+        return display(label)
     is_cut = len(key.encode(errors="surrogateescape")) >= KEY_BYTES_KEPT
     return display(re.sub("[a-z0-9]{0,32}$", "...", key, count=1) if is_cut else key)
 
@@ -169,7 +173,7 @@ def slow_calls_of(target: Target) -> list[dict[str, Any]]:
             "at": datetime.fromtimestamp(call["at_s"], UTC),
             "ms": round(call["seconds"] * 1000),
             "operation": call["operation"],
-            "keys": " ".join(map(_slow_key, call["keys"])),
+            "keys": "\n".join(map(_slow_key, call["keys"])),
             "client": plain(call["client"]),
         }
         for call in calls[:ROWS]

@@ -21,6 +21,8 @@ from django.urls import reverse
 from django.utils.safestring import mark_safe
 
 from django_keyspace.dashboard.masking import mask
+from django_keyspace.management.top import Top
+from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import note_in_folder
 from tests.management.conftest import KINDS, Place, alias_at, one_node, place_of, three_nodes
@@ -333,3 +335,26 @@ def test_layout_at_phone_width(is_dark: bool, live_server: Any, tmp_path: Path) 
     width, length, colour = re.search(r"<title>(.*?)</title>", done.stdout)[1].split("|")  # type: ignore[index]
     assert int(width) <= 360 and int(length) > 1_000
     assert (sum(map(int, re.findall(r"\d+", colour)[:3])) < 200) is is_dark
+
+
+@pytest.mark.parametrize(
+    ("key", "label"),
+    [
+        (b"ishop.player\0score\0!\x07!\x01", "model shop.player index score (7, 1)"),
+        (b"ushop.player\0name\0@<b>\0\x01", "model shop.player unique index name ('<b>')"),
+        (b"rshop.player\0!\xff", "model shop.player (255)"),
+        (b"rshop.player\0", "model shop.player"),
+        (b"sshop.player\0", "model shop.player sequence"),
+        (b"mshop.player\0layout", "model shop.player schema layout"),
+        (b"rshop.cart\0@k3x9w7q2m5z8r1t4v6y0b2n4p6s8u1j3\0\x01", "model shop.cart ('k3x9********')"),
+        (b"rshop.cart\0!\x01@" + b"cut" * 40, "model shop.cart (1, ...)"),
+    ],
+)
+def test_model_keys_are_readable(key: bytes, label: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    top = Top({}, keys=[{"key": key.decode(errors="surrogateescape")}])
+    monkeypatch.setattr("django_keyspace.dashboard.sources.measure_top", lambda *_: top)
+    with caches_at(str(tmp_path)):
+        caches["default"].set("a", 1)
+        note_in_folder(str(tmp_path), [("get", MODELS_BASE, key)], 1.0)
+        page = client_of("view_store").get(STORE).text
+    assert page.count(f">{html.escape(label)}<") == 2  # among the most used keys, and the slow calls
