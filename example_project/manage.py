@@ -5,19 +5,22 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib.util import find_spec
 
 
 def main() -> None:
     """Run the management command that the arguments name."""
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "docsite.settings")
+    # Only the demo command creates the admin's database, and some builds of Python lack SQLite.
+    with_admin = sys.argv[1:2] == ["demo"] and find_spec("_sqlite3") is not None
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "docsite.with_admin" if with_admin else "docsite.settings")
     try:
         from django.core.management import execute_from_command_line
 
         import django_keyspace  # noqa: F401 - the settings name it; without it Django's error is a long traceback
     except ImportError as error:
         raise SystemExit(
-            f"{error}. Run scripts/demo, which installs what the site needs, or install the project into your "
-            "virtual environment: pip install -e ."
+            f"{error}. Run this command with .venv/bin/python, which scripts/demo creates, or install the project "
+            'into your own virtual environment: pip install -e ".[search]"'
         ) from error
     execute_from_command_line(sys.argv)
 

@@ -5,7 +5,7 @@ beside it for the objects of ``reader/models.py``, or a node or a cluster for bo
 
 Environment variables:
 
-* ``DEMO_CACHE``: folder of the embedded store (default: ``var/cache`` beside this project).
+* ``DEMO_CACHE``: folder of the cache (default: ``var/cache`` beside this project).
 * ``DEMO_RECORDS``: folder of the store for objects (default: ``records`` beside the folder of the cache).
 * ``DEMO_NODE``: URL of a node, such as ``keyspace://127.0.0.1:7080/0``, or of a cluster's nodes; takes the place of the
   folders.

@@ -11,9 +11,14 @@ from django.views.static import serve
 
 urlpatterns = []
 if apps.is_installed("django.contrib.admin"):
+    from docsite.login_links import log_in
     from docsite.staff import staff
 
-    urlpatterns += [path("admin/", admin.site.urls), path("staff/", staff)]
+    urlpatterns += [
+        path("admin/", admin.site.urls),
+        path("staff/", staff),
+        path("login/<slug:token>/", log_in, name="login-link"),
+    ]
     for label in ("admin", "django_keyspace"):
         folder = Path(apps.get_app_config(label).path, "static", label)
         urlpatterns.append(path(f"static/{label}/<path:path>", serve, {"document_root": folder}))

@@ -1,4 +1,4 @@
-"""``manage.py demo``: serve the example site, on the embedded store, on a node or on a cluster; or check it and exit."""
+"""``manage.py demo``: serve the example site, on a folder, on a node or on a cluster; or check it and exit."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from django.apps import apps
 from django.conf import settings
 from django.core.cache import cache
 from django.core.management.base import BaseCommand, CommandError
@@ -78,6 +79,10 @@ class Command(BaseCommand):
             if port not in (0, taken):
                 self.stdout.write(self.style.WARNING(f"Port {port} is taken, so this is port {taken}."))
             self.stdout.write(f"{_what_location()}: {shown_location()}")
+            if apps.is_installed("django.contrib.admin"):
+                from demo.admin_access import prepare_admin
+
+                self.stdout.write(f"To log in to the admin, open http://{HOST}:{taken}{prepare_admin()} (works once)")
             self.echo(f"{READY}http://{HOST}:{taken}/ (stop with Ctrl-C)")
             server.serve_forever()
 
@@ -124,7 +129,7 @@ class Command(BaseCommand):
                 environment |= {"DEMO_NODE": nodes.location, "DEMO_TIMEOUT_MS": "30000"}
             elif with_node:
                 environment["DEMO_NODE"] = stack.enter_context(node(Path(folder) / "node")).url
-            where = environment["DEMO_NODE"] or "an embedded store in a temporary folder"
+            where = environment["DEMO_NODE"] or "a temporary folder"
             self.stdout.write(f"Checking the example site on {where}")
             first, second = (stack.enter_context(_site(nodes, environment)) for _ in range(2))
             walk = Walk(first, second, nodes=3 if with_cluster else int(with_node))
@@ -194,7 +199,7 @@ def _port(text: str) -> int:
 
 
 def _what_location() -> str:
-    return {0: "Embedded store", 1: "Node"}.get(node_count(), "Cluster")
+    return {0: "Folder", 1: "Node"}.get(node_count(), "Cluster")
 
 
 def _uses_node() -> bool:
