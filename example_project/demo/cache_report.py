@@ -14,6 +14,7 @@ from reader import rendering, visitors
 from reader.catalogue import MODULES_TAG
 
 from demo.place import node_count, shown_location
+from django_keyspace.management.output.tables import size
 
 KEYS_SHOWN_MAX = 100
 KEYS_READ_MAX = 5000
@@ -80,11 +81,11 @@ class Report:
 
     location: str
     nodes: int
-    keys_total: int
+    records: int
     counters: dict[str, int]
     hit_percent: float | None
-    used_bytes: int
-    max_bytes: int
+    size: str
+    size_limit: str
     durability: str
     families: list[FamilyCount]
     other_keys: int
@@ -107,11 +108,11 @@ def build_report(family_slug: str) -> Report:
     return Report(
         location=shown_location(),
         nodes=node_count(),
-        keys_total=keys_total,
+        records=status["records"],
         counters=counters,
         hit_percent=100 * counters["hits"] / lookups if lookups else None,
-        used_bytes=status["used_bytes"],
-        max_bytes=status["max_bytes"],
+        size=size(status["used_bytes"]),
+        size_limit=size(status["max_bytes"]),
         durability=status["durability"],
         families=families,
         other_keys=max(0, keys_total - sum(line.keys for line in families)),

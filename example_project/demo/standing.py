@@ -77,7 +77,7 @@ def standing() -> Standing:
 
 
 def of_folder(figures: dict[str, Any]) -> Standing:
-    """An embedded store."""
+    """A folder."""
     tiles = {
         **_store_tiles(figures),
         "Disk free": size(shutil.disk_usage(figures["path"]).free),

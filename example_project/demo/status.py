@@ -11,7 +11,6 @@ from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_POST, require_safe
-from reader.middleware import POLICY
 
 from demo import cluster
 from demo.standing import COLUMNS, TEXT_COLUMNS, standing
@@ -53,9 +52,7 @@ def _page(request: HttpRequest, failure: str = "", status: int = 200) -> HttpRes
         "can_switch": cluster.remote() is not None and _is_local(request),
         "failure": failure,
     }
-    response = render(request, "demo/status.html", context, status=status)
-    response["Content-Security-Policy"] = f"{POLICY}; script-src 'self'; connect-src 'self'"
-    return response
+    return render(request, "demo/status.html", context, status=status)
 
 
 def _is_local(request: HttpRequest) -> bool:

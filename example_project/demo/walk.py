@@ -10,6 +10,7 @@ import re
 import statistics
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from importlib.util import find_spec
 
 from django.conf import settings
 
@@ -62,6 +63,8 @@ class Walk:
         self.forget_pages()
         self.second_process()
         self.bookmarks()
+        self.names()
+        self.tips()
         self.searches_are_limited()
         return self.timings
 
@@ -163,10 +166,10 @@ class Walk:
     def cache_report(self) -> None:
         """The report's figures agree with what was just done."""
         answer = self.page("/cache/?keys=pages")
-        hits, keys = _number(answer.term("Hits")), _number(answer.term("Keys"))
+        hits, keys = _number(answer.term("Hits")), _number(answer.term("Records"))
         expect(hits >= len(PAGES) * WARM_VISITS, f"/cache/ reports {hits} hits, fewer than pages were served from it.")
         expect(_number(answer.term("Misses")) > 0, "/cache/ reports no misses, though every page was cold once.")
-        expect(keys >= 3 * len(PAGES), f"/cache/ reports {keys} keys, fewer than the pages and counters just made.")
+        expect(keys >= 3 * len(PAGES), f"/cache/ reports {keys} records, fewer than the pages and counters just made.")
         expect(re.match("[1-9]", answer.term("Size")), "/cache/ reports no size.")
         for name in PAGES:
             expect(f">page:{name}<" in answer.body, f"/cache/ does not list the key page:{name}.")
@@ -203,6 +206,31 @@ class Walk:
         cold = self.page("/bookmarks/")
         BookmarkWalk(self.visitor, self.second_site).run()
         self.timed("/bookmarks/", cold, [self.page("/bookmarks/") for _ in range(WARM_VISITS)])
+
+    def names(self) -> None:
+        """A prefix is completed, and a misspelled name gets a suggestion."""
+        expect('"asyncio"' in self.page("/complete/?q=asy").body, "asy is not completed to asyncio.")
+        similar = self.page("/module/asyncoi/", status=404).element("similar")
+        if find_spec("rapidfuzz"):
+            expect("asyncio" in similar, "/module/asyncoi/ does not suggest asyncio.")
+        else:
+            self.remarks.append('"Did you mean" was not checked, because it needs the search extra.')
+
+    def tips(self) -> None:
+        """Exactly one of several simultaneous edits is saved, across both server processes."""
+        path = "/module/json/tip/"
+        (token,) = re.findall(r'name="csrfmiddlewaretoken" value="([^"]+)"', self.page(path).body)
+
+        def edit(number: int) -> int:
+            tab = Browser((self.site, self.second_site)[number % 2], self.visitor.cookies)
+            return tab.post(path, {"csrfmiddlewaretoken": token, "seen": "", "tip": f"Edit {number}"}).status
+
+        with ThreadPoolExecutor(PARALLEL_VISITORS) as pool:
+            statuses = list(pool.map(edit, range(PARALLEL_VISITORS)))
+        expected = [200] + [409] * (PARALLEL_VISITORS - 1)
+        expect(sorted(statuses) == expected, f"Simultaneous edits of a tip answered {statuses}, expected {expected}.")
+        tip = self.page("/module/json/").element("tip")
+        expect(tip == f"Tip: Edit {statuses.index(200)}", f"json shows {tip!r}, not the edit that was accepted.")
 
     def searches_are_limited(self) -> None:
         """A search finds what it should; too many in a minute are answered 429 with the time to wait."""

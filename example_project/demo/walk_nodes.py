@@ -25,7 +25,7 @@ class NodesWalk:
     """One visitor of two server processes."""
 
     def __init__(self, visitor: Browser, second_site: str, nodes: int) -> None:
-        """Look at what runs on so many nodes; 0 is an embedded store."""
+        """Look at what runs on so many nodes; 0 is a folder."""
         self.visitor = visitor
         self.sites = (visitor.site, second_site)
         self.nodes = nodes

@@ -1,4 +1,4 @@
-"""Forms for bookmarks."""
+"""Forms for bookmarks and tips."""
 
 from __future__ import annotations
 
@@ -50,3 +50,9 @@ class FilterForm(forms.Form):
         if "stars" in wanted:
             found = found.filter(stars__gte=wanted["stars"])
         return found.order_by(self.ORDERS[wanted.get("order", "newest")][1])
+
+
+class TipForm(forms.Form):
+    """Edits a module's tip."""
+
+    tip = forms.RegexField(r"\A[^\r\n]*\Z", max_length=200, required=False, strip=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.urls import path, register_converter
 
-from reader import bookmarks, views
+from reader import bookmarks, names, tips, views
 from reader.catalogue import NAME_LENGTH_MAX
 
 
@@ -27,6 +27,8 @@ register_converter(ModuleNameConverter, "module")
 urlpatterns = [
     path("", views.index, name="index"),
     path("module/<module:name>/", views.module, name="module"),
+    path("module/<module:name>/tip/", tips.edit_tip, name="tip"),
+    path("complete/", names.complete, name="complete"),
     path("most-read/", views.most_read, name="most-read"),
     path("python/", views.python_facts, name="python"),
     path("bookmarks/", bookmarks.bookmarks, name="bookmarks"),

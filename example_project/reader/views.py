@@ -8,14 +8,14 @@ import sys
 from collections import Counter
 
 from django.conf import settings
-from django.core.cache import cache
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.utils import timezone
 from django.views.decorators.cache import cache_control, cache_page
 from django.views.decorators.http import require_safe
 
-from reader import catalogue, rendering, visitors
+from django_keyspace.cache import cache
+from reader import catalogue, names, rendering, tips, visitors
 
 SEARCH_LENGTH_MAX = 60
 PYTHON_FACTS_TIMEOUT_S = 60
@@ -58,6 +58,8 @@ def index(request: HttpRequest) -> HttpResponse:
         if wait_s:
             return _too_many_searches(request, wait_s)
         context["found"] = catalogue.search(catalogue.all_modules(), text)
+        if not context["found"]:
+            context["similar"] = names.did_you_mean(text)
     else:
         # Also a function, so a cached fragment saves loading the catalogue.
         context["groups"] = lambda: catalogue.grouped(catalogue.all_modules())
@@ -70,7 +72,8 @@ def module(request: HttpRequest, name: str) -> HttpResponse:
     try:
         page = rendering.get_page(name)
     except rendering.ModuleNotFound:
-        return not_found(request, None)
+        package, _, _ = name.partition(".")
+        return render(request, "reader/not_found.html", {"similar": names.did_you_mean(package)}, status=404)
     except rendering.RenderFailed as error:
         return render(request, "reader/module_failed.html", {"name": name, "reason": str(error)})
     except rendering.RenderBusy:
@@ -86,6 +89,7 @@ def module(request: HttpRequest, name: str) -> HttpResponse:
         "name": name,
         "page": page,
         "views": views,
+        "tip": tips.get_tip(name),
         "recent": [other for other in visitors.recently_read(request) if other != name],
         "crumbs": _breadcrumbs(name),
     }

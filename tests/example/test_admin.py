@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from selenium.common import WebDriverException
 from selenium.webdriver.support.ui import Select, WebDriverWait
 
 from tests.example.conftest import PROJECT
+from tests.example.test_demo import running_demo
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromedriver"), reason="needs chromedriver")]
 
@@ -87,3 +89,24 @@ def test_search_action_conflict_and_history(address: str, chrome: webdriver.Chro
     sees("Changed Note.")
     chrome.get(f"{bookmarks}1/change/")
     assert named("note").get_attribute("value") == "saved first"
+
+
+@pytest.mark.exhaustive
+def test_printed_link_list_of_stores_and_completion(tmp_path: Path, chrome: webdriver.Chrome) -> None:
+    with running_demo(tmp_path, "--port", "0") as (_, lines, address):
+        (link,) = re.findall(r"http://\S+/login/\S+", "\n".join(lines))
+        chrome.get(link)
+        assert chrome.title.startswith("Stores")
+        for width in (1200, 360):
+            metrics = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+            chrome.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+            table = chrome.find_element("css selector", ".keyspace table").rect
+            assert table["x"] + table["width"] <= width
+
+        chrome.delete_all_cookies()
+        chrome.get(link)
+        assert chrome.title.startswith("Log in") and "Restart the demo" in chrome.page_source
+
+        chrome.get(address)
+        chrome.find_element("id", "q").send_keys("colors")
+        WebDriverWait(chrome, 60, 0.05).until(lambda _: 'id="names"><option>colorsys<' in chrome.page_source)

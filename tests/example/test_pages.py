@@ -74,7 +74,7 @@ def test_search(browser):
     found = text_of(browser.get("/", {"q": "JSON"})).partition("<aside")[0]
     assert re.findall(r'<li><a href="/module/([\w.]+)/">', found)[0] == "json"
     nothing = text_of(browser.get("/", {"q": '"><script>alert(1)</script>'}))
-    assert "<script" not in nothing
+    assert "<script>" not in nothing
     assert "Nothing by that name" in nothing
 
 
@@ -176,7 +176,8 @@ def test_every_page_is_well_formed_and_self_contained(browser, path):
     assert balance.open == []
     assert len(balance.ids) == len(set(balance.ids))
     assert re.findall(r'<link[^>]* href="([^"]+)"', page) == ["/static/icon.svg", "/static/reader.css"]
-    assert "<script" not in page and " style=" not in page
+    assert page.count("<script") == page.count('<script src="/static/complete.js"')
+    assert " style=" not in page
     assert page.count("<h1") == 1
     assert '<html lang="en">' in page
     assert "default-src 'none'" in response["Content-Security-Policy"]
@@ -194,3 +195,10 @@ def test_a_cache_that_fails_is_a_clean_page_and_not_a_traceback(site, monkeypatc
     assert response.status_code == 500
     assert "Something went wrong" in text_of(response)
     assert "no node here" not in text_of(response)
+
+
+def test_cache_and_status_show_the_same_figures(browser):
+    cache.set("page:stat", "x", tags="modules")
+    page, tiles = browser.get("/cache/").text, browser.get("/status/data/").json()["tiles"]
+    assert f"<dt>Records</dt><dd>{tiles['Records']}<" in page
+    assert f"{tiles['Size']} <small>of {tiles['Size limit']}<" in page

@@ -19,7 +19,10 @@ def test_imports_are_public():
                 imported |= {prefix + alias.name for alias in node.names}
     # Add only paths that docs/upgrading.md calls public.
     assert {name for name in imported if name.startswith(("django_keyspace", "demo", "docsite"))} == {
-        "django_keyspace.kv"
+        "django_keyspace.cache.cache",
+        "django_keyspace.cache.get_cache",
+        "django_keyspace.exceptions.NotSupported",
+        "django_keyspace.kv",
     }
 
 
@@ -36,5 +39,6 @@ def test_most_read_considers_every_counter(browser):
 
 
 def test_readme_quotes_the_views():
-    (code,) = re.findall(r"```python\n(.*?)```", (PROJECT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    assert code in (PROJECT / "reader" / "views.py").read_text(encoding="utf-8")
+    blocks = re.findall(r"```python\n(.*?)```", (PROJECT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    source = "".join(path.read_text(encoding="utf-8") for path in PROJECT.glob("*/*.py"))
+    assert blocks and all(code in source for code in blocks)

@@ -115,7 +115,6 @@ def test_page_is_well_formed_and_has_the_elements_its_script_needs(switched):
     assert re.findall(r'<script src="([^"]+)" defer></script>', page) == ["/static/status.js"]
     assert page.count("<script") == 1
     assert response["Content-Security-Policy"].endswith("script-src 'self'; connect-src 'self'")
-    assert "script-src" not in Client().get("/nope")["Content-Security-Policy"]
     script = SCRIPT.read_text()
     assert set(re.findall(r'byId\("([\w-]+)"\)', script)) <= set(balance.ids)
     for attribute in re.findall(r"\[(data-[\w-]+)\]", script):
