@@ -16,6 +16,7 @@ def suggestions(response):
     return re.findall(r">(\w+)</a>", "".join(re.findall(r'id="similar">(.*?)</p>', response.text)))
 
 
+@pytest.mark.slow
 def test_names_ignore_case_and_survive_clearing(browser):
     for alias in ("default", "records", "default"):
         caches[alias].clear(everything=True)
