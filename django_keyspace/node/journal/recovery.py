@@ -91,6 +91,7 @@ class Recovery:
         self._at = "In the journal as a whole"
         self._require_complete()
         self._settle_tail(file, data)
+        found.batches.clear()  # a segment's records can take more memory than the rest of the node
         return self._state
 
     def _current_files(self) -> list[int]:
