@@ -526,6 +526,7 @@ def test_applying_a_plan_evicts_enough_records(make: Make) -> None:
 def test_plans_are_repeatable_and_skip_pending_evictions(make: Make) -> None:
     one, other = make(max_bytes=4 * MIB), make(max_bytes=4 * MIB)
     for store in (one, other):
+        store.plan([], START_MS, Random(1))  # the store begins within its limit
         fill(store, 1_100, kept=False)
         assert used(store) > 4 * MIB
     new = [set_call(b"new", bytes(100_000))]  # so much that each plan looks at the fill

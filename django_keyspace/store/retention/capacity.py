@@ -3,11 +3,15 @@
 Measuring a store's *fill* (the size of the pages that hold data) reads every database. So a process measures only after
 writing a 64th of the limit, or less when the store is nearly full. Over the limit, records are evicted in small rounds,
 so that no write waits long. If nothing can be evicted, operations that add data are refused, but deletes still work.
+
+A store that is opened with a lower ``max_bytes`` *shrinks*: each write evicts a few times its own size, until the data fits.
+Meanwhile the lowest fill so far takes the place of the limit, so no load can make the store grow.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import count
 from math import exp
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
@@ -41,6 +45,8 @@ _BESIDES_BYTES: Final = 256
 """The approximate overhead of each record in a bulk write: header, key, deadline, and unused space in its page."""
 _STEP_BYTES: Final = 2**17
 """Near the limit, the fill is measured after this many bytes, and eviction goes this far below the limit."""
+_SHRINK_FACTOR: Final = 2
+"""A write leaves a shrinking store smaller by this many times its size."""
 
 
 COMMIT_FIRST: Final = NoSpace("Room is being made. Nothing was written yet.")
@@ -60,7 +66,8 @@ class Admission:
     """
 
     def __init__(self, path: str, options: StoreOptions, counters: Counters) -> None:
-        self.room_bytes = self._step_bytes = options.max_bytes >> 6
+        self.room_bytes = self._step_bytes = 0
+        self._lowest_fill = 2**63
         self._evictor = Evictor()
         self._limit = self._max_bytes = options.max_bytes
         self._is_full = False
@@ -94,6 +101,20 @@ class Admission:
         """How much data the store may hold: ``max_bytes``, or less on a small disk."""
         return self._limit
 
+    @property
+    def _is_shrinking(self) -> bool:
+        """Whether the store has exceeded ``max_bytes`` since it was opened, and the disk can wait for gradual eviction."""
+        return self._limit == self._max_bytes and self._lowest_fill > self._limit + (self._limit >> 5)
+
+    def _goals(self, used: int, incoming: int, limit: int) -> tuple[int, int]:
+        """Return the fill that eviction aims for, and the fill at which it leaves the rest to later writes."""
+        tolerance = limit >> 5
+        step = min(tolerance, _STEP_BYTES)
+        if self._is_shrinking:
+            enough = max(min(self._lowest_fill, used) - _SHRINK_FACTOR * incoming, limit)
+            return enough - step, enough
+        return limit - step, limit + tolerance
+
     def admit(self, context: WriteContext, calls: Sequence[Call]) -> NoSpace | None:
         """Make room for growing operations, by eviction if need be.
 
@@ -116,7 +137,11 @@ class Admission:
             return None  # nearly every write returns here; needs_plan() has the same check
         incoming = max(incoming, context.environment.page_bytes)
         used = self._measure_fill(context, incoming)
-        if limit >> 6 <= incoming < limit and self._evict_ahead(context, calls, used, incoming):
+        if (
+            limit >> 6 <= incoming < limit
+            and not self._is_shrinking
+            and self._evict_ahead(context, calls, used, incoming)
+        ):
             return COMMIT_FIRST
         if not self._is_full or not any(map(grows, calls)):
             return None
@@ -224,6 +249,7 @@ class Admission:
     def _measure_fill(self, context: WriteContext, incoming: int) -> int:
         """Return the store's fill in bytes, and note whether it leaves too little room."""
         used = context.environment.used_bytes(context.txn, has_written=context.changed)
+        self._lowest_fill = min(self._lowest_fill, used)
         # Other processes write too, so measure again after a quarter of the remaining room.
         self._step_bytes = min(max((self._limit - used) >> 2, _STEP_BYTES), self._limit >> 6)
         self._note_fill(used + incoming)
@@ -237,7 +263,8 @@ class Admission:
     def _judge(self, context: WriteContext, used: int, incoming: int, limit: int, has_more: bool) -> NoSpace | None:
         """Admit or refuse growing operations after an eviction. If there is more to evict, the next write continues."""
         self._note_fill(used + incoming)
-        if used + incoming <= limit + (limit >> 5 if has_more else 0):
+        tolerated = (self._lowest_fill if self._is_shrinking else limit) + (limit >> 5)
+        if used + incoming <= (tolerated if has_more else limit):
             return None
         self._counters.no_space += 1
         incidents.count(self._path, "no_space")
@@ -247,7 +274,9 @@ class Admission:
                 f"written. Store less, or {'make room on the disk' if limit < self._max_bytes else 'raise max_bytes'}."
             )
         what = "No evictable records are left."
-        if any(has_evictable(context, number) for number in context.environment.databases):
+        if has_more:
+            what = "One write cannot evict enough records, so a retry may succeed."
+        elif any(has_evictable(context, number) for number in context.environment.databases):
             what = "No evictable records are left, apart from any held locks."
         if limit < self._max_bytes:
             return NoSpace(
@@ -263,8 +292,7 @@ class Admission:
         self, context: WriteContext, used: int, incoming: int, generator: Random
     ) -> tuple[dict[Address, int], bool]:
         """Choose what to evict, in the same rounds as :meth:`_evict`. Also return whether there is more to evict."""
-        tolerance = self._limit >> 5
-        target = self._limit - min(tolerance, _STEP_BYTES)
+        target, enough = self._goals(used, incoming, self._limit)
         chosen: dict[Address, int] = {}
         for _ in range(_ROUNDS_MAX):
             more = self._evictor.choose(context, used + incoming - target, generator, self._planned)
@@ -273,7 +301,7 @@ class Admission:
             chosen |= more
             self._planned |= more
             used -= sum(more.values())
-            if used + incoming <= self._limit + tolerance:  # as in _evict
+            if used + incoming <= enough:
                 break
         return chosen, True
 
@@ -308,14 +336,15 @@ class Admission:
         return bool(chosen)
 
     def _evict(self, context: WriteContext, used: int, incoming: int, limit: int) -> tuple[int, bool]:
-        """Evict in short rounds until the store is at most slightly over its limit. Later writes evict the rest.
+        """Evict in short rounds until the fill is low enough for now. Later writes evict the rest.
 
         Returns:
             The fill afterwards, and whether there is more to evict.
         """
-        target, enough = limit - min(limit >> 5, _STEP_BYTES), limit + (limit >> 5)
+        target, enough = self._goals(used, incoming, limit)
         records_max, self._round_records = self._round_records, min(self._round_records + 1, _ROUND_RECORDS_MAX)
-        for _ in range(_ROUNDS_MAX):
+        # A shrinking store has not evicted ahead, so a large write may need more rounds.
+        for _ in count() if self._is_shrinking else range(_ROUNDS_MAX):
             is_brief = used + incoming <= limit + (limit >> 6)
             chosen = self._evictor.choose(context, used + incoming - target, records_max=records_max, is_brief=is_brief)
             if not chosen:
