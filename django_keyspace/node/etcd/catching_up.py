@@ -112,6 +112,7 @@ class CatchUp:
             self._install(result)
         elif isinstance(result, KeyspaceError) and not isinstance(result, DiskFailed):
             self._log.log(logging.WARNING, (what,), f"{what} was not copied: {result}")
+            self._driver.announce(needs=0)  # a failed copy must not keep the log from being pruned
             otherwise()
         else:
             self._driver.fail(result)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from django_keyspace.exceptions import (
@@ -31,6 +32,7 @@ from django_keyspace.node.etcd.keys import Keys, NodeFacts, Published
 from django_keyspace.node.etcd.leadership import Election, Leadership
 from django_keyspace.node.etcd.monitor import MonitoredEtcd
 from django_keyspace.node.etcd.nodes import Directory, Registration
+from django_keyspace.node.etcd.pacing import Pacer
 from django_keyspace.node.etcd.pruning import Pruner
 from django_keyspace.node.etcd.reads import EtcdReads
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
@@ -45,6 +47,7 @@ from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.node.replication.reading.log_reads import NOT_CAUGHT_UP
 from django_keyspace.node.replication.stalls import StallDetector
+from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import MemberRow, Members
 
@@ -111,7 +114,8 @@ class EtcdDriver(LogDriver):
             cluster, parts, lambda last_index: self.announce(snapshot=last_index), self._limit_store, self.fail
         )
         self._catch_up = CatchUp(self, parts, ask, shared)
-        self._pruner = Pruner(self, etcd, keys, parts, shared)
+        self._pruner = Pruner(self, etcd, keys, parts, shared, self._snapshot_maker.make)
+        self._pacer = Pacer(clock, scheduler, partial(self.answered, now=True))
         self._versions = NodeVersions(self, etcd, keys, clock)
         self._upkeep = Upkeep(self, machine, self._snapshot_maker, clock, self._log_clock, parts.settings.upkeep_ms)
         self._limits = RequestLimits()
@@ -119,7 +123,7 @@ class EtcdDriver(LogDriver):
         self._heard_leader_ms = clock.monotonic_ms()
         self.failure: BaseException | None = None
         self._queued_bytes = 0
-        self._is_handing_over = False
+        self._is_handing_over = self._is_stopping = False
         self._replay_index: int | None = None  # the end of the log when this node first reached it
         self._timer: Handle | None = None
         self.lacks_room: set[str] = set()
@@ -343,6 +347,8 @@ class EtcdDriver(LogDriver):
 
     def stop_leading(self, done: ChangeDone) -> None:
         """Hand over before a shutdown, if another node is running."""
+        self._is_stopping = True
+        self._pacer.flush()
         if self._appender is None or len(self.directory.nodes) < 2:
             done(None)
         else:
@@ -404,6 +410,24 @@ class EtcdDriver(LogDriver):
         return NotLeader(
             f"Node {self.name} does not lead the cluster; the leader is {where}. Nothing was done.", leader, address
         )
+
+    # --- Writes -------------------------------------------------------------------------------------------------------
+
+    def propose(self, calls: Sequence[Call], size_bytes: int, done: Done, writer: int = 0) -> None:
+        """See :meth:`LogDriver.propose`. A long log delays the reply."""
+        if self.leads:
+            self._pruner.require_room(calls)
+        super().propose(calls, size_bytes, partial(self._reply, writer, size_bytes, done), writer)
+
+    def propose_held(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
+        """See :meth:`LogDriver.propose_held`. The reply is never delayed, because all other writes wait for it."""
+        if self.leads:
+            self._pruner.require_room(calls)
+        super().propose_held(calls, size_bytes, done)
+
+    def _reply(self, writer: int, size_bytes: int, done: Done, results: list[Any]) -> None:
+        delay_ms = self._pruner.delay_ms(size_bytes) if self.leads and not self._is_stopping else 0
+        self._pacer.reply(writer, delay_ms, done, results)
 
     # --- Entries ------------------------------------------------------------------------------------------------------
 
@@ -584,7 +608,7 @@ class EtcdDriver(LogDriver):
             "pending_writes": self.pending_calls,
             "is_full": "disk" in self.lacks_room,
             "etcd_trouble": self._trouble(),
-            "etcd_warning": self.etcd.compaction_warning,
+            "etcd_warning": self._pruner.warning or self.etcd.compaction_warning,
             "snapshots": [snapshot.last_index for snapshot in self.parts.snapshots.kept],
             "handing_over_to": None,
             "election_timeout_ms": self.settings.election_timeout_ms,

@@ -165,7 +165,7 @@ class Etcd(Protocol):
         """Revoke a lease, which deletes its keys."""
 
     def compact(self, revision: int, done: Callable[[EtcdError | None], None]) -> None:
-        """Discard etcd's history before a revision."""
+        """Discard etcd's history before a revision. The callback runs once the space is free."""
 
     def close(self) -> None:
         """Close the connection. Pending requests fail with :class:`EtcdUnknown`."""

@@ -11,6 +11,7 @@ All keys are under ``keyspace/NAME/``, so that several logs may share an etcd:
 ``term/COUNTDOWN``         the log time of a term's first entry; never pruned, and not written by release 0.1.0
 ``now/lead``               the leader; the key's create revision is the term, and the key expires with a lease
 ``now/time``               ``log time:index``: the log clock, and the last entry, as the leader publishes them
+``now/size``               ``index:bytes,...``: the spans of the log that etcd still stores; absent in a short log
 ``now/node/NAME``          a running node's registration, under a lease
 ``now/version/NAME``       the newest version of entries that a node reads, kept while it is down
 =========================  ===========================================================================================
@@ -52,6 +53,13 @@ class Published(NamedTuple):
 
     log_ms: int = 0
     index: int = 0  # type: ignore[assignment]  # as above
+
+
+class Span(NamedTuple):
+    """The size of consecutive entries. They begin after the previous span."""
+
+    last_index: int = 0
+    size_bytes: int = 0
 
 
 class LoggedEntry(NamedTuple):
@@ -102,7 +110,7 @@ class Keys:
         self.terms_end = _after(self._terms)
         self._log, self._parts, self._now = stem + b"log/", stem + b"part/", stem + b"now/"
         self.lead, self.time, self.nodes = self._now + b"lead", self._now + b"time", self._now + b"node/"
-        self.versions = self._now + b"version/"
+        self.versions, self.size = self._now + b"version/", self._now + b"size"
 
     def entry(self, index: int) -> bytes:
         """The key of an entry."""
@@ -182,6 +190,16 @@ def pack_published(published: Published) -> bytes:
 def read_published(value: bytes | None) -> Published:
     """Decode the value of ``time``. Raises :class:`StorageError`."""
     return Published(*_numbers(value)) if value else Published()
+
+
+def pack_spans(spans: Sequence[Span]) -> bytes:
+    """Encode the value of ``size``."""
+    return b",".join(b"%d:%d" % span for span in spans)
+
+
+def read_spans(value: bytes) -> list[Span]:
+    """Decode the value of ``size``. Raises :class:`StorageError`."""
+    return [Span(*_numbers(span)) for span in value.split(b",") if span]
 
 
 def _numbers(value: bytes) -> tuple[int, int]:

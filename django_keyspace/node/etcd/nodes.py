@@ -21,7 +21,7 @@ from django_keyspace.node.etcd.interfaces import (
     Read,
     Watch,
 )
-from django_keyspace.node.etcd.keys import Keys, NodeFacts, Published, read_node, read_published
+from django_keyspace.node.etcd.keys import Keys, NodeFacts, Published, Span, read_node, read_published, read_spans
 from django_keyspace.node.etcd.leadership import leader_in
 from django_keyspace.node.identity import name_of
 from django_keyspace.node.io.clock import NodeClock
@@ -53,6 +53,7 @@ class Directory:
         versions: the newest entry version that each node reads, including nodes that are down.
         leader: the leader's id, or None.
         lead: the value of the key ``lead``.
+        spans: the log's size, as a leader last saved it.
         is_known: whether the last attempt to read the keys succeeded.
     """
 
@@ -68,6 +69,7 @@ class Directory:
         self.versions: dict[str, int] = {}
         self.leader: str | None = None
         self.lead = b""
+        self.spans: list[Span] = []
         self.is_known = False
 
     def start(self) -> None:
@@ -92,7 +94,7 @@ class Directory:
             self.is_known = False
             self._scheduler.call_later(RETRY_MS, self.start)
             return
-        self.nodes, self.versions, self.leader = {}, {}, None
+        self.nodes, self.versions, self.leader, self.spans = {}, {}, None, []
         for one in answer.found[0]:
             if one.key != self._keys.time:  # not a heartbeat: it may be from a leader that is long gone
                 self._record(one)
@@ -119,6 +121,8 @@ class Directory:
             self.leader = leader_in(one.value) if one.create_revision else None
         elif one.key == self._keys.time and one.create_revision:
             self._listener.heard_leader(read_published(one.value))
+        elif one.key == self._keys.size:
+            self.spans = read_spans(one.value)
         elif one.key.startswith(self._keys.nodes):
             name = one.key[len(self._keys.nodes) :].decode(errors="replace")
             facts = read_node(one.value) if one.create_revision else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from django_keyspace._utils.quoting import printable
 from django_keyspace.node.etcd.interfaces import (
@@ -30,6 +30,9 @@ from django_keyspace.node.etcd.rpc.watching import watch_keys
 logger = logging.getLogger("django_keyspace.node")
 
 T = TypeVar("T")
+
+COMPACTION_TIMEOUT_S: Final = 3_600
+"""A compaction in small batches can take minutes. The health probes notice a member that fails meanwhile."""
 
 
 class EtcdClient:
@@ -94,7 +97,8 @@ class EtcdClient:
 
     def compact(self, revision: int, done: Callable[[EtcdError | None], None]) -> None:
         """Compact etcd's history. Succeeds if it is already compacted that far."""
-        self._ask(Request("KV/Compact", messages.compaction(revision), _read_nothing, ignored=EtcdCompacted), done)
+        request = Request("KV/Compact", messages.compaction(revision), _read_nothing, ignored=EtcdCompacted)
+        self._begin(ask(self._members, request, COMPACTION_TIMEOUT_S), done)
 
     def close(self) -> None:
         """See :meth:`Etcd.close`."""

@@ -94,8 +94,8 @@ def create_watch(begin: bytes, end: bytes, revision: int) -> bytes:
 
 
 def compaction(revision: int) -> bytes:
-    """Encode a ``CompactionRequest``."""
-    return encode("CompactionRequest", revision=revision)
+    """Encode a ``CompactionRequest`` that etcd answers once the space is free."""
+    return encode("CompactionRequest", revision=revision, physical=True)
 
 
 def grant(ttl_s: int) -> bytes:

@@ -24,7 +24,7 @@ _FIELDS: Final = {
     "RangeResponse": {2: "repeated KeyValue kvs"},
     "ResponseOp": {1: "RangeResponse range"},
     "TxnResponse": {1: "ResponseHeader header", 2: "bool succeeded", 3: "repeated ResponseOp responses"},
-    "CompactionRequest": {1: "int64 revision"},
+    "CompactionRequest": {1: "int64 revision", 2: "bool physical"},
     "WatchCreateRequest": {
         1: "bytes key",
         2: "bytes range_end",

@@ -1,0 +1,116 @@
+"""A log that cannot be pruned slows writes down, then refuses them, and recovers without an operator."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.node.etcd import pruning
+from tests.node.etcd.fleet import Fleet, Node
+from tests.node.replicas import delete, put
+
+pytestmark = pytest.mark.slow
+
+SCALE = 1024
+PAGE = bytes(30_000)
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
+    """Two nodes, not yet started. Their regular snapshots never become due."""
+    for name, size_bytes in list(vars(pruning).items()):
+        if name.endswith("_BYTES"):
+            monkeypatch.setattr(pruning, name, size_bytes // SCALE)
+    fleet = Fleet(tmp_path, count=2, snapshot_bytes=2**50)
+    yield fleet
+    fleet.close()
+
+
+def start_alone(fleet: Fleet) -> Node:
+    fleet["n1"].start()
+    return fleet.leader()
+
+
+def write_pages(leader: Node, count: int = 1, page: bytes = PAGE) -> None:
+    for _ in range(count):
+        assert leader.write(put(b"page", page), size_bytes=len(page)) == [True]
+
+
+def fill(leader: Node, page: bytes = PAGE) -> str:
+    with pytest.raises(NoSpace) as raised:
+        write_pages(leader, 60, page)
+    return str(raised.value)
+
+
+def test_a_visitor_passes_a_job_whose_replies_stay_in_order(fleet: Fleet) -> None:
+    leader, order = start_alone(fleet), []
+    write_pages(leader, 25)
+    for name, value, writer in [(b"page", PAGE, 1), (b"progress", b"v", 1), (b"session", b"v", 2)]:
+        leader.runtime.propose([put(name, value)], len(value), lambda _, name=name: order.append(name), writer)
+    fleet.until(lambda: len(order) == 3)
+    assert order == [b"session", b"page", b"progress"]
+
+
+def test_a_shutdown_delivers_delayed_replies(fleet: Fleet) -> None:
+    leader = start_alone(fleet)
+    write_pages(leader, 25)
+    results = leader.propose(put(b"last", PAGE), size_bytes=len(PAGE))
+    fleet.until(lambda: not leader.runtime.pending_calls)
+    assert not results
+    leader.runtime.stop_leading(lambda error: None)
+    assert results == [True]
+
+
+def test_a_full_log_refuses_large_writes_first_and_never_deletes(fleet: Fleet) -> None:
+    leader = start_alone(fleet)
+    assert "start another node" in fill(leader)
+    assert "refused" in leader.runtime.describe()["etcd_warning"]
+    with pytest.raises(NoSpace):
+        leader.runtime.propose_held([put(b"script", PAGE)], len(PAGE), lambda results: None)
+    assert leader.write(put(b"session")) == [True]
+    fill(leader, bytes(4_000))
+    assert leader.write(delete(b"session")) == [True]
+
+
+def test_the_size_survives_a_restart_and_the_log_recovers_without_writes(fleet: Fleet) -> None:
+    leader = start_alone(fleet)
+    fill(leader)
+    leader.end()
+    with pytest.raises(NoSpace):
+        write_pages(start_alone(fleet))
+    fleet["n2"].start()
+    fleet.until(lambda: leader.runtime.describe()["etcd_warning"] is None)
+    assert fleet.etcd.model.compacted
+    write_pages(leader)
+    fleet.settle()
+
+
+def test_a_new_leader_knows_the_size(fleet: Fleet) -> None:
+    leader = fleet.start()
+    (follower,) = fleet.followers()
+    follower.runtime.announce(needs=1)
+    assert f"node {follower.name} to catch up" in fill(leader)
+    follower.end()
+    leader.end()
+    follower.start()
+    with pytest.raises(NoSpace):
+        write_pages(fleet.leader())
+
+
+def test_a_log_that_is_pruned_takes_any_amount(fleet: Fleet) -> None:
+    leader = fleet.start()
+    write_pages(leader, 120)
+    fleet.settle()
+
+
+def test_deleted_entries_count_until_etcd_has_compacted_them(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, compactions = fleet.start(), []
+    with monkeypatch.context() as patch:
+        patch.setattr(leader.client, "compact", lambda revision, done: compactions.append(done))
+        assert "still compacting" in fill(leader)
+    (finish,) = compactions
+    finish(None)
+    fleet.until(lambda: leader.runtime.describe()["etcd_warning"] is None)
