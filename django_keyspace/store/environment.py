@@ -534,7 +534,9 @@ class Environment:
         file_bytes = (info["last_pgno"] + 1) * self.page_bytes
         if txn.id() > info["last_txnid"] and txn.id() != self._size_checked_in:
             self._size_checked_in = txn.id()
-            if file_bytes > self.outgrown_bytes and is_mostly_free(file_bytes, used_bytes):
+            # After max_bytes was lowered, wait until the data fits. Otherwise it would be copied again and again.
+            fits = used_bytes <= self.options.max_bytes * 9 // 8
+            if fits and file_bytes > self.outgrown_bytes and is_mostly_free(file_bytes, used_bytes):
                 raise OutgrownFile("the file has outgrown its data")
         return used_bytes
 

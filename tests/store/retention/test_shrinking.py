@@ -96,3 +96,14 @@ def test_a_small_disk_does_not_wait_for_later_writes(site: Site) -> None:
     site.store.limit_to(LIMIT * 3 // 4)
     addresses, _ = site.store.plan([set_call(b"new")], START_MS, site.random)
     assert len(addresses) > RECORDS // 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["folder"], indirect=True)
+def test_the_file_is_copied_only_once(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    site.add(400, 60_000)
+    site.restart()
+    for _ in range(250):
+        site.add(1, 60_000)
+    assert caplog.text.count("replaced by a smaller one") <= 1
+    assert site.status("used_bytes") < LIMIT * 1.15
