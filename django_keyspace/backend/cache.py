@@ -51,6 +51,7 @@ from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seconds
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import LastRead
+from django_keyspace.client.errors import not_an_integer
 from django_keyspace.exceptions import (
     ConfigurationError,
     InvalidArgument,
@@ -528,12 +529,14 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Steps[int]:
         """Add to an integer atomically. See :meth:`incr`."""
-        delta, default = checked_int64("delta", delta), None if default is None else checked_int64("default", default)
+        delta, default = _checked_delta(delta), None if default is None else checked_int64("default", default)
         full, flags = self._key(key, version), self._alias_state.codec.flags
         try:
             return (yield from ops.incr(self._database, full, delta, default, self._expire(timeout), flags))
         except MissingKey as error:
             raise _missing_counter(key) from error
+        except NotANumber as error:
+            raise not_an_integer(error, "incr_float") from None
 
     _incr_slowly, aincr = twins(_incr)
 
@@ -555,7 +558,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             The new number.
         Raises:
             MissingKey: the key is missing, and there is no default.
-            NotANumber: the value is not an integer.
+            NotANumber: the value is not an integer. Use :meth:`incr_float` for floats.
             NumberOverflow: the result does not fit in 64 bits.
 
         All three errors are ``ValueError`` subclasses, and leave the value as it is.
@@ -567,7 +570,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         if self._sets_slowly:
             return self._incr_slowly(key, delta, version, default=default, timeout=timeout)
         if type(delta) is not int or not INT64_MIN <= delta <= INT64_MAX:
-            delta = checked_int64("delta", delta)
+            delta = _checked_delta(delta)
         if default is not None:
             default = checked_int64("default", default)
         expire = None if default is None and timeout is DEFAULT_TIMEOUT else self._expire(timeout)
@@ -582,6 +585,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
                 return answer
             except MissingKey as missing:
                 raise _missing_counter(key) from missing
+            except NotANumber as refusal:
+                raise not_an_integer(refusal, "incr_float") from None
         own_writes.note()  # a folder's fast path bypasses its engine, and a counter can serve as a lock
         self._set_last_status(_SUCCESS)
         return number
@@ -601,7 +606,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.set("stock", 5)
             cache.decr("stock")  # -> 4
         """
-        return (yield from self._incr(key, -checked_int64("delta", delta), version, default=default, timeout=timeout))
+        return (yield from self._incr(key, -_checked_delta(delta), version, default=default, timeout=timeout))
 
     decr, adecr = twins(_decr)
 
@@ -1433,6 +1438,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     incr_double, aincr_double = incr_float, aincr_float
     list_keyvalues, alist_keyvalues = list_key_values, alist_key_values
     seize, aseize = remove, aremove
+
+
+def _checked_delta(delta: object) -> int:
+    if isinstance(delta, float):
+        raise InvalidArgument(f"delta must be an integer, not {delta!r}. Use incr_float() to add a float.")
+    return checked_int64("delta", delta)
 
 
 def _missing_counter(key: object) -> MissingKey:

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection, UnknownOutcome
-from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection, NotANumber, UnknownOutcome
+from django_keyspace.protocol.addresses import KYOTO_PORT_DEFAULT, PORT_DEFAULT, Endpoint
 from django_keyspace.protocol.name_lookup import about_lookup
 from django_keyspace.protocol.security import is_loopback, tls_failed
 
@@ -39,10 +39,24 @@ def time_is_over(endpoint: Endpoint, timeout_ms: int, error: KeyspaceError | Non
 
 def no_connection(endpoint: Endpoint, reason: object) -> NoConnection:
     """Return the error for an unreachable node. It suggests no new folder: the node may be a stopped member with data."""
-    start = "Start it"
+    problem, start = f"No node answers at {endpoint} ({reason}).", "Start it"
+    if endpoint.port == KYOTO_PORT_DEFAULT:
+        return NoConnection(
+            f"{problem} That is the default port of the Kyoto clients. For a node on its own default port, pass "
+            f"port={PORT_DEFAULT}. Otherwise, check that the node is running."
+        )
     if endpoint.path or is_loopback(endpoint.host):
         start += " with python manage.py keyspace_node and its usual flags (keyspace_cluster for a development cluster)"
-    return NoConnection(f"No node answers at {endpoint} ({reason}). {start}, or correct LOCATION.")
+    return NoConnection(f"{problem} {start}, or correct LOCATION or the client's address.")
+
+
+def not_an_integer(error: NotANumber, float_method: str) -> NotANumber:
+    """Return the error of a failed ``incr``, with the name of the caller's method for floats.
+
+    The store's own text must not change: nodes keep it for retries, and members of different releases must agree.
+    """
+    remedy = f"Use {float_method}() for a float, or store an integer there first."
+    return NotANumber(str(error).replace("Store a number there first.", remedy))
 
 
 def connection_broke(endpoint: Endpoint, reason: object) -> NoConnection:

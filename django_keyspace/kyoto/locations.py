@@ -13,12 +13,12 @@ from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.operations import MODELS_BASE, VALUE_BYTES_MAX_DEFAULT
-from django_keyspace.protocol.addresses import is_remote, parse_location
+from django_keyspace.protocol.addresses import KYOTO_PORT_DEFAULT, is_remote, parse_location
 from django_keyspace.protocol.locations import find_folder, is_path
 from django_keyspace.protocol.security import make_security
 
 HOST_DEFAULT: Final = "127.0.0.1"
-PORT_DEFAULT: Final = 1978
+PORT_DEFAULT: Final = KYOTO_PORT_DEFAULT
 _NODE_OPTIONS: Final = frozenset({"secret", "tls"})
 
 

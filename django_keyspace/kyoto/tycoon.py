@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NoReturn
 
+from django_keyspace.client.errors import not_an_integer
 from django_keyspace.dialects.kyoto import records
 from django_keyspace.dialects.kyoto.expiry import expires_s
-from django_keyspace.exceptions import InvalidArgument, NotSupported
+from django_keyspace.exceptions import InvalidArgument, NotANumber, NotSupported
 from django_keyspace.kyoto.arguments import (
     SET,
     TRY,
@@ -204,7 +205,10 @@ class KyotoTycoon(Client):
         """
         number, database, full = integer("n", n), self._database(db), encode_key(key)
         origin: int | str = orig if orig in (SET, TRY) else integer("orig", 0 if orig is None else orig)
-        return self._steps(records.increment(database, full, number, origin, expire_of_call(expire_time)))
+        try:
+            return self._steps(records.increment(database, full, number, origin, expire_of_call(expire_time)))
+        except NotANumber as error:
+            raise as_kt_error(not_an_integer(error, "incr_double")) from None
 
     def incr_double(
         self, key: Any, n: Any = 1.0, orig: Any = None, db: int | None = None, expire_time: int | None = None

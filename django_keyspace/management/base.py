@@ -11,7 +11,7 @@ from argparse import SUPPRESS, ArgumentParser, _SubParsersAction
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ClassVar, Final, Literal
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import BaseCommand, CommandError, CommandParser, DjangoHelpFormatter
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import KeyspaceError
@@ -56,6 +56,14 @@ _PATH_OPTIONS: Final = (
 )
 
 
+class ParagraphFormatter(DjangoHelpFormatter):
+    """Keeps the paragraphs of a help text, which argparse would join."""
+
+    def _fill_text(self, text: str, width: int, indent: str) -> str:
+        fill = super()._fill_text
+        return "\n\n".join(fill(paragraph, width, indent) for paragraph in text.split("\n\n"))
+
+
 class KeyspaceCommand(BaseCommand):
     """A command that implements :meth:`run`, and takes Django's standard flags before and after a subcommand.
 
@@ -73,11 +81,12 @@ class KeyspaceCommand(BaseCommand):
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         """Add the example and the shared flags to the command's own."""
+        kwargs.setdefault("formatter_class", ParagraphFormatter)
         parser = super().create_parser(prog_name, subcommand, **kwargs)
         if self.example:
             parser.epilog = f"Example: manage.py {self.example}"
             if subcommand in COMMANDS:
-                parser.epilog += " -- Without a site, use python -m django_keyspace.management instead of manage.py."
+                parser.epilog += "\n\nWithout a site, use python -m django_keyspace.management instead of manage.py."
         if self.json_help and "--json" not in parser._option_string_actions:
             parser.add_argument("--json", action="store_true", help=self.json_help)
         _add_standard_flags(parser)

@@ -101,6 +101,12 @@ class Keys:
         name = self.named(_encoded(text))
         return "" if name == text else f"The alias adds its own prefix and version: write {name!r} instead of {text!r}."
 
+    def models_hint(self) -> str:
+        """Return advice if the database also holds key-value models, which have no keys here; otherwise ""."""
+        if not self.target.status()["model_records_by_database"][self.database]:
+            return ""
+        return "Model instances are stored separately from these keys. Use keyspace_dump_models to see them."
+
     def database_warning(self) -> str:
         """Return a warning if ``--database`` overrides the database of the alias or the location; otherwise ""."""
         target = self.target

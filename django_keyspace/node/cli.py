@@ -92,7 +92,9 @@ _BASICS: Final = (
         "listen",
         "HOST:PORT",
         LISTEN_DEFAULT,
-        "Address for clients. Any address but loopback requires a secret. Port 0 picks a free port.",
+        "Address for clients, or just a port on 127.0.0.1. Any address but loopback requires a secret. Port 0 picks a "
+        "free port.",
+        short=("--port",),
     ),
     Flag(
         "durability",
@@ -145,7 +147,7 @@ _SECURITY: Final = (
         "secret_file",
         "FILE",
         None,
-        "File with the shared secret. Alternatively, set KEYSPACE_SECRET or KEYSPACE_SECRET_FILE. If you use "
+        "File with the shared secret. Alternatively, set KEYSPACE_SECRET_FILE or KEYSPACE_SECRET. If you use "
         "several, they must agree. Lines that start with '#', ';' or '// ' are comments, unless the file has only one word.",
     ),
     Flag("tls_cert", "FILE", None, "Certificate (PEM, with its chain): clients then connect with keyspaces://."),
@@ -155,7 +157,7 @@ _SECURITY: Final = (
         "replica_group",
         "GROUP",
         None,
-        "Unix group that may read the node's store, for the cache option replica.",
+        "Unix group that may read the node's store, for the cache's replica option.",
     ),
 )
 _CLUSTER: Final = (
@@ -369,7 +371,10 @@ def config_from(
         _check_value(row, values[row.word])
     for name in ("id", "data"):
         if not values[name]:
-            raise ConfigurationError(f"The node needs --{name}.")
+            raise ConfigurationError(
+                f"The node needs --{name}. Give it both a name and a folder: --id NAME --data DIR. Only the development "
+                "node, plain manage.py keyspace_node, has defaults: its name is dev."
+            )
     check_key(_path(values["tls_key"]))
     host, port = parse_listen(str(values["listen"]))
     return NodeConfig(

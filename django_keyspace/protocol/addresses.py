@@ -14,6 +14,7 @@ from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.operations import DATABASES_DEFAULT
 
 SCHEMES: Final = ("keyspace", "keyspaces", "keyspace+unix")
+KYOTO_PORT_DEFAULT: Final = 1978
 PORT_DEFAULT: Final = 7080
 SOCKET_FILE: Final = "node.sock"
 """The Unix socket in a node's data folder."""
@@ -75,7 +76,9 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
     """
     text = text.strip()
     if "@" in text:
-        raise ConfigurationError("it must not contain a user name or password; use the option secret")
+        raise ConfigurationError(
+            "it must not contain a user name or password; set KEYSPACE_SECRET_FILE or the secret option"
+        )
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         legal = bool(bracket) and ":" in host and bool(_IPV6.fullmatch(host)) and rest[:1] in ("", ":")

@@ -178,13 +178,13 @@ class Link:
         if node.nonce is None:
             raise AuthenticationFailed(
                 f"Node {node.node} at {self.endpoint} has no secret, but this client has one, so it cannot verify the "
-                "node. Nothing was sent. Start the node with --secret-file, or remove the option secret (or "
-                "KEYSPACE_SECRET)."
+                "node. Nothing was sent. Start the node with --secret-file, or remove the client's secret: "
+                "KEYSPACE_SECRET_FILE, KEYSPACE_SECRET or the secret option."
             )
         facts = self._nonce, node.nonce, node.node, node.cluster
         sentence = (
             f"The secret of node {node.node} at {self.endpoint} differs from this client's. Nothing was sent. Check "
-            "the option secret (or KEYSPACE_SECRET)."
+            "KEYSPACE_SECRET_FILE, KEYSPACE_SECRET or the secret option."
         )
         proofs = (node.proof, *node.more_proofs)
         self._secret = shared_secret(self._secret, proofs, lambda one: node_proof(one, *facts), sentence)

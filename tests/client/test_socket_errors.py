@@ -83,3 +83,9 @@ def test_a_node_that_closes_a_new_connection_is_named_once(closing: Endpoint) ->
     assert str(caught.value).count(str(closing)) == 1
     with pytest.raises(NoConnection, match="during the handshake"):
         asyncio.run(RemoteEngine([closing], timeout_ms=2_000).aexecute("get", 0, b"k"))
+
+
+@pytest.mark.parametrize(("port", "remedy"), [(1978, "pass port=7080"), (7080, "manage.py keyspace_node")])
+def test_a_refused_connection_names_the_remedy_for_its_port(port: int, remedy: str) -> None:
+    error = socket_error(ConnectionRefusedError(), Endpoint("127.0.0.1", port), 1000, is_connected=False)
+    assert remedy in str(error)

@@ -196,9 +196,12 @@ def test_incr_and_decr(face: Face) -> None:
 def test_incr_refuses_non_numbers(face: Face) -> None:
     for value in ["1", b"1", 1.5, True, [1], 2**70, None]:
         face.set("k", value)
-        with pytest.raises(NotANumber):
+        with pytest.raises(NotANumber, match="Use incr_float"):
             face.incr("k")
         assert face.get("k") == value
+    for method in (face.incr, face.decr):
+        with pytest.raises(InvalidArgument, match="Use incr_float"):
+            method("k", 1.5)
     face.set("n", 2**63 - 1)
     with pytest.raises(NumberOverflow):
         face.incr("n")

@@ -305,3 +305,9 @@ def test_an_error_between_the_parts_of_a_bulk_call_counts_the_records(
     monkeypatch.setattr("django_keyspace.kyoto.base_client.chunks", lambda every: (every[:2], every[2:]))
     with pytest.raises(KyotoTycoonError, match=rf"^Full\. Records {items} before this error: 2\.$"):
         getattr(client, method)(data)
+
+
+def test_incr_of_a_float_names_incr_double(db: KyotoTycoon) -> None:
+    db.incr_double("k", 1.5)
+    with pytest.raises(ProtocolError, match="Use incr_double"):
+        db.incr("k")

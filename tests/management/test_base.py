@@ -156,3 +156,10 @@ def test_settings_flag_without_manage_py(tmp_path: Path) -> None:
 
     assert command("shop_settings").stdout == "key is stored.\n"
     assert command("missing").stderr == "The settings cannot be loaded: No module named 'missing'\n"
+
+
+def test_help_keeps_its_paragraphs() -> None:
+    text = (
+        load_command_class("django_keyspace", "keyspace_top").create_parser("manage.py", "keyspace_top").format_help()
+    )
+    assert "\n\nCalls are counted" in text and "\n\nWithout a site" in text

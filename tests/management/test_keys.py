@@ -18,6 +18,7 @@ from django.test import override_settings
 
 from django_keyspace.management import targets
 from django_keyspace.management.output.tables import counted, csv_line, plain, table
+from django_keyspace.operations import MODELS_BASE
 from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import HOSTILE
 
@@ -68,9 +69,22 @@ def test_listing_counting_and_clearing(place: Place) -> None:
         and "1 record that cannot be evicted will stay" in ran.error
     )
     assert run("keyspace_clear", "--database", 0, *at, "--yes").out == "1,000 records deleted.\n"
+    ran = run("keyspace_clear", "--database", 0, *at, "--yes")
+    assert (ran.out, ran.err) == ("0 records deleted.\n", "To delete the 1 non-evictable record, add --everything.\n")
     assert place.has("kept")
     assert run("keyspace_clear", "--database", 0, "--everything", *at, "--no-input").out == "1 record deleted.\n"
     assert run("keyspace_clear", "--database", 99, *at, "--yes").error is not None
+
+
+def test_commands_say_where_model_instances_are(place: Place) -> None:
+    at = ("--location", place.location)
+    assert not run("keyspace_keys", *at).err
+    place.put("player", "x", MODELS_BASE)
+    for command in (("keyspace_keys", *at), ("keyspace_clear", "--database", 0, *at)):
+        assert "keyspace_dump_models" in run(*command).err
+        assert not run(*command, "--json").err
+    status = run("keyspace_status", *at)
+    assert ("model records" in status.out) == ("index entries" in status.err)
 
 
 @pytest.fixture

@@ -20,9 +20,14 @@ def test_the_defaults(settings, tmp_path: Path, capsys) -> None:
     assert f"node dev at 127.0.0.1:7080, data in {tmp_path / 'keyspace-node'}" in capsys.readouterr().out
 
 
+def test_the_port_flag(capsys) -> None:
+    call_command("keyspace_node", "--port=7090", "--check")
+    assert "node dev at 127.0.0.1:7090" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("flags", ["--id=n1", "--data=x", "--data=", "--listen=0.0.0.0:1", "--join=127.0.0.1:1"])
 def test_a_deployment_gets_no_defaults(flags: str) -> None:
-    with pytest.raises(CommandError, match="needs --"):
+    with pytest.raises(CommandError, match=r"needs --.*--id NAME --data DIR"):
         call_command("keyspace_node", flags, "--check")
 
 

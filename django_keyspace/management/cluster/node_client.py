@@ -69,7 +69,7 @@ def add_security_arguments(parser: ArgumentParser) -> None:
     flag(
         "--secret-file",
         metavar="FILE",
-        help="With a location: file with the nodes' secret, instead of the environment.",
+        help="With a location: file with the nodes' secret, instead of KEYSPACE_SECRET_FILE.",
     )
     for name, what in (("ca", "CA certificates"), ("cert", "client certificate"), ("key", "client's private key")):
         flag(f"--tls-{name}", metavar="FILE", help=f"With a keyspaces:// location: file with the {what}.")

@@ -37,11 +37,13 @@ class Command(KeyspaceCommand):
 
     help = (
         "Back up a folder, node or cluster while it is in use. The file is a verified, consistent copy of all its "
-        "databases, models and expiries, with every write acknowledged before the command began. Use --all to back up "
-        "every alias of the site. Memory use is constant, but the store's file may grow during the backup, because "
-        "freed pages are not reused. If values are damaged, the command names their keys. If any of them is "
-        "non-evictable, the backup goes to FILE.damaged, and the exit code is 1. If the structure of the store's file "
-        "is damaged, use keyspace_salvage."
+        "databases, models and expiries, with every write acknowledged before the command began. Use --all to back "
+        "up every alias of the site.\n\n"
+        "Memory use is constant, but the store's file may grow during the backup, because freed pages are not "
+        "reused.\n\n"
+        "If values are damaged, the command names their keys. If any of them is non-evictable, the backup goes to "
+        "FILE.damaged, and the exit code is 1. If the structure of the store's file is damaged, use "
+        "keyspace_salvage."
     )
     example = "keyspace_backup --location keyspace://10.0.0.1:7080 --to /backup/shop.keyspace"
 

@@ -18,7 +18,7 @@ from django_keyspace.store.tag_records import RESERVED_PREFIX
 class Command(KeyspaceCommand):
     """Deletes what a database holds."""
 
-    help = "Delete the evictable records of a database, after confirmation. Objects of models are never deleted."
+    help = "Delete the evictable records of a database, after confirmation. Model instances are never deleted."
     example = "keyspace_clear --alias default"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -43,11 +43,20 @@ class Command(KeyspaceCommand):
         if number or keys.count_stored(RESERVED_PREFIX):
             aliases = [alias for alias, used in keys.target.aliases().items() if used == database]
             users = f" These aliases use it: {', '.join(aliases)}." if aliases else ""
-            stay = f" {counted(kept, 'record')} that cannot be evicted will stay." if kept else ""
+            stay = (
+                f" {counted(kept, 'record')} that cannot be evicted will stay, unless you add --everything."
+                if kept
+                else ""
+            )
             what = f"{counted(number, 'record')} of database {database} of {keys.target.name} will be deleted.{users}{stay}"
             confirm(what, yes=options["yes"])
             reserved = keys.count_stored(RESERVED_PREFIX)
             deleted = max(keys.target.delete_in_bulk(number, "clear", database, options["everything"]) - reserved, 0)
-        self.stdout.write(
-            json.dumps({"deleted": deleted}) if options["json"] else f"{counted(deleted, 'record')} deleted."
-        )
+        if options["json"]:
+            self.stdout.write(json.dumps({"deleted": deleted}))
+            return
+        self.stdout.write(f"{counted(deleted, 'record')} deleted.")
+        if not deleted and kept:
+            self.stderr.write(f"To delete the {counted(kept, 'non-evictable record')}, add --everything.", str)
+        if not deleted and (hint := keys.models_hint()):
+            self.stderr.write(hint, str)

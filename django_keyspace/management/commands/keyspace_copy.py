@@ -35,10 +35,11 @@ class Command(KeyspaceCommand):
 
     help = (
         "Copy records between folders, nodes and clusters, with their types, timeouts and models. Both sides may be "
-        "in use. For a consistent snapshot, use keyspace_backup and keyspace_restore. Records stay evictable or "
-        "non-evictable. Locks are copied, but those held in the target stay. Each collection and each object is "
-        "replaced atomically. If the target already has a model, that model's keys on both sides must fit in memory. "
-        "When the source is a node, an expiry from set_expiry becomes an ordinary timeout."
+        "in use. For a consistent snapshot, use keyspace_backup and keyspace_restore.\n\n"
+        "Records stay evictable or non-evictable. Locks are copied, but those held in the target stay. Each "
+        "collection and each object is replaced atomically.\n\n"
+        "If the target already has a model, that model's keys on both sides must fit in memory. When the source is "
+        "a node, an expiry from set_expiry becomes an ordinary timeout."
     )
     example = "keyspace_copy /srv/shop/cache keyspace://10.0.0.1:7080 --mark copy.mark"
 

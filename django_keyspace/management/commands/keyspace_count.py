@@ -13,7 +13,7 @@ from django_keyspace.management.targets import add_target_arguments
 class Command(KeyspaceCommand):
     """Counts keys."""
 
-    help = "Print the number of keys with a prefix, or of all keys in the database."
+    help = "Print the number of keys with a prefix, or of all keys in the database. Model instances are not counted."
     example = "keyspace_count news:"
 
     def add_arguments(self, parser: ArgumentParser) -> None:

@@ -24,7 +24,7 @@ class Command(KeyspaceCommand):
 
     help = (
         "List the keys with a prefix in byte order, with their type, size, expiry and the start of the value. Control "
-        "characters are escaped."
+        "characters are escaped. For model instances, use keyspace_dump_models."
     )
     example = "keyspace_keys news: --limit 20"
     json_help = None
@@ -60,7 +60,11 @@ class Command(KeyspaceCommand):
             self.stderr.write(hint, str)
         rows = keys.rows(options["prefix"])
         self._write(islice(rows, limit or None), options)
-        if limit and not options["json"] and not options["csv"] and next(rows, None) is not None:
+        if options["json"] or options["csv"]:
+            return
+        if not options["prefix"] and (hint := keys.models_hint()):
+            self.stderr.write(hint, str)
+        if limit and next(rows, None) is not None:
             self.stderr.write("There are more keys. Use --limit 0 to list all.", str)
 
     def _write(self, rows: Any, options: Options) -> None:

@@ -45,8 +45,9 @@ class Command(KeyspaceCommand):
     """Serves until SIGTERM or SIGINT. Flags that are not given come from ``settings.KEYSPACE["NODE"]``."""
 
     help = (
-        "Run a keyspace node: a process that serves one store. Without arguments, a development node on loopback, "
-        "whose durability is commit if an alias asks for that."
+        "Run a keyspace node: a process that serves one store.\n\n"
+        "Without arguments, this starts a development node named dev on loopback, with its data in keyspace-node. "
+        "It uses commit durability if an alias asks for it. Any other node needs both --id and --data."
     )
     json_help = None
 

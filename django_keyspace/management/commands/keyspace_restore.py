@@ -59,10 +59,11 @@ class Command(KeyspaceCommand):
 
     help = (
         "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and "
-        "--advertise, it creates the first member of a new cluster. --alias, --location and --all merge the records "
-        "into stores in use, or with --replace return them to the state of the backup. A merge first unpacks the file "
-        "in TMPDIR (default: /tmp, or /var/tmp if /tmp is in memory). It chooses databases and merges objects as "
-        "keyspace_copy does, but leaves out the backup's locks."
+        "--advertise, it creates the first member of a new cluster.\n\n"
+        "--alias, --location and --all merge the records into stores in use, or with --replace return them to the "
+        "state of the backup.\n\n"
+        "A merge first unpacks the file in TMPDIR (default: /tmp, or /var/tmp if /tmp is in memory). It chooses "
+        "databases and merges objects as keyspace_copy does, but leaves out the backup's locks."
     )
     example = "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace"
 

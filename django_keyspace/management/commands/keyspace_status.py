@@ -51,7 +51,8 @@ HEADS: Final = (
     "release",
     "address",
 )
-STORE_HEADS: Final = ("database", "records", "never evicted", "of models")
+STORE_HEADS: Final = ("database", "records", "never evicted", "model records")
+MODEL_RECORDS: Final = "Model records are counted separately, and include index entries and metadata. keyspace_check_models counts the instances."
 NOTHING: Final = "-"
 SIGNATURE_SCAN_S: Final = 2.0
 """How long each scan of an alias may take in ``--check``: monitoring has timeouts."""
@@ -118,6 +119,8 @@ class Command(KeyspaceCommand):
             self.write_json(figures)
             return
         self.write_lines(store_lines(figures))
+        if any(figures["model_records_by_database"]):
+            self.stderr.write(MODEL_RECORDS, str)
         self.write_warnings(f"! {warning}" for warning in about_headroom(figures) + about_file(figures))
 
 

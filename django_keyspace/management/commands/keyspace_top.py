@@ -23,12 +23,13 @@ class Command(KeyspaceCommand):
 
     help = (
         "Show the size, call rate and misses of each key prefix, the most used keys, the hit ratio and evictions. "
-        "Calls are counted only while the command runs. With a folder, it takes two seconds longer. A key's prefix is "
-        "its KEY_PREFIX, its version and its first word before a colon: news:7:title counts under :1:news:, and rates "
-        "under :1:. Sessions, cached pages and fragments are grouped by kind, and objects by model. Scanning a "
-        "million records takes seconds and blocks nothing. A node does not see local reads. At the level request, it "
-        "counts a key that a process reads from memory at most five times a second. The admin shows the same tables. "
-        "There you must ask for the prefixes above 50,000 records, and for a folder's misses and most used keys."
+        "Scanning a million records takes seconds and blocks nothing. On a folder, the command takes two seconds "
+        "longer.\n\n"
+        "A prefix consists of KEY_PREFIX, the version and the key up to its first colon. For example, news:7:title "
+        "counts under :1:news:, and a key without a colon under :1:. Sessions, cached pages and fragments are "
+        "grouped by kind, and model instances by model.\n\n"
+        "Calls are counted only while the command runs. A node does not see local reads. With request consistency, "
+        "a process's reads from memory count at most five times a second for each key."
     )
     example = "keyspace_top --seconds 5 --limit 10"
     json_help = "Print up to 1,000 prefixes and keys as JSON."

@@ -49,7 +49,7 @@ class ClientHandshake:
             return self._greet(message)
         expected, sentence = (
             self._expected_proof,
-            "The client's secret does not match this node's. Check the option secret.",
+            "The client's secret does not match this node's. Check KEYSPACE_SECRET_FILE, or the secret option.",
         )
         if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
             raise AuthenticationFailed("The client sent a request before it had authenticated.")
@@ -78,8 +78,8 @@ class ClientHandshake:
         own = self._service.hello
         if hello.nonce is None or len(hello.nonce) != NONCE_BYTES:
             raise AuthenticationFailed(
-                f"Node {own.node} accepts clients with its secret only, and this one has none. Set the option secret, or pass "
-                "--secret-file to the command."
+                f"Node {own.node} accepts clients with its secret only, and this one has none. Set KEYSPACE_SECRET_FILE "
+                "to the path of the secret file. You can also set the secret option, or pass --secret-file to a command."
             )
         facts = hello.nonce, new_nonce(), own.node, own.cluster
         self._expected_proof = lambda one: client_proof(one, *facts)

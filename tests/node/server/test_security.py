@@ -86,6 +86,7 @@ def test_client_without_the_right_secret_gets_a_clear_error(
     for error in both_ways(engine(guarded, security(secret)), *call):
         assert type(error) is AuthenticationFailed
         assert words in str(error)
+        assert "KEYSPACE_SECRET_FILE" in str(error)
     assert both_ways(engine(guarded, security()), "exists", 0, b"stranger") == [False, False]
 
 
