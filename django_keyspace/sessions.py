@@ -27,7 +27,7 @@ _OWN_SETS: Final = (KeyspaceCache.set, DjangoRedisCache.set)
 
 
 class SessionStore(cache_sessions.SessionStore):
-    """A session in the alias ``SESSION_CACHE_ALIAS``."""
+    """A session in the alias that ``SESSION_CACHE_ALIAS`` names."""
 
     _cache: Any
     _session_key: str | None

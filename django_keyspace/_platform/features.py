@@ -31,7 +31,7 @@ def require_local_reads() -> None:
     """Raise :class:`NotSupported` if a site on this system cannot read a node's store directly."""
     if not HAS_LOCAL_READS:
         raise NotSupportedOnWindows(
-            "Local reads of a node's store are not available on Windows. Remove the option replica to read from the node."
+            "Local reads of a node's store are not available on Windows. Remove the replica option to read from the node."
         )
 
 

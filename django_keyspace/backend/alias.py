@@ -43,7 +43,7 @@ class AliasState:
             engine, and remembers the keys of failed writes.
         last_status: status of the last call, per thread and task.
         last_read: where the last read with a level was answered, per thread and task.
-        safe_engine: the engine with safe reads, whatever the option ``consistency`` says.
+        safe_engine: the engine with safe reads, whatever the ``consistency`` option says.
         replica: the node on this host whose store the alias reads: see the option of this name.
         revalidate_from_s: when to try conditional reads again, after an older node has refused one.
         scripts: the Lua sources from ``load_script``, by name.

@@ -277,7 +277,7 @@ class BorrowedNames(KeyMethods, Steppable):
             max_keys: the most keys to return; None for all.
         Raises:
             InvalidArgument: the pattern is invalid, exceeds 1,024 bytes, or compiles to too many instructions.
-            NotSupported: the extra ``search`` is not installed on the store's host.
+            NotSupported: the ``search`` extra is not installed on the store's host.
         """
         prefix = self._prefix_key("", version)
         keys = yield from searches.match_regex(
@@ -298,7 +298,7 @@ class BorrowedNames(KeyMethods, Steppable):
             distance: how many insertions, deletions and substitutions of a character there may be; None means 1.
             max_keys: the most keys to return; None for all.
         Raises:
-            NotSupported: the extra ``search`` is not installed on the store's host.
+            NotSupported: the ``search`` extra is not installed on the store's host.
         """
         prefix, word = self._prefix_key("", version), search_word("origin", origin)
         edits = _DISTANCE_DEFAULT

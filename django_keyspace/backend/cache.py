@@ -89,7 +89,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     same methods as those of ``BaseCache``:
 
     - ``make_key``, ``validate_key`` and ``make_and_validate_key`` apply to every key. If your ``make_key`` does more than add a
-      prefix, listings need the option ``reverse_key_function``, and scripts are refused.
+      prefix, listings need the ``reverse_key_function`` option, and scripts are refused.
     - ``get_backend_timeout`` applies to every timeout. It may return a Unix time or a number of seconds.
     - If you override a method such as ``get``, its async version runs your method in a thread. Blocks and single flight do not
       call your method.
@@ -971,7 +971,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         ``skip`` leaves out the first key even if ``start_key`` has been deleted, so you would miss a key. Use
         :meth:`iter_keys` if keys may be deleted while you page.
 
-        An alias with a ``KEY_FUNCTION`` needs the option ``reverse_key_function`` to list keys.
+        An alias with a ``KEY_FUNCTION`` needs the ``reverse_key_function`` option to list keys.
 
         Example:
             cache.set_many({"n:1": 1, "n:2": 2, "n:3": 3})
@@ -1428,7 +1428,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     def last_read(self) -> LastRead | None:
         """Which node answered the last dirty read of this alias in this thread or task, and how old the data was.
 
-        With the option ``consistency``: the last read of that level. None before the first."""
+        With the ``consistency`` option: the last read of that level. None before the first."""
         note = self._alias_state.last_read.get()
         return None if note is None else LastRead(*note)
 

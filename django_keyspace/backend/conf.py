@@ -197,11 +197,11 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
         security = make_security(uses_tls=uses_tls, secret=options.get("secret"), tls=options.get("tls"))
     elif not options.keys().isdisjoint(("secret", "tls", "replica")):
         raise ConfigurationError(
-            "The options secret, tls and replica apply only to nodes, but LOCATION is a folder. Remove them."
+            "The secret, tls and replica options apply only to nodes, but LOCATION is a folder. Remove them."
         )
     database = options.get("database", url_database or 0)
     if url_database and database != url_database:
-        raise ConfigurationError(f"LOCATION names database {url_database} and the option database says {database}.")
+        raise ConfigurationError(f"LOCATION names database {url_database} and the database option says {database}.")
     store = StoreOptions(
         **{name: options[name] for name in _STORE_OPTIONS if name in options},
         lock_wait_ms=options.get("timeout_ms", 5000),

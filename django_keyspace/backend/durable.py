@@ -15,7 +15,7 @@ _remembered: dict[int, tuple[object, Mapping[str, Any]]] = {}
 class DurableCache(KeyspaceCache):
     """A ``KeyspaceCache`` for data that must be kept, such as sessions, models and jobs.
 
-    Only its defaults differ: ``TIMEOUT`` is None, the option ``evictable`` is False, and the option ``durability`` is
+    Only its defaults differ: ``TIMEOUT`` is None, the ``evictable`` option is False, and the ``durability`` option is
     ``"commit"``. The alias's own settings override them. A node must also be started with ``--durability commit``.
 
     Arguments:

@@ -18,7 +18,7 @@ from django_keyspace.operations import KEY_BYTES_MAX, key_too_long
 _REFUSED_KEYS: Final = (bytes, bytearray, list, tuple, dict, set, frozenset, type(None))
 _WARN_CHARACTERS_MAX: Final = 250
 _EMPTY: Final = "The key is empty. Nothing was changed. Give it at least one character."
-_SET_REVERSE: Final = "Set the option reverse_key_function to a function that turns a stored key into the original key."
+_SET_REVERSE: Final = "Set the reverse_key_function option to a function that turns a stored key into the original key."
 _PROBE: Final = "A key: 1/\N{LATIN SMALL LETTER E WITH ACUTE}"
 """A sample key that reveals whether a key function shortens, cleans, lowercases or hashes keys."""
 

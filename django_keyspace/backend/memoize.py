@@ -234,7 +234,7 @@ class _Keys:
     """Makes the keys of one function.
 
     Arguments:
-        key: the argument ``key`` of ``memoize``.
+        key: the ``key`` argument of ``memoize``.
         can_list: tells whether ``invalidate`` could find keys by a prefix. If not, equal members have to share a key.
     """
 

@@ -11,7 +11,7 @@ it was sent. A read is served from memory if it belongs to a running request, an
 These count as they are when the read begins. A read that lacks a confirmation waits for the check in flight. If that was
 sent too early, one of the waiting reads sends the next, with the keys of all of them.
 
-With the option ``request_check``, a request's fetches trust the leader's lease in place of a majority.
+With the ``request_check`` option, a request's fetches trust the leader's lease in place of a majority.
 
 No call waits for a lock or for its own thread, because a signal handler may use the cache at any line.
 """

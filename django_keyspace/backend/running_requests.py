@@ -1,4 +1,4 @@
-"""Tells whether a call belongs to a running request, and which writes its reads must see at the level ``request``.
+"""Tells whether a call belongs to a running request, and which writes its reads must see at the ``request`` level.
 
 A request is one mutable object, which the tasks and threads that inherit its context share. So they all notice its end.
 """

@@ -1,4 +1,4 @@
-"""A fetch of the level ``request`` that is in flight, for which the process's other threads and tasks can wait.
+"""A fetch of the ``request`` level that is in flight, for which the process's other threads and tasks can wait.
 
 Each wait has a deadline, and no lock is shared. So a sender that was interrupted, or is blocked, only delays the others.
 """

@@ -86,7 +86,7 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
     if config.serializer == "pickle" and not config.signed:
         yield Warning(
             f"CACHES[{alias!r}] reads unsigned pickles: anyone who can write to the store can run code in this site.",
-            hint="Remove OPTIONS['signed'], or use the serializer 'json' or 'msgpack'.",
+            hint="Remove OPTIONS['signed'], or use the 'json' or 'msgpack' serializer.",
             id="keyspace.W001",
         )
     if entry.get("KEY_FUNCTION") and config.reverse_key_function is None:

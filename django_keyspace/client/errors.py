@@ -33,7 +33,7 @@ def time_is_over(endpoint: Endpoint, timeout_ms: int, error: KeyspaceError | Non
     because = f" Last error: {error}" if error is not None else about_lookup(endpoint.host)
     return DeadlineExceeded(
         f"The node at {endpoint} did not answer within {timeout_ms:,} ms.{because} "
-        "Check that it is running and not overloaded, or raise the option timeout_ms."
+        "Check that it is running and not overloaded, or raise the timeout_ms option."
     )
 
 
@@ -67,7 +67,7 @@ def connection_broke(endpoint: Endpoint, reason: object) -> NoConnection:
 def closed_before_hello(endpoint: Endpoint, *, uses_tls: bool) -> NoConnection:
     """The error for a new connection that a node closes without an answer, as it does if only the node uses TLS."""
     advice = (
-        "The node may require a client certificate: see cert and key in the option tls."
+        "The node may require a client certificate: see cert and key in the tls option."
         if uses_tls
         else "If the node uses TLS, write keyspaces:// in LOCATION."
     )

@@ -1,4 +1,4 @@
-"""Reads from the store of a node on this host, without a network: the option ``replica``.
+"""Reads from the store of a node on this host, without a network: the ``replica`` option.
 
 A :class:`Replica` finds the node and opens its store on a background thread; a :class:`LocalCopy` is the open store.
 Reads never wait for either. If the copy is unusable (too stale, replaced, damaged, from another cluster, or its node

@@ -1,4 +1,4 @@
-"""The time of this process's last write to any store. Reads at the level ``request`` see every write that finished before it.
+"""The time of this process's last write to any store. Reads at the ``request`` level see every write that finished before it.
 
 Which key was written does not matter, because the write may have acquired a lock that protects other keys.
 """

@@ -1,4 +1,4 @@
-"""Engines that read from the store of a node on this host and send everything else to the node: the option ``replica``.
+"""Engines that read from the store of a node on this host and send everything else to the node: the ``replica`` option.
 
 Any node's store answers dirty and session reads. Safe and lease reads are answered locally only by a single node's
 store.

@@ -651,7 +651,7 @@ class Route(RetryLimits):
         if in_all and self._reached and isinstance(last, DeadlineExceeded | Overloaded):
             return DeadlineExceeded(
                 f"The cluster did not answer within {self._timeout_ms:,} ms. Last error: {last} "
-                "Check the nodes, or raise the option timeout_ms."
+                "Check the nodes, or raise the timeout_ms option."
             )
         limit_ms = self._timeout_ms if in_all or self._leader_timeout_ms is None else self._leader_timeout_ms
         error = NoLeader(

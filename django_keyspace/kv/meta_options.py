@@ -303,7 +303,7 @@ class Options(OptionsBase):
         self.indexes = {name: Index(prefix, index.plans, index.unique) for name, index in self.indexes.items()}
 
     def under(self, model_prefix: str | None) -> Options:
-        """Return the options with the keys of an alias that has the option ``model_prefix``."""
+        """Return the options with the keys of an alias that has the ``model_prefix`` option."""
         if not model_prefix:
             return self
         other = copy.copy(self)

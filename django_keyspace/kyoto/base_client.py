@@ -125,7 +125,7 @@ class Client(Steppable):
         return self.close_all()
 
     def synchronize(self) -> bool:
-        """Return True. The option ``durability`` decides when writes reach the disk."""
+        """Return True. The ``durability`` option decides when writes reach the disk."""
         self._run_read("exists", self._default_db, b"\0")
         return True
 

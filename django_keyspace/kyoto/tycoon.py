@@ -370,13 +370,13 @@ class KyotoTycoon(Client):
         return self._match_prefix(self._database(db), prefix, max_keys)
 
     def match_regex(self, regex: str, max_keys: int | None = None, db: int | None = None) -> list[Any]:
-        """Return the keys in which a regular expression (RE2) is found, in order. Needs the extra ``search``."""
+        """Return the keys in which a regular expression (RE2) is found, in order. Needs the ``search`` extra."""
         return self._match_regex(self._database(db), regex, max_keys)
 
     def match_similar(
         self, origin: str, distance: int | None = None, max_keys: int | None = None, db: int | None = None
     ) -> list[Any]:
-        """Return the keys within an edit distance (1 if None) of a text, nearest first. Needs the extra ``search``."""
+        """Return the keys within an edit distance (1 if None) of a text, nearest first. Needs the ``search`` extra."""
         return self._match_similar(self._database(db), origin, distance, max_keys)
 
     def keys(self, db: int | None = None) -> list[Any]:
@@ -400,7 +400,7 @@ class KyotoTycoon(Client):
     # -- scripts and statistics
 
     def synchronize(self, hard: bool = False, command: str | None = None, db: int | None = None) -> bool:
-        """Return True. The option ``durability`` decides when writes reach the disk.
+        """Return True. The ``durability`` option decides when writes reach the disk.
 
         Arguments:
             hard: ignored.
@@ -433,7 +433,7 @@ class KyotoTycoon(Client):
         decode_values: bool | None = None,
         **kwargs: Any,
     ) -> dict[str, Any] | None:
-        """Call a Lua function. Needs the extra ``lua``, in the process that holds the store.
+        """Call a Lua function. Needs the ``lua`` extra, in the process that holds the store.
 
         Arguments:
             name: the name of a function in the bundled library or in the node's scripts.

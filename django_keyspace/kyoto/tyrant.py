@@ -298,13 +298,13 @@ class TokyoTyrant(Client):
         return self._match_prefix(self._default_db, prefix, max_keys)
 
     def match_regex(self, regex: str, max_keys: int | None = MATCHES_DEFAULT) -> list[Any]:
-        """Return the keys in which a regular expression (RE2) is found, in order. Needs the extra ``search``."""
+        """Return the keys in which a regular expression (RE2) is found, in order. Needs the ``search`` extra."""
         return self._match_regex(self._default_db, regex, max_keys)
 
     def match_similar(
         self, origin: str, distance: int | None = None, max_keys: int | None = MATCHES_DEFAULT
     ) -> list[Any]:
-        """Return the keys within an edit distance (1 if None) of a text, nearest first. Needs the extra ``search``."""
+        """Return the keys within an edit distance (1 if None) of a text, nearest first. Needs the ``search`` extra."""
         return self._match_similar(self._default_db, origin, distance, max_keys)
 
     def match_regexlist(
@@ -371,7 +371,7 @@ class TokyoTyrant(Client):
         lock_records: bool = False,
         lock_all: bool = False,
     ) -> Any:
-        """Call a Lua function with a key and a value. Needs the extra ``lua``, in the process that holds the store.
+        """Call a Lua function with a key and a value. Needs the ``lua`` extra, in the process that holds the store.
 
         Arguments:
             name: the name of a function in the bundled library or in the node's scripts.

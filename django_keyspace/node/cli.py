@@ -440,7 +440,7 @@ def _address(text: str) -> str:
 
 
 def _other_members(node_id: str, value: Any) -> tuple[tuple[str, str], ...]:
-    """Return the names and addresses in the setting ``peer``, without the node's own entry."""
+    """Return the names and addresses in the ``peer`` setting, without the node's own entry."""
     members = list(map(parse_peer, _peers(value)))
     others = tuple((name, address) for name, address in members if name != node_id)
     if len(members) - len(others) > 1:

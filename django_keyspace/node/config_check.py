@@ -1,4 +1,4 @@
-"""Checks a node's configuration without starting it: the flag ``--check``."""
+"""Checks a node's configuration without starting it: the ``--check`` flag."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ def key_too_long(key_bytes: int) -> KeyTooLong:
 
 
 def value_too_large(payload_bytes: int, limit_bytes: int) -> ValueTooLarge:
-    """Return the error for a payload of ``payload_bytes`` bytes."""
+    """Return the error for an oversized payload. Nodes store its text for retries, so all releases must agree on it."""
     return ValueTooLarge(
         f"The value takes {payload_bytes:,} bytes and the limit is {limit_bytes:,}. Nothing was changed. "
         "Store less, or raise the option value_bytes_max (on a node: --value-bytes-max)."
@@ -141,7 +141,7 @@ def check_database(name: str, database: Any, limits: Limits) -> None:
     ):
         raise InvalidArgument(
             f"There is no database {database!r}: this store has {limits.databases}, numbered from 0. Nothing was changed. "
-            "Use another number, or raise the option databases (on a node: --databases)."
+            "Use another number, or raise the databases option (on a node: --databases)."
         )
 
 

@@ -105,7 +105,7 @@ def at(level: str, min_index: int, max_staleness_ms: int | None, call: Call) -> 
 
 
 def safe_read(call: Call) -> Steps[tuple[Any, int, int | None, str]]:
-    """Run a read at the level ``safe``."""
+    """Run a read at the ``safe`` level."""
     return at("safe", 0, None, call)
 
 

@@ -65,8 +65,8 @@ def make_security(
 
     Arguments:
         uses_tls: whether the location is a ``keyspaces://`` one.
-        secret: the option ``secret``; None falls back to ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE``.
-        tls: the option ``tls``: a mapping of the fields of :class:`Tls`.
+        secret: the ``secret`` option; None falls back to ``KEYSPACE_SECRET`` or ``KEYSPACE_SECRET_FILE``.
+        tls: the ``tls`` option: a mapping of the fields of :class:`Tls`.
         environment: the environment variables.
     Raises:
         ConfigurationError: an option is invalid.
@@ -165,7 +165,7 @@ def tls_failed(endpoint: object, error: ssl.SSLError) -> KeyspaceError:
     if isinstance(error, ssl.SSLCertVerificationError):
         return AuthenticationFailed(
             f"The certificate of the node at {endpoint} is not accepted: {error.verify_message}. Nothing was sent. "
-            "Check the certificate, and ca in the option tls, which names the trusted authorities."
+            "Check the certificate, and ca in the tls option, which names the trusted authorities."
         )
     return ProtocolError(
         f"The TLS handshake with the node at {endpoint} failed: {error.reason or error}. Check that the node has "

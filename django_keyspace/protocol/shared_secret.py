@@ -39,7 +39,7 @@ _CONTEXT: Final = b"django-keyspace handshake 1"
 
 
 class NoSecret(str):
-    """The option ``secret`` for a child node that has none. Unlike an empty string, it overrides the environment."""
+    """The ``secret`` option for a child node that has none. Unlike an empty string, it overrides the environment."""
 
 
 def new_nonce() -> bytes:

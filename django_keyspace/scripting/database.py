@@ -2,7 +2,7 @@
 
 A write is an operation of the table, applied to the view by ``apply.py`` and kept for the commit. Values: Lua's integers,
 floats and booleans are stored as such; a string as text if it is UTF-8 and as bytes otherwise, or as what the caller's
-serializer or the argument ``kind`` says. Reading gives numbers and booleans for native ones, and the payload as a string for
+serializer or the ``kind`` argument says. Reading gives numbers and booleans for native ones, and the payload as a string for
 everything else.
 """
 

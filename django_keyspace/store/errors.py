@@ -81,7 +81,7 @@ def explain(error: lmdb.Error, path: str) -> KeyspaceError:
     """
     if _LACKS_LMDB_1.search(str(error)):
         return StorageError(
-            f"The store {path} needs LMDB 1.0, but the package lmdb was built against the system's liblmdb "
+            f"The store {path} needs LMDB 1.0, but the lmdb package was built against the system's liblmdb "
             f"{'.'.join(map(str, lmdb.version()))}. Nothing was changed. Unset LMDB_FORCE_SYSTEM, and install lmdb with its "
             "bundled library: python -m pip install --force-reinstall --no-cache-dir lmdb"
         )

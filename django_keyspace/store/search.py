@@ -77,7 +77,7 @@ def match_regex(
         ``(keys, last)``: at most ``rows`` whole keys; see :data:`Slice`.
     Raises:
         InvalidArgument: the pattern is invalid or too large.
-        NotSupported: the extra ``search`` is not installed.
+        NotSupported: the ``search`` extra is not installed.
     """
     compiled = compile_pattern(pattern)
     keys: list[bytes] = []
@@ -112,7 +112,7 @@ def match_similar(
     Returns:
         ``(pairs, last)``: whole keys with their distance, in byte order; see :data:`Slice`.
     Raises:
-        NotSupported: the extra ``search`` is not installed.
+        NotSupported: the ``search`` extra is not installed.
     """
     extract = _extractor()
     word = _text(origin)
@@ -230,7 +230,7 @@ def compile_pattern(pattern: bytes) -> Pattern:
         pattern: UTF-8, in RE2's syntax. It is case-sensitive, and may match anywhere in a key.
     Raises:
         InvalidArgument: the pattern is invalid, or compiles to too many instructions.
-        NotSupported: the extra ``search`` is not installed.
+        NotSupported: the ``search`` extra is not installed.
     """
     re2 = _re2()
     for_key = _compile(re2, pattern, never_nl=False)
@@ -328,6 +328,6 @@ def _extractor() -> Callable[[str, list[str], int], Iterable[tuple[int, int]]]:
 
 def _missing(operation: str, package: str) -> NotSupported:
     return NotSupported(
-        f"{operation} needs the package {package}, which is not installed where the store is. Nothing was searched. Install "
+        f"{operation} needs the {package} package, which is not installed where the store is. Nothing was searched. Install "
         "django-keyspace[search] there."
     )

@@ -58,7 +58,7 @@ def test_a_node_stays_single_and_keeps_serving() -> None:
 @pytest.mark.parametrize(
     ("location", "options", "remedy"),
     [
-        ("keyspace://127.0.0.1:1/0", {"replica": "auto"}, "Remove the option replica"),
+        ("keyspace://127.0.0.1:1/0", {"replica": "auto"}, "Remove the replica option"),
         ("keyspace+unix:///node.sock", {}, "Use the node's TCP address"),
     ],
 )

@@ -45,7 +45,7 @@ _KEYS_PER_WRITE: Final = 2_000
 def read_start(database: int, consistency: str) -> Steps[bytes]:
     """Return the log, as the start of a computation. Creates it if it is missing.
 
-    At the level ``request``, the log comes from the process's copy, so no value that the computation reads there is older.
+    At the ``request`` level, the log comes from the process's copy, so no value that the computation reads there is older.
     """
     level = REQUEST if consistency == REQUEST else "safe"
     (log,) = yield from _read(database, [LOG_KEY], level)

@@ -525,7 +525,7 @@ class Codec:
         """Verify and decompress a record. A signature also serves as its checksum."""
         if value_type == _LARGE_PICKLE and self._value_type == _PICKLE:
             if blake3 is None:
-                raise Unreadable("its signature needs the package blake3")
+                raise Unreadable("its signature needs the blake3 package")
             flags |= _SIGNED
         elif value_type != self._value_type and value_type not in NATIVE_TYPES:
             raise Unreadable(f"it was written by another serializer (type {value_type})")

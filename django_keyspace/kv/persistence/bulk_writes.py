@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 def block_size(batch_size: int | None) -> int:
-    """Return the number of objects in a block for the argument ``batch_size``."""
+    """Return the number of objects in a block for the ``batch_size`` argument."""
     return BLOCK_OBJECTS if batch_size is None else min(checked_integer("batch_size", batch_size, 1), BLOCK_OBJECTS_MAX)
 
 

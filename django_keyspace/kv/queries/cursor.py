@@ -186,7 +186,7 @@ class Walk:
         if most and self.examined - number <= most < self.examined and self.plan.is_scan:
             warn(
                 f"A query for {self.storage.meta.label} has looked at more than {most:,} objects: {self.plan}. Add the field "
-                "that narrows it most to Meta.indexes and run keyspace_reindex, or raise the option scan_warning_keys.",
+                "that narrows it most to Meta.indexes and run keyspace_reindex, or raise the scan_warning_keys option.",
                 ScanWarning,
             )
 

@@ -95,9 +95,9 @@ class Command(KeyspaceCommand):
         lines += location_lines(location, aliases) or [_CACHES_ENTRY % location]
         lines += ["", *copy_lines(aliases)]
         if config.secret:
-            lines.append("The sites need the node's secret: set KEYSPACE_SECRET_FILE, or the option secret.")
+            lines.append("The sites need the node's secret: set KEYSPACE_SECRET_FILE, or the secret option.")
         if config.tls_cert:
-            lines.append('If the sites do not trust its certificate yet, give them the option "tls": {"ca": FILE}.')
+            lines.append('If the sites do not trust its certificate yet, add "tls": {"ca": FILE} to their OPTIONS.')
         if config.durability != "commit" and config.log is None and not config.seeks_cluster:
             lines += [
                 f"The alias {alias!r} asks for durability 'commit'. Unless this node is in a cluster, restart it with "

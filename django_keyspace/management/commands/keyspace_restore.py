@@ -179,7 +179,7 @@ class Command(KeyspaceCommand):
         sentence = f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node."
         counts = zip(figures["records_by_database"], figures["model_records_by_database"], strict=True)
         if others := [str(number) for number, pair in enumerate(counts) if number and any(pair)]:
-            sentence += f" Set the option 'database' to read these databases: {', '.join(others)}."
+            sentence += f" Set the 'database' option to read these databases: {', '.join(others)}."
         return sentence, facts
 
     def _restore_member(self, options: Options) -> Result:

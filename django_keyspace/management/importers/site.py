@@ -104,7 +104,7 @@ class SiteKeys:
 
     Arguments:
         alias: the one that was named; None for ``default``, the sessions' alias, and each ``DjangoRedisCache``.
-        old_prefix: the flag ``--key-prefix``.
+        old_prefix: the ``--key-prefix`` flag.
     """
 
     def __init__(self, alias: str | None, old_prefix: str | None) -> None:

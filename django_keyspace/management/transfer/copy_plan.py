@@ -25,7 +25,7 @@ class CopyPlan:
         source, target: their names, as the user gave them.
         databases: numbers of the source's databases.
         into: the target's number for a single database; None keeps the numbers.
-        prefix: copy only stored keys with this prefix, and no objects of models.
+        prefix: copy only stored keys with this prefix, and no model instances.
         keeps_existing: skip keys that exist in the target.
     """
 

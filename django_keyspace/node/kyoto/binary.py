@@ -99,7 +99,7 @@ def _play_script(budget: Budget, encoding: Encoding) -> Reading:
 
 
 def run_script(name: bytes, arguments: dict[bytes, bytes]) -> Steps[dict[bytes, bytes]]:
-    """Run a Lua function that takes and returns a table. The argument ``db`` selects the database."""
+    """Run a Lua function that takes and returns a table. The ``db`` argument selects the database."""
     number = arguments.get(b"db", b"")
     database = int(number) if number.isdigit() and len(number) < 6 else 0
     given = {key: value for key, value in arguments.items() if key != b"db"}
