@@ -17,7 +17,7 @@ from django_keyspace.backend import alias
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
-from tests import cleanup, compiled_form, memory_folder
+from tests import cleanup, compiled_form, memory_folder, quick
 
 PROMISED_ON_WINDOWS = {
     ".": ("contract", "dashboard", "kv", "management", "platforms", "project", "test_docs.py", "test_isolation.py"),
@@ -26,7 +26,9 @@ PROMISED_ON_WINDOWS = {
 """By folder, what pytest collects on Windows. Most other tests need forks, signals, Unix sockets or clusters."""
 
 
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.getoption("quick") and quick.omits_path(collection_path):
+        return True
     for folder, names in PROMISED_ON_WINDOWS.items():
         if (
             IS_WINDOWS
@@ -35,6 +37,12 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
         ):
             return True
     return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("quick"):
+        config.hook.pytest_deselected(items=[item for item in items if not quick.includes(item)])
+        items[:] = filter(quick.includes, items)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -54,6 +62,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Options of single suites stand here, since pytest reads them before it knows of deeper folders."""
+    parser.addoption("--quick", action="store_true", help="run only the tests that tests/quick.py selects")
     parser.addoption(
         "--rewrite-interaction",
         action="store_true",

@@ -31,6 +31,7 @@ else:
 
 
 @pytest.mark.parametrize("name", sorted(MODULES))
+@pytest.mark.slow
 def test_both_names_give_the_same_module(name: str) -> None:
     assert import_module(f"django_keyspace.{name}") is import_module(f"django_keyspace.{MODULES[name]}")
 

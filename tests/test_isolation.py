@@ -178,6 +178,7 @@ def site_settings(monkeypatch: pytest.MonkeyPatch, settings, store_folder: Path)
     return settings
 
 
+@pytest.mark.slow
 def test_a_location_that_a_subclass_chooses_is_replaced(site_settings, store_folder: Path) -> None:
     site_settings.CACHES = {"default": {"BACKEND": f"{__name__}.FixedLocationCache", "FOLDER": store_folder}}
     held = caches["default"]
@@ -193,6 +194,7 @@ class LocationFromSettingCache(KeyspaceCache):
         super().__init__(django_settings.FOLDER, params)
 
 
+@pytest.mark.slow
 def test_a_location_that_a_subclass_reads_from_an_override_is_the_tests_own(
     site_settings, tmp_path, monkeypatch
 ) -> None:
@@ -225,6 +227,7 @@ def test_a_backend_that_is_imported_during_the_tests_is_replaced(
     assert not store_folder.exists()
 
 
+@pytest.mark.slow
 def test_a_relative_location_is_replaced_in_every_working_directory(site_settings, tmp_path, monkeypatch) -> None:
     site_settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": "./cache"}}
     with sandbox.Sandbox() as box:
@@ -233,6 +236,7 @@ def test_a_relative_location_is_replaced_in_every_working_directory(site_setting
             assert box.owns(make_config("./cache", {}).location)
 
 
+@pytest.mark.slow
 def test_frozen_caches_and_their_copies_are_moved(site_settings, store_folder: Path) -> None:
     site_settings.CACHES = {"default": {"BACKEND": BACKEND, "LOCATION": store_folder}}
     held = [
@@ -303,6 +307,7 @@ def test_scripts_loaded_at_startup_stay_loaded(site_settings, store_folder: Path
         ("keyspace://127.0.0.1:3/0", {}, False),
     ],
 )
+@pytest.mark.slow
 def test_only_the_sites_databases_on_a_node_are_replaced(site_settings, location, options, is_replaced) -> None:
     entry = {"BACKEND": BACKEND, "LOCATION": ["127.0.0.1:1", "127.0.0.1:2"], "OPTIONS": {"database": 3}}
     site_settings.CACHES = {"default": entry}

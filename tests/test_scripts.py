@@ -16,6 +16,8 @@ from typing import Any
 
 import pytest
 
+from tests import quick
+
 ROOT = Path(__file__).resolve().parent.parent
 BASH = shutil.which("bash")
 
@@ -167,6 +169,12 @@ def test_second_run_installs_nothing(installed: Machine) -> None:
     assert second.returncode == 0, second.stderr
     assert "up to date" in second.stdout
     assert calls(installed) == ["-m pytest -n 3 --dist worksteal"]
+
+
+@pytest.mark.parametrize("name", quick.SAMPLE)
+def test_the_quick_sample_names_existing_tests(name: str) -> None:
+    file, _, function = name.partition("[")[0].partition("::")
+    assert f"def {function}" in (ROOT / file).read_text()
 
 
 def test_demo_is_served_from_what_the_tests_installed(installed: Machine) -> None:

@@ -21,7 +21,7 @@ from django_keyspace.testing import RunningCluster
 from .conftest import SECRET
 from .helpers import await_true, value
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
+pytestmark = pytest.mark.node
 
 TIMEOUT_MS = 30_000
 KEY = b"counter of the clients"
@@ -122,9 +122,8 @@ def restart_all_without_a_pause(cluster: RunningCluster, work: Work) -> None:
         assert "is stopping without a successor" not in node.errors()
 
 
-@pytest.mark.parametrize("trouble", [kill_and_start, freeze_and_thaw, restart_all_in_turn, restart_all_without_a_pause])
-def test_losing_a_minority_causes_no_errors_or_duplicate_writes(
-    cluster: RunningCluster, engine: RemoteEngine, trouble: Callable[[RunningCluster, Work], None]
+def count_through(
+    trouble: Callable[[RunningCluster, Work], None], cluster: RunningCluster, engine: RemoteEngine
 ) -> None:
     with Work(engine) as work:
         work.more(20)
@@ -134,6 +133,20 @@ def test_losing_a_minority_causes_no_errors_or_duplicate_writes(
     assert counted(engine) == work.done
 
 
+@pytest.mark.slow
+def test_a_counter_stays_exact_when_the_leader_is_killed(cluster: RunningCluster, engine: RemoteEngine) -> None:
+    count_through(kill_and_start, cluster, engine)
+
+
+@pytest.mark.parametrize("trouble", [freeze_and_thaw, restart_all_in_turn, restart_all_without_a_pause])
+@pytest.mark.exhaustive
+def test_losing_a_minority_causes_no_errors_or_duplicate_writes(
+    cluster: RunningCluster, engine: RemoteEngine, trouble: Callable[[RunningCluster, Work], None]
+) -> None:
+    count_through(trouble, cluster, engine)
+
+
+@pytest.mark.exhaustive
 def test_losing_a_minority_causes_no_errors_in_async_calls(cluster: RunningCluster, engine: RemoteEngine) -> None:
     async def count(number: int) -> None:
         for _ in range(number):
@@ -152,6 +165,7 @@ def test_losing_a_minority_causes_no_errors_in_async_calls(cluster: RunningClust
     assert counted(engine) == 401
 
 
+@pytest.mark.exhaustive
 def test_any_single_address_finds_the_cluster(cluster: RunningCluster) -> None:
     for name in cluster.nodes:
         engine = new_engine(cluster, [name])
@@ -162,6 +176,7 @@ def test_any_single_address_finds_the_cluster(cluster: RunningCluster) -> None:
         engine.close()
 
 
+@pytest.mark.exhaustive
 def test_a_session_reads_its_own_writes_from_any_node(engine: RemoteEngine) -> None:
     nodes = set()
     with session() as seen:
@@ -174,6 +189,7 @@ def test_a_session_reads_its_own_writes_from_any_node(engine: RemoteEngine) -> N
     assert len(nodes) > 1
 
 
+@pytest.mark.exhaustive
 def test_aliases_with_each_consistency_level(cluster: RunningCluster) -> None:
     location = f"keyspace://{','.join(cluster.addresses.values())}/0"
     for consistency in ("safe", "lease", "session"):
@@ -195,6 +211,7 @@ def statuses(client: Client) -> tuple[str, ...]:
     return tuple(str(str_status(code)).removeprefix("KEYSPACE_") for code in codes)
 
 
+@pytest.mark.exhaustive
 def test_keyspace_client_statuses_without_a_majority(cluster: RunningCluster) -> None:
     nodes = list(cluster.addresses.values())
     client = Client(nodes, secret=SECRET)

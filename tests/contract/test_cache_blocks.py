@@ -83,6 +83,7 @@ ARGUMENTS: dict[str, tuple[object, ...]] = {
 
 @covers("batch")
 @pytest.mark.parametrize("method", sorted(METHODS - METHOD_NAMES))  # collections have tests of their own
+@pytest.mark.slow
 def test_a_batch_answers_what_the_cache_answers(face: Face, method: str) -> None:
     args = ARGUMENTS.get(method, ("k",))
 

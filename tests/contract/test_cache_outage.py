@@ -168,6 +168,7 @@ def test_every_public_method_and_every_operation_is_in_the_tables() -> None:
 
 @pytest.mark.parametrize("method", ANSWERS)
 @pytest.mark.parametrize("error", [StorageError("disk"), UnknownOutcome("lost")], ids=["storage", "unknown"])
+@pytest.mark.slow
 def test_errors_are_raised_by_default(broken: Callable[..., Face], method: str, error: Exception) -> None:
     face = broken(error)
     if method == "close":
@@ -181,6 +182,7 @@ def test_errors_are_raised_by_default(broken: Callable[..., Face], method: str, 
 
 @pytest.mark.parametrize("culling", [False, True], ids=["plain", "culling"])
 @pytest.mark.parametrize("method", ANSWERS)
+@pytest.mark.slow
 def test_an_outage_is_a_miss_if_so_configured(broken: Callable[..., Face], method: str, culling: bool) -> None:
     error = NoConnection("gone")
     face = broken(error, on_error="miss", **({"MAX_ENTRIES": 10} if culling else {}))

@@ -131,6 +131,7 @@ LONG = [pytest.mark.exhaustive, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=[] if seed == 1 else LONG) for seed in SEEDS])
+@pytest.mark.slow
 def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     if seed % 2:
         shrink_pages(monkeypatch)

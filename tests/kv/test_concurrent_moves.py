@@ -93,6 +93,7 @@ def start_moving(monkeypatch: pytest.MonkeyPatch, cities: str, seed: int) -> Non
 
 @pytest.mark.parametrize("name", CONDITIONS)
 @pytest.mark.parametrize("too_large", [False, True])
+@pytest.mark.slow
 def test_reads(monkeypatch: pytest.MonkeyPatch, name: str, too_large: bool) -> None:
     if too_large:
         monkeypatch.setattr("django_keyspace.kv.queries.moved_objects._RELISTED_BYTES_MAX", 0)
@@ -110,6 +111,7 @@ def test_reads(monkeypatch: pytest.MonkeyPatch, name: str, too_large: bool) -> N
 
 
 @pytest.mark.parametrize("name", CONDITIONS)
+@pytest.mark.slow
 def test_writes(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     condition, cities = CONDITIONS[name]
     start_moving(monkeypatch, cities, seed=2)
@@ -136,6 +138,7 @@ def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("order", [("score", "pk"), ("score", "-pk"), ("-score", "pk"), ("-score", "-pk")])
 @pytest.mark.parametrize("is_deep", [False, True])
+@pytest.mark.slow
 def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str], is_deep: bool) -> None:
     monkeypatch.setattr("django_keyspace.kv.queries.offsets.PAGE_ROWS_MAX", 4)
     if is_deep:

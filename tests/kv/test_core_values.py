@@ -123,6 +123,7 @@ CET = datetime.timezone(datetime.timedelta(hours=1))
         ("text", None, None),
     ],
 )
+@pytest.mark.slow
 def test_values_are_converted_and_round_trip(alias: Place, ask: Ask, name: str, given: Any, wanted: Any) -> None:
     ask(Value(name="x", **{name: given}), "save")
     found = getattr(ask(Value.objects, "get", pk="x"), name)

@@ -340,6 +340,7 @@ NOON, TOKEN = datetime.datetime(2024, 2, 29, 12), uuid.UUID(int=1)
         ),
     ],
 )
+@pytest.mark.slow
 def test_values_that_release_0_2_0_stored(
     field: Any, value: Any, stored: Any, column: Any, option: str, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -450,6 +450,7 @@ def test_expired_objects_are_not_found(alias: Place) -> None:
         ({"name__gt": "b", "name__lt": "a"}, [], "nothing"),
     ],
 )
+@pytest.mark.slow
 def test_plans(ask: Ask, keywords: dict[str, Any], order: list[str], beginning: str) -> None:
     plan = ask(Person.objects.filter(**keywords).order_by(*order), "explain")
     assert plan.startswith(beginning), plan

@@ -57,6 +57,7 @@ def test_pages_of_the_admin(work: Counter[str], rf: Any) -> None:
 
 
 @pytest.mark.parametrize("repeats", [1, 20])
+@pytest.mark.slow
 def test_many_values_take_few_calls(work: Counter[str], repeats: int) -> None:
     model = define(x=f.IntegerField(db_index=True))
     model.objects.bulk_create(model(x=-(n // repeats)) for n in range(2000))

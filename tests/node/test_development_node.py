@@ -33,7 +33,6 @@ def test_a_deployment_gets_no_defaults(flags: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.node
-@pytest.mark.exhaustive
 def test_the_printed_settings_work_and_the_data_survives_a_restart(tmp_path: Path) -> None:
     (tmp_path / "site_settings.py").write_text("INSTALLED_APPS = ['django_keyspace']\nSECRET_KEY = 'x'\n")
     command = [sys.executable, "-m", "django", "keyspace_node", "--settings=site_settings", "--listen=0"]

@@ -58,6 +58,7 @@ def command(text: str) -> Call:
 @pytest.mark.parametrize(
     "name", [name for name in samples.NAMES if name not in OPERATIONS or not OPERATIONS[name].of_node]
 )
+@pytest.mark.slow
 def test_the_declared_bounds_cover_what_a_call_does(store: Store, name: str) -> None:
     call = ("batch", [samples.sample(name, number, MEMBER_BYTES) for number in range(3)])
     check_call(call, Limits())
@@ -85,6 +86,7 @@ def test_the_declared_bounds_cover_what_a_call_does(store: Store, name: str) -> 
     ids=["plain", "renamed", "touched", "copied", "pruned", "not deleted"],
 )
 @pytest.mark.parametrize("name", ["sunionstore", "sinterstore", "sdiffstore"])
+@pytest.mark.slow
 def test_a_block_that_would_store_too_much_is_refused(store: Store, name: str, first: list[Call]) -> None:
     before = used_bytes(store)
     with pytest.raises(NoSpace, match="Nothing was written"):
@@ -104,6 +106,7 @@ def test_small_results_of_large_sets_are_not_refused(store: Store) -> None:
     assert store.write("batch", calls) == [("ok", 0)] * 20
 
 
+@pytest.mark.slow
 def test_a_full_cache_evicts_for_a_union(store: Store) -> None:
     for number in range(200):
         store.write(*set_call(b"page:%d" % number, bytes(100_000)))
@@ -166,6 +169,7 @@ def test_each_atomic_block_makes_copies_of_its_own(store: Store) -> None:
     ],
     ids=["exists", "condition", "lrem", "sdiff", "sdiffstore"],
 )
+@pytest.mark.slow
 def test_repeated_work_on_stored_data_is_refused(store: Store, call: Call) -> None:
     assert estimate(store, ("batch", [call] * 10)).refusal() is None
     assert "10 seconds" in str(estimate(store, ("batch", [call] * 50_000), rehearsal_us=0).refusal())
@@ -199,6 +203,7 @@ def test_long_blocks_of_ordinary_calls_are_admitted(store: Store, calls: list[Ca
     ],
     ids=lambda texts: texts[1],
 )
+@pytest.mark.slow
 def test_long_blocks_of_short_ranges_are_admitted(store: Store, texts: list[str]) -> None:
     store.write(*command("zadd board " + " ".join(f"{number} user:{number}" for number in range(20_000))))
     block = ("batch", [command(text) for text in texts] * 5_000)
@@ -206,6 +211,7 @@ def test_long_blocks_of_short_ranges_are_admitted(store: Store, texts: list[str]
 
 
 @pytest.mark.parametrize("words", ["0 -1", "0 9 byscore", "0 9 byscore limit 0 -1"])
+@pytest.mark.slow
 def test_long_blocks_of_long_ranges_are_refused(store: Store, words: str) -> None:
     assert estimate(store, ("batch", [command(f"zrange zset {words}")] * 50_000), rehearsal_us=0).takes_too_long
 

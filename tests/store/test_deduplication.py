@@ -328,7 +328,7 @@ class TableAgainstModel(RuleBasedStateMachine):
         assert (0 if record is None else int(record[-len(str(self.count)) :])) == self.count
 
 
-TestTableAgainstModel = TableAgainstModel.TestCase
+TestTableAgainstModel = pytest.mark.slow(TableAgainstModel.TestCase)
 TestTableAgainstModel.settings = settings(
     phases=[Phase.generate],
     max_examples=40,

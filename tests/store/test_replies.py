@@ -37,6 +37,7 @@ GETS = [GET] * 60
     ids=["batch", "atomic", "get_many", "nested", "aborted", "aborted inside", "many calls"],
 )
 @pytest.mark.parametrize("again", [False, True])
+@pytest.mark.slow
 def test_the_limit_does_not_change_the_state(make: Make, calls: list[Any], last: type, again: bool) -> None:
     limited, unlimited = make(reply_bytes_max=LIMIT_BYTES), make()
     entry = [once(call, sequence, again=again) for sequence, call in enumerate(calls, 1)]

@@ -52,6 +52,7 @@ def content(store: Store) -> dict[Any, Any]:
 
 @pytest.mark.parametrize("durability", ["none", "interval"])
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
 def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, durability: str) -> None:
     choose, now_ms, fast = random.Random(seed), 1_700_000_000_000, 0
     monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
@@ -85,6 +86,7 @@ def test_both_paths_store_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("group_size", [1, 2])
+@pytest.mark.slow
 def test_both_paths_know_a_write_that_another_process_has_applied(tmp_path: Path, group_size: int) -> None:
     store = Store(str(tmp_path), small_options())
     session = clock.wall_ms().to_bytes(8, "big") + bytes(16)

@@ -9,6 +9,7 @@ import tempfile
 from typing import Any
 from unittest import mock
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -303,7 +304,8 @@ class TinyPiecesAgainstModel(StoreAgainstModel):
         self.exit.enter_context(tiny_pieces())
 
 
-TestStoreAgainstModel, TestTinyPiecesAgainstModel = StoreAgainstModel.TestCase, TinyPiecesAgainstModel.TestCase
+TestStoreAgainstModel = StoreAgainstModel.TestCase
+TestTinyPiecesAgainstModel = pytest.mark.slow(TinyPiecesAgainstModel.TestCase)
 TestStoreAgainstModel.settings = TestTinyPiecesAgainstModel.settings = settings(
     phases=[Phase.generate],  # shrinking takes minutes: add Phase.shrink by hand to look into a failure
     max_examples=50,

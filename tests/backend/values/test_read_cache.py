@@ -121,6 +121,7 @@ def test_a_changed_payload_under_a_known_signature_is_refused(cache: KeyspaceCac
 
 @pytest.mark.parametrize("compressor", [None, "zlib"])
 @pytest.mark.parametrize(("size", "keys"), [(10, 1000), (20_000, 50)])
+@pytest.mark.slow
 def test_memory_is_bounded(store_folder: Path, compressor: str | None, size: int, keys: int) -> None:
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"read_cache_bytes": 200_000, "compressor": compressor}})
     cache.set_many({number: ["x" * size] for number in range(keys)})
