@@ -52,7 +52,10 @@ HEADS: Final = (
     "address",
 )
 STORE_HEADS: Final = ("database", "records", "never evicted", "model records")
-MODEL_RECORDS: Final = "Model records are counted separately, and include index entries and metadata. keyspace_check_models counts the instances."
+MODEL_RECORDS: Final = (
+    "Model records are counted separately, and include index entries and metadata. "
+    "keyspace_check_models counts the instances."
+)
 NOTHING: Final = "-"
 SIGNATURE_SCAN_S: Final = 2.0
 """How long each scan of an alias may take in ``--check``: monitoring has timeouts."""
