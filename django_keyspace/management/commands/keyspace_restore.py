@@ -59,10 +59,11 @@ class Command(KeyspaceCommand):
 
     help = (
         "Restore a backup. --data creates a new store, for a site's LOCATION or a node's --data; with --id and "
-        "--advertise, it creates the first member of a new cluster. --alias, --location and --all merge the records "
-        "into stores in use, or with --replace return them to the state of the backup. A merge first unpacks the file "
-        "in TMPDIR (default: /tmp, or /var/tmp if /tmp is in memory). It chooses databases and merges objects as "
-        "keyspace_copy does, but leaves out the backup's locks."
+        "--advertise, it creates the first member of a new cluster.\n\n"
+        "--alias, --location and --all merge the records into stores in use, or with --replace return them to the "
+        "state of the backup.\n\n"
+        "A merge first unpacks the file in TMPDIR (default: /tmp, or /var/tmp if /tmp is in memory). It chooses "
+        "databases and merges objects as keyspace_copy does, but leaves out the backup's locks."
     )
     example = "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace"
 
@@ -178,7 +179,7 @@ class Command(KeyspaceCommand):
         sentence = f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node."
         counts = zip(figures["records_by_database"], figures["model_records_by_database"], strict=True)
         if others := [str(number) for number, pair in enumerate(counts) if number and any(pair)]:
-            sentence += f" Set the option 'database' to read these databases: {', '.join(others)}."
+            sentence += f" Set the 'database' option to read these databases: {', '.join(others)}."
         return sentence, facts
 
     def _restore_member(self, options: Options) -> Result:
