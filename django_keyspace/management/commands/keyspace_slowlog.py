@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_keyspace.kv.persistence.key_labels import model_key_label
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import plain, table
 from django_keyspace.management.targets import add_target_arguments, target_from
@@ -51,7 +52,7 @@ class Command(KeyspaceCommand):
 
 
 def _row(call: dict[str, Any]) -> list[str]:
-    keys = " ".join(call["keys"])
+    keys = " ".join(model_key_label(key) or key for key in call["keys"])
     more = call["keys_in_all"] - len(call["keys"])
     return [
         f"{datetime.fromtimestamp(call['at_s'], UTC):%Y-%m-%d %H:%M:%S}",

@@ -7,6 +7,7 @@ from typing import Final
 
 from django.core.management.base import CommandError
 
+from django_keyspace.kv.persistence.key_labels import model_key_label
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import plain, size, table
 from django_keyspace.management.targets import add_target_arguments, target_from
@@ -105,6 +106,7 @@ def lines_of(found: Top, limit: int) -> list[str]:
 
 
 def _short(key: str) -> str:
+    key = model_key_label(key) or key
     return key if len(key) <= KEY_CHARACTERS else f"{key[:KEY_CHARACTERS]}..."
 
 
