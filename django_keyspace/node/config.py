@@ -131,7 +131,7 @@ class NodeConfig:
         if self.secret is None and exposed is not None:
             raise ConfigurationError(
                 f"The node will not listen on {exposed!r:.80} without a secret, because anyone could read and write its "
-                "data. Set one with --secret-file or KEYSPACE_SECRET and give clients the option secret, or listen on "
+                "data. Set one with --secret-file or KEYSPACE_SECRET_FILE and give clients the same secret, or listen on "
                 "127.0.0.1."
             )
         if bool(self.tls_cert) != bool(self.tls_key) or ((self.tls_ca or self.tls_peer_ca) and not self.tls_cert):

@@ -1,4 +1,4 @@
-"""Creates the etcd client. Unlike the client, this module can be imported without the extra ``etcd``."""
+"""Creates the etcd client. Unlike the client, this module can be imported without the ``etcd`` extra."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def require_packages() -> None:
         import h2  # noqa: F401
     except ImportError as error:
         raise ConfigurationError(
-            "A log in etcd needs the packages h2 and protobuf. Install them where the node runs: "
+            "A log in etcd needs the h2 and protobuf packages. Install them where the node runs: "
             f'python -m pip install "django-keyspace[etcd]". ({error})'
         ) from error
 
