@@ -50,7 +50,7 @@ class RpcCall:
     def get(self, name: bytes) -> bytes:
         """Return a required argument. Raises :class:`InvalidArgument`."""
         if name not in self.arguments:
-            raise InvalidArgument(f"The {name.decode()} argument is missing. Nothing was changed.")
+            raise InvalidArgument(f"The argument {name.decode()} is missing. Nothing was changed.")
         return self.arguments[name]
 
     @property
