@@ -137,6 +137,11 @@ class KeyspaceCommand(BaseCommand):
         """Print warnings, with their control characters escaped."""
         self.write_lines(self.style.WARNING(plain(warning)) for warning in warnings)
 
+    def write_hint(self, hint: str, options: Options) -> None:
+        """Print advice, but only on a terminal, because cron mails whatever a job writes to standard error."""
+        if options["verbosity"] and self.stderr.isatty():
+            self.stderr.write(hint, str)
+
 
 def so_far(verb: str, number: int, noun: str) -> str:
     """Return a sentence for ``effects``, such as "Copied before that: 2 records.", or "" for none."""

@@ -62,8 +62,13 @@ class Ran:
         return json.loads(self.out)
 
 
-def run(name: str, *arguments: object, **options: Any) -> Ran:
-    out, err = io.StringIO(), io.StringIO()
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def run(name: str, *arguments: object, on_terminal: bool = False, **options: Any) -> Ran:
+    out, err = io.StringIO(), Terminal() if on_terminal else io.StringIO()
     try:
         call_command(name, *map(str, arguments), stdout=out, stderr=err, no_color=True, **options)
     except CommandError as error:

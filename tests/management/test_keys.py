@@ -69,7 +69,7 @@ def test_listing_counting_and_clearing(place: Place) -> None:
         and "1 record that cannot be evicted will stay" in ran.error
     )
     assert run("keyspace_clear", "--database", 0, *at, "--yes").out == "1,000 records deleted.\n"
-    ran = run("keyspace_clear", "--database", 0, *at, "--yes")
+    ran = run("keyspace_clear", "--database", 0, *at, "--yes", on_terminal=True)
     assert (ran.out, ran.err) == ("0 records deleted.\n", "To delete the 1 non-evictable record, add --everything.\n")
     assert place.has("kept")
     assert run("keyspace_clear", "--database", 0, "--everything", *at, "--no-input").out == "1 record deleted.\n"
@@ -78,13 +78,22 @@ def test_listing_counting_and_clearing(place: Place) -> None:
 
 def test_commands_say_where_model_instances_are(place: Place) -> None:
     at = ("--location", place.location)
-    assert not run("keyspace_keys", *at).err
+    assert not run("keyspace_keys", *at, on_terminal=True).err
     place.put("player", "x", MODELS_BASE)
     for command in (("keyspace_keys", *at), ("keyspace_clear", "--database", 0, *at)):
-        assert "keyspace_dump_models" in run(*command).err
-        assert not run(*command, "--json").err
-    status = run("keyspace_status", *at)
+        assert "keyspace_dump_models" in run(*command, on_terminal=True).err
+        assert not run(*command, "--json", on_terminal=True).err
+    status = run("keyspace_status", *at, on_terminal=True)
     assert ("model records" in status.out) == ("index entries" in status.err)
+
+
+def test_hints_do_not_reach_cron(place: Place) -> None:
+    at = ("--location", place.location)
+    place.put("kept", "x")
+    place.put("player", "x", MODELS_BASE)
+    for command in (("keyspace_keys", *at), ("keyspace_status", *at), ("keyspace_clear", "--database", 0, *at)):
+        assert not run(*command).err
+        assert not run(*command, verbosity=0, on_terminal=True).err
 
 
 @pytest.fixture

@@ -57,6 +57,6 @@ class Command(KeyspaceCommand):
             return
         self.stdout.write(f"{counted(deleted, 'record')} deleted.")
         if not deleted and kept:
-            self.stderr.write(f"To delete the {counted(kept, 'non-evictable record')}, add --everything.", str)
+            self.write_hint(f"To delete the {counted(kept, 'non-evictable record')}, add --everything.", options)
         if not deleted and (hint := keys.models_hint()):
-            self.stderr.write(hint, str)
+            self.write_hint(hint, options)

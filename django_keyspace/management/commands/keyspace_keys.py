@@ -33,7 +33,13 @@ class Command(KeyspaceCommand):
         """Add the command's arguments."""
         add_target_arguments(parser)
         flag = parser.add_argument
-        flag("prefix", metavar="PREFIX", nargs="?", default="", help="The beginning of the keys (default: all keys).")
+        flag(
+            "prefix",
+            metavar="PREFIX",
+            nargs="?",
+            default="",
+            help="A literal prefix, without wildcards (default: all keys).",
+        )
         flag(
             "--limit",
             type=int,
@@ -63,7 +69,7 @@ class Command(KeyspaceCommand):
         if options["json"] or options["csv"]:
             return
         if not options["prefix"] and (hint := keys.models_hint()):
-            self.stderr.write(hint, str)
+            self.write_hint(hint, options)
         if limit and next(rows, None) is not None:
             self.stderr.write("There are more keys. Use --limit 0 to list all.", str)
 

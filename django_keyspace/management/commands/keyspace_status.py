@@ -123,7 +123,7 @@ class Command(KeyspaceCommand):
             return
         self.write_lines(store_lines(figures))
         if any(figures["model_records_by_database"]):
-            self.stderr.write(MODEL_RECORDS, str)
+            self.write_hint(MODEL_RECORDS, options)
         self.write_warnings(f"! {warning}" for warning in about_headroom(figures) + about_file(figures))
 
 
