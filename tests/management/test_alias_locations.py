@@ -18,6 +18,7 @@ from django.core.management import call_command
 from django_keyspace.checks import check_aliases
 from django_keyspace.management.cluster.alias_locations import copy_lines, location_lines, site_configs
 from django_keyspace.node.process import free_ports, node_environment
+from django_keyspace.store import forget_store, open_store
 from django_keyspace.testing import running_cluster, running_node
 from tests.management.conftest import run
 from tests.waiting import await_condition
@@ -51,6 +52,16 @@ def ids() -> list[str | None]:
 def test_aliases_with_the_same_keys_are_warned(settings: Any, other: dict[str, Any], is_warned: bool) -> None:
     settings.CACHES = {"default": entry(NODE), "other": other}
     assert ids() == ["keyspace.W014"] * is_warned
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_a_copy_before_the_settings_change_names_the_missing_step(settings: Any, tmp_path: Path, database: int) -> None:
+    settings.CACHES = {"default": entry(tmp_path)}
+    store = open_store(str(tmp_path))
+    store.read("status")
+    forget_store(store)
+    ran = run("keyspace_copy", tmp_path, "default", "--database", 0, "--to-database", database)
+    assert "Change its LOCATION" in str(ran.error)
 
 
 def test_aliases_of_one_folder_are_warned_too(settings: Any, tmp_path: Path) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import io
 import json
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import call_command
@@ -17,6 +19,7 @@ from django.core.management.base import CommandError, OutputWrapper
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.cluster.local_cluster import LocalCluster, make_plan
 from django_keyspace.management.output.live_table import LiveTable
+from tests.management.conftest import run
 from tests.management.fakes import alone, answers_of, status
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -175,6 +178,23 @@ def test_three_nodes_start_find_their_data_again_and_end_with_the_command(tmp_pa
         assert process.returncode == 0, errors
     logs = [(data / f"n{number}.log").read_text() for number in (1, 2, 3)]
     assert all(log.rstrip().endswith("the store is synced and closed") for log in logs)
+
+
+def test_a_taken_port_suggests_stopping_the_node(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        _, port = taken.getsockname()
+        ran = run("keyspace_cluster", "--data", tmp_path, "--nodes", 1, "--port", port)
+    assert "If a node is running there, stop it" in str(ran.error)
+
+
+@pytest.mark.slow
+@pytest.mark.node
+def test_it_says_where_the_printed_settings_go(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.CACHES = {"default": {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": tmp_path / "cache"}}
+    monkeypatch.setattr(LiveTable, "show", Mock(side_effect=KeyboardInterrupt))
+    ran = run("keyspace_cluster", "--data", tmp_path / "cluster", "--nodes", 1, "--port", 0, on_terminal=True)
+    assert "at the end of your settings" in ran.err
+    assert ran.out.startswith('CACHES["default"]')
 
 
 @pytest.mark.node

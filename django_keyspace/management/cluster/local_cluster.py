@@ -162,7 +162,7 @@ class LocalCluster:
         if not taken:
             return
         remedy = (
-            "Choose another first port with --port (0 picks free ports)."
+            "If a node is running there, stop it. Otherwise, choose another first port with --port (0 picks free ports)."
             if self.plan.is_new
             else f"The cluster in {self.plan.folder} cannot change its ports, and may be running already. Stop the "
             "program that has them, or start a new cluster with --data and --port."

@@ -45,7 +45,7 @@ class Command(KeyspaceCommand):
         "FILE.damaged, and the exit code is 1. If the structure of the store's file is damaged, use "
         "keyspace_salvage."
     )
-    example = "keyspace_backup --location keyspace://10.0.0.1:7080 --to /backup/shop.keyspace"
+    example = "keyspace_backup --location keyspace://10.0.0.1:7080 --to /backup/shop/records.keyspace"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""

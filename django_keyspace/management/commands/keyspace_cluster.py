@@ -79,6 +79,8 @@ class Command(KeyspaceCommand):
             self.write_lines(status_lines(answers))
         else:
             aliases = site_configs()
+            if aliases:
+                self.write_hint("To use this cluster, put the CACHES lines at the end of your settings:\n\n", options)
             lines = location_lines(cluster.location, aliases) or [
                 f'"LOCATION": "{cluster.location}",',
                 '"OPTIONS": {"consistency": "request"},',

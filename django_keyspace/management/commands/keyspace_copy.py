@@ -41,7 +41,7 @@ class Command(KeyspaceCommand):
         "If the target already has a model, that model's keys on both sides must fit in memory. When the source is "
         "a node, an expiry from set_expiry becomes an ordinary timeout."
     )
-    example = "keyspace_copy /srv/shop/cache keyspace://10.0.0.1:7080 --mark copy.mark"
+    example = "keyspace_copy /var/lib/shop/cache keyspace://10.0.0.1:7080 --mark copy.mark"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
@@ -73,8 +73,7 @@ class Command(KeyspaceCommand):
         """Confirm, copy, and print the count."""
         try:
             source = _target(options["source"], options)
-            more = {"secret_file": options["to_secret_file"]} if options["to_secret_file"] else {}
-            target = _target(options["target"], {**options, **more}, makes_folder=True)
+            target = _destination(source, options)
             plan = _plan(source, target, options)
             counts = source.record_counts()
             total = sum(counts[number] for number in plan.databases)
@@ -117,6 +116,22 @@ def _target(name: str, options: Options, *, makes_folder: bool = False) -> Targe
     if not name.strip().lower().startswith("keyspaces://"):  # certificates are for the other side
         named |= {"tls_ca": None, "tls_cert": None, "tls_key": None}
     return target_from({**options, **named}, may_be_new=makes_folder, makes_folder=makes_folder)
+
+
+def _destination(source: Target, options: Options) -> Target:
+    """Return the target that ``TO`` names."""
+    name = options["target"]
+    more = {"secret_file": options["to_secret_file"]} if options["to_secret_file"] else {}
+    try:
+        return _target(name, {**options, **more}, makes_folder=True)
+    except CommandError as error:
+        # A folder that was opened by its path cannot be opened again with an alias's options.
+        if source.store is not None and source.alias is None and name in source.aliases():
+            raise CommandError(
+                f"The {name!r} alias still uses the folder {source.name}. Change its LOCATION in your settings first, "
+                "and then run this command again."
+            ) from error
+        raise
 
 
 def _plan(source: Target, target: Target, options: Options) -> CopyPlan:

@@ -65,7 +65,7 @@ class Command(KeyspaceCommand):
         "A merge first unpacks the file in TMPDIR (default: /tmp, or /var/tmp if /tmp is in memory). It chooses "
         "databases and merges objects as keyspace_copy does, but leaves out the backup's locks."
     )
-    example = "keyspace_restore /backup/shop.keyspace --data /var/lib/keyspace"
+    example = "keyspace_restore /backup/shop/records.keyspace --data /var/lib/keyspace"
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Add the command's arguments."""
