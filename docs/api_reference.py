@@ -97,7 +97,7 @@ REMEDIES = {
     "[Failures](../failures.md#failures-of-nodes-and-clusters). Logs may also name errors such as `NotLeader`, which "
     "need no action, because the client retries those calls.",
     "NoConnection": "The node may also require [TLS](../node.md#tls) or a client certificate.",
-    "DeadlineExceeded": "The option `timeout_ms` sets the limit.",
+    "DeadlineExceeded": "The `timeout_ms` option sets the limit.",
     "ProtocolError": "The server may not be a node. It may also lack TLS, belong to another cluster, or have an "
     "incompatible release.",
     "AuthenticationFailed": "The node's certificate may be untrusted, or for another host. "

@@ -111,12 +111,13 @@ def of_cluster(answers: Answers) -> Standing:
     reasons, warnings = why_no_leader(answers), warnings_of(answers)
     leader, known = answers.leader, answers.freshest or {}
     here, all_nodes = len(answers.statuses), len(answers.answers)
-    answering = f"all {all_nodes} nodes answer" if here == all_nodes else f"{here} of {all_nodes} nodes answer"
+    answering = f"Nodes up: {here} of {all_nodes}."
     if leader is None:
-        state, headline = LOST, f"No node leads: {answering}, and the site cannot go on."
+        state, headline = LOST, f"There is no leader, so the site is down. {answering}"
     else:
         state = GOOD if here == all_nodes and not warnings else TROUBLE
-        headline = f"{leader.name} leads, {answering}" + (", and the site goes on." if here < all_nodes else ".")
+        outcome = ", so the site keeps running" if here < all_nodes else ""
+        headline = f"{leader.name} is the leader{outcome}. {answering}"
     tiles = {
         "Leader": leader.name if leader else "none",
         "Term": f"{known['term']:,}" if known else NOTHING,

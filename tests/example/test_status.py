@@ -124,10 +124,10 @@ def test_page_is_well_formed_and_has_the_elements_its_script_needs(switched):
 @pytest.mark.parametrize(
     ("found", "state", "words"),
     [
-        ([status("n1", "leader"), status("n2"), status("n3")], "good", "n1 leads, all 3 nodes answer."),
-        ([status("n1", "leader"), status("n2"), "n3"], "trouble", "2 of 3 nodes answer, and the site goes on."),
-        ([status("n1"), "n2", "n3"], "lost", "No node leads: 1 of 3 nodes answer, and the site cannot go on."),
-        (["n1", "n2", "n3"], "lost", "No node leads: 0 of 3 nodes answer"),
+        ([status("n1", "leader"), status("n2"), status("n3")], "good", "n1 is the leader. Nodes up: 3 of 3."),
+        ([status("n1", "leader"), status("n2"), "n3"], "trouble", "so the site keeps running. Nodes up: 2 of 3."),
+        ([status("n1"), "n2", "n3"], "lost", "There is no leader, so the site is down. Nodes up: 1 of 3."),
+        (["n1", "n2", "n3"], "lost", "There is no leader, so the site is down. Nodes up: 0 of 3."),
     ],
 )
 def test_cluster_shows_its_state(site, found, state, words):
