@@ -587,6 +587,7 @@ class EtcdDriver(LogDriver):
         leader = self._leader
         last_index = self.history.last.index
         age_ms = self.reads.age_ms
+        long_log, is_log_full = self._pruner.warning, self._pruner.is_full
         return {
             "role": "leader" if self.leads else "follower",
             "log": "etcd",
@@ -607,8 +608,8 @@ class EtcdDriver(LogDriver):
             "log_ms": self.log_time_ms(),
             "pending_writes": self.pending_calls,
             "is_full": "disk" in self.lacks_room,
-            "etcd_trouble": self._trouble(),
-            "etcd_warning": self._pruner.warning or self.etcd.compaction_warning,
+            "etcd_trouble": self._trouble() or (long_log if is_log_full else None),
+            "etcd_warning": (None if is_log_full else long_log) or self.etcd.compaction_warning,
             "snapshots": [snapshot.last_index for snapshot in self.parts.snapshots.kept],
             "handing_over_to": None,
             "election_timeout_ms": self.settings.election_timeout_ms,

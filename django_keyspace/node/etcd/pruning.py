@@ -1,7 +1,8 @@
 """Deletes log entries that snapshots cover, and compacts etcd's history.
 
 An entry takes up etcd's quota until both have happened, and only an operator can lift the alarm of a full quota. So a long log
-slows writes down, and a full one refuses them. The limits suit a quota of 2 GiB.
+slows writes down, and a full one refuses them. The limits suit a quota of 4 GiB, because entries of a few kilobytes fill
+only about half of each page in etcd.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ class Pruner:
 
     def require_room(self, calls: Sequence[Call]) -> None:
         """Raise :class:`NoSpace` if the log is too long for these writes. Deletes always pass."""
-        if self._size_bytes <= FULL_BYTES:
+        if not self.is_full:
             return
         is_small = sum(map(incoming_bytes, calls)) <= SMALL_WRITE_BYTES_MAX
         if is_small and self._size_bytes <= FULL_BYTES + RESERVE_BYTES:
@@ -109,11 +110,16 @@ class Pruner:
             raise NoSpace(f"The log in etcd is full. Nothing was written. {self._obstacle()}")
 
     @property
+    def is_full(self) -> bool:
+        """Whether the log is too long for large writes."""
+        return self._size_bytes > FULL_BYTES
+
+    @property
     def warning(self) -> str | None:
-        """Why writes are slowed down or refused, if they are."""
-        if self._size_bytes <= LONG_BYTES:
+        """Why writes are slowed down or refused, if they are. Only the leader knows."""
+        if self._size_bytes <= LONG_BYTES or not self._driver.term:
             return None
-        effect = "refused" if self._size_bytes > FULL_BYTES else "slowed down"
+        effect = "refused" if self.is_full else "slowed down"
         return f"The log in etcd takes {self._size_bytes >> 20:,} MiB, so large writes are {effect}. {self._obstacle()}"
 
     def _obstacle(self) -> str:
@@ -165,7 +171,7 @@ class Pruner:
         if not self._driver.term:
             return
         if warning := self.warning:
-            self._log.log(logging.WARNING, ("long", self._size_bytes > FULL_BYTES), warning)
+            self._log.log(logging.WARNING, ("long", self.is_full), warning)
         self._prune(index)
         self._share(self._shared)
 

@@ -8,6 +8,7 @@ import pytest
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.etcd.interfaces import Delete, Put, Read
+from django_keyspace.node.etcd.keys import pack_spans
 from django_keyspace.node.state.entries import pack_calls
 from tests.node.etcd.fleet import Fleet, Node
 from tests.node.replicas import incr, put
@@ -153,6 +154,17 @@ def test_a_log_without_a_format_number_is_continued_in_format_1(make: Make) -> N
     (head,), (entry,) = fleet.etcd.transact([], [Read(fleet.keys.head), Read(fleet.keys.entry(2))], []).found
     assert head.value == b"2:%d" % node.runtime.term
     assert entry.value.startswith(node.runtime.term.to_bytes(8) + bytes(4))
+
+
+def test_the_size_of_a_log_keeps_its_format(make: Make) -> None:
+    sample = b"1:314572800,2:419430400"  # as release 0.8.0 encodes it
+    fleet = make(count=1)
+    node = fleet.start()
+    write(fleet, 2, b"v")
+    fleet.etcd.transact([], [Put(b"keyspace/test/now/size", sample)], [])
+    fleet.until(lambda: node.runtime.describe()["etcd_warning"])
+    assert "takes 700 MiB" in node.runtime.describe()["etcd_warning"]
+    assert pack_spans(node.runtime.directory.spans) == sample
 
 
 def test_a_newer_format_is_refused(make: Make) -> None:

@@ -45,6 +45,11 @@ def fill(leader: Node, page: bytes = PAGE) -> str:
     return str(raised.value)
 
 
+def complaints(node: Node) -> list[str]:
+    status = node.runtime.describe()
+    return [name for name in ("etcd_warning", "etcd_trouble") if status[name]]
+
+
 def test_a_visitor_passes_a_job_whose_replies_stay_in_order(fleet: Fleet) -> None:
     leader, order = start_alone(fleet), []
     write_pages(leader, 25)
@@ -67,7 +72,8 @@ def test_a_shutdown_delivers_delayed_replies(fleet: Fleet) -> None:
 def test_a_full_log_refuses_large_writes_first_and_never_deletes(fleet: Fleet) -> None:
     leader = start_alone(fleet)
     assert "start another node" in fill(leader)
-    assert "refused" in leader.runtime.describe()["etcd_warning"]
+    assert "refused" in leader.runtime.describe()["etcd_trouble"], "the health check and the alert depend on it"
+    assert leader.runtime.not_ready() is None
     with pytest.raises(NoSpace):
         leader.runtime.propose_held([put(b"script", PAGE)], len(PAGE), lambda results: None)
     assert leader.write(put(b"session")) == [True]
@@ -82,7 +88,7 @@ def test_the_size_survives_a_restart_and_the_log_recovers_without_writes(fleet: 
     with pytest.raises(NoSpace):
         write_pages(start_alone(fleet))
     fleet["n2"].start()
-    fleet.until(lambda: leader.runtime.describe()["etcd_warning"] is None)
+    fleet.until(lambda: not complaints(leader))
     assert fleet.etcd.model.compacted
     write_pages(leader)
     fleet.settle()
@@ -100,6 +106,16 @@ def test_a_new_leader_knows_the_size(fleet: Fleet) -> None:
         write_pages(fleet.leader())
 
 
+def test_only_the_leader_reports_a_long_log(fleet: Fleet) -> None:
+    leader = fleet.start()
+    (follower,) = fleet.followers()
+    follower.runtime.announce(needs=1)
+    write_pages(leader, 25)
+    assert (complaints(leader), complaints(follower)) == (["etcd_warning"], [])
+    fill(leader)
+    assert (complaints(leader), complaints(follower)) == (["etcd_trouble"], [])
+
+
 def test_a_log_that_is_pruned_takes_any_amount(fleet: Fleet) -> None:
     leader = fleet.start()
     write_pages(leader, 120)
@@ -113,4 +129,4 @@ def test_deleted_entries_count_until_etcd_has_compacted_them(fleet: Fleet, monke
         assert "still compacting" in fill(leader)
     (finish,) = compactions
     finish(None)
-    fleet.until(lambda: leader.runtime.describe()["etcd_warning"] is None)
+    fleet.until(lambda: not complaints(leader))
