@@ -87,8 +87,9 @@ def about_file(figures: dict[str, Any]) -> list[str]:
         return []
     return [
         f"The data file takes {size(file_bytes)}, {file_bytes / max_bytes:.1f} times max_bytes. The cause can be a frozen "
-        "reader, or large non-evictable values, which are better off in a store of their own. To shrink the file, make sure "
-        "that the disk has room for a copy of the data, stop all processes that open the file, and start them again."
+        "reader, a lowered max_bytes, or large non-evictable values, which are better off in a store of their own. To shrink "
+        "the file, make sure that the disk has room for a copy of the data, stop all processes that open the file, and start "
+        "them again."
     ]
 
 
