@@ -502,7 +502,8 @@ class RaftDriver(LogDriver):
             # A new member has the data once it has applied its own addition. That needs no leader after a restart.
             with suppress(consensus.Refused):  # a snapshot is about to be installed
                 membership = self.membership_at(self.applied_index)
-                self._has_joined = self.applied_index > 0 and self.node in (*membership.members, *membership.retired)
+                is_known = self.node in membership.members or self.node in membership.retired
+                self._has_joined = self.applied_index > 0 and is_known
         return self._has_joined
 
     def members(self) -> Members:
