@@ -29,7 +29,7 @@ groups:
           severity: critical
         annotations:
           summary: "Node {{ $labels.instance }} cannot write to etcd"
-          description: "etcd is unreachable, its quota is used up, or it refuses the node. keyspace_status names the cause."
+          description: "etcd is unreachable or refuses the node, or its quota or the log is full. keyspace_status names the cause."
 
       - alert: KeyspaceQuorumAtRisk
         expr: |
