@@ -7,7 +7,7 @@ journal        half the store's size between two snapshots, plus the writes that
 =============  ============================================================================================================
 
 A snapshot copies the whole store, so only an interval that grows with the store keeps the cost of a write constant (section
-5.1.2 of Ongaro's dissertation). The interval grows only into space that the store does not need.
+5.1.2 of Ongaro's dissertation). The interval grows only into space that a full store does not need.
 
 On a nearly full disk, the node keeps only one snapshot, and the journal starts right after it. Space for the next
 snapshot stays reserved, because the journal cannot be compacted without one.
@@ -85,6 +85,8 @@ class StoreSpace:
     Attributes:
         journal_bytes_max: the additional space that a journal may use.
         first_room: the space when the node started.
+        was_refused: whether the journal has refused entries since the last measurement. A batch can be larger than the
+            spare space, so the disk then counts as nearly full, whatever is free.
     """
 
     journal_bytes_max = 0
@@ -93,6 +95,7 @@ class StoreSpace:
         self._machine = parts.machine
         self._snapshots = parts.snapshots
         self._log = RateLimitedLog(logger)
+        self.was_refused = False
         volume_bytes = self._volume_bytes()
         share_bytes = volume_bytes // VOLUME_SHARE
         self._max_bytes = min(parts.machine.store.options.max_bytes, share_bytes)
@@ -118,8 +121,8 @@ class StoreSpace:
         return usable_bytes - store_bytes - self.journal_bytes_max - self._spare_bytes()
 
     def _growth_bytes(self, store_bytes: int) -> int:
-        """Return by how much the store and two snapshots may grow within one interval."""
-        return 3 * max(min(self._machine.store.options.max_bytes - store_bytes, store_bytes // 2), 0)
+        """Return by how much the store and two snapshots may still grow."""
+        return 3 * max(self._machine.store.options.max_bytes - store_bytes, 0)
 
     def _volume_bytes(self) -> int:
         """Return the disk space available to this node: the free space plus the space that it uses."""
@@ -143,7 +146,7 @@ class StoreSpace:
         if extra_bytes and older_bytes and older_bytes + planned_bytes > left_bytes:
             snapshots.keep_newest()  # now, so that the longer journal never finds the disk full
         free_bytes = snapshots.disk.free_bytes()
-        is_short = free_bytes < needed_bytes + spare_bytes
+        is_short, self.was_refused = self.was_refused or free_bytes < needed_bytes + spare_bytes, False
         all_bytes = 4 * needed_bytes + self._journal_bytes()  # the store, three snapshots and the journal
         if is_short or (makes_snapshot and all_bytes > 4 * self._machine.store.options.max_bytes):
             snapshots.keep_newest()

@@ -437,6 +437,7 @@ class RaftDriver(LogDriver):
         """
         logger.error("%s Node %s refuses writes until disk space is available.", error, self.node)
         self._set_full(True)
+        self._keeper.note_refusal()
         self._persistence.abandon()
         self._applier.drop()
         self._has_core = False

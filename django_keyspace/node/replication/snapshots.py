@@ -138,6 +138,10 @@ class SnapshotKeeper:
         if self.applied_bytes >= self._bytes_max and not self._is_making:
             self.make()
 
+    def note_refusal(self) -> None:
+        """Let the next check free what it can, because the journal had no room for some entries."""
+        self._space.was_refused = True
+
     def _measured(self, room: Room | Exception) -> None:
         self._is_measuring = False
         if self._driver.is_over:

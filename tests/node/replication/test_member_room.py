@@ -41,6 +41,20 @@ def test_the_leader_evicts_for_small_followers(make_cluster: Make, small: tuple[
     cluster.until(lambda: leader.machine.store.limit_bytes == OPTIONS.max_bytes)
 
 
+def test_the_older_snapshot_makes_way_for_a_large_batch(make_cluster: Make) -> None:
+    cluster, leader = started(make_cluster)
+    follower = cluster["n3"]
+    for _ in range(2):
+        for number in range(40):
+            leader.write(put(b"k%d" % number, bytes(20_000)))
+        follower.runtime._keeper.make()
+        cluster.run(2_000)
+    follower.disk.capacity_bytes = follower.disk.used_bytes + follower.machine.store.copy_bytes() + 500_000
+    assert len(follower.runtime.status().snapshots) == 2
+    leader.write(put(b"large", bytes(700_000)))
+    cluster.settle()
+
+
 def test_writes_are_refused_for_a_small_majority(make_cluster: Make) -> None:
     cluster, leader = started(make_cluster, "n2", "n3")
     assert isinstance(write_pages(leader, 16, kept=True)[-1], NoSpace)
