@@ -359,23 +359,7 @@ def config_from(
     Raises:
         ConfigurationError: a value is missing or invalid.
     """
-    values: dict[str, Any] = {row.word: row.default for row in FLAGS} | lower_words(defaults)
-    if options.get("config"):
-        values |= _read_toml(str(options["config"]))
-    given = {row.word: options[row.word] for row in FLAGS if options.get(row.word) is not None}
-    if len({"peer", "join"} & set(given)) == 1:
-        # Either flag overrides both settings in the file, so that --join readmits a node that has lost its data.
-        values |= {"peer": None, "join": None}
-    values |= given
-    for row in FLAGS:
-        if values[row.word] is not row.default:
-            _check_value(row, values[row.word])
-    for name in ("id", "data"):
-        if not values[name]:
-            raise ConfigurationError(
-                f"The node needs --{name}. Give it both a name and a folder: --id NAME --data DIR. Only the development "
-                "node, plain manage.py keyspace_node, has defaults: its name is dev."
-            )
+    values = _merged_values(options, defaults)
     check_key(_path(values["tls_key"]))
     host, port = parse_listen(str(values["listen"]))
     return NodeConfig(
@@ -469,6 +453,28 @@ def _path(value: Any) -> str | None:
 def _paths(value: Any) -> tuple[str, ...]:
     paths = value if isinstance(value, list | tuple) else os.fspath(value).split(os.pathsep) if value else []
     return tuple(os.path.expanduser(os.fspath(path)) for path in paths if path)
+
+
+def _merged_values(options: Mapping[str, Any], defaults: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the checked value of each flag, from the last source that sets it."""
+    values: dict[str, Any] = {row.word: row.default for row in FLAGS} | lower_words(defaults)
+    if options.get("config"):
+        values |= _read_toml(str(options["config"]))
+    given = {row.word: options[row.word] for row in FLAGS if options.get(row.word) is not None}
+    if len({"peer", "join"} & set(given)) == 1:
+        # Either flag overrides both settings in the file, so that --join readmits a node that has lost its data.
+        values |= {"peer": None, "join": None}
+    values |= given
+    for row in FLAGS:
+        if values[row.word] is not row.default:
+            _check_value(row, values[row.word])
+    for name in ("id", "data"):
+        if not values[name]:
+            raise ConfigurationError(
+                f"The node needs --{name}. Give it both a name and a folder: --id NAME --data DIR. Only the development "
+                "node, plain manage.py keyspace_node, has defaults: its name is dev."
+            )
+    return values
 
 
 def _check_value(row: Flag, value: Any) -> None:
