@@ -82,8 +82,8 @@ TABLE = [
         "answers safe reads before it has applied the last entry",
         "node.etcd.reads.EtcdReads._answered",
         do_not_wait,
-        7,
-        "calm",
+        0,
+        "slow appliers",
         "etcd",
     ),
     RuntimeMutation(
