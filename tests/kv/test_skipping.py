@@ -10,6 +10,7 @@ from django.contrib import admin
 from django.db import models as f
 
 from django_keyspace import kv
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.kv.queries.cursor import Walk
 from tests.kv.test_changed_classes import define
 
@@ -75,6 +76,7 @@ def test_pages_stay_small_while_each_has_one_value(monkeypatch: pytest.MonkeyPat
     assert 0 < sum(sizes) < 2500
 
 
+@pytest.mark.skipif(IS_WINDOWS, reason="a store on Windows has shorter keys")
 def test_values_that_are_too_long_for_an_entry() -> None:
     model = define(x=f.TextField(db_index=True))
     model.objects.bulk_create(model(x="ab"[n % 2] * 2000) for n in range(220))
