@@ -9,11 +9,13 @@ import argparse
 import ast
 import contextlib
 import os
+import re
 import socket
 import subprocess
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -144,8 +146,8 @@ def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
     pods.stop(*pods.hosts)
     pods.start(*pods.hosts)
     assert cache.incr("views") == report.pages + 1
-    log = (folder / "log").read_text()
-    assert "did not close in time" not in log and "Traceback" not in log
+    trouble = re.search(r".*\n.*(did not close in time|Traceback)(.*\n){1,30}", (folder / "log").read_text())
+    assert not trouble, trouble[0]
 
 
 def main() -> None:
@@ -159,8 +161,7 @@ def main() -> None:
         try:
             play(pods, Path(folder), options.timeout_ms)
         except Exception:
-            print(Path(folder, "log").read_text())
-            raise
+            sys.exit(f"{traceback.format_exc()}\nThe nodes' log:\n{Path(folder, 'log').read_text()}")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import select
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,8 +14,10 @@ import pytest
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import AuthenticationFailed, StorageError
+from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.monitoring.http import REQUEST_BYTES_MAX, Pages
 from django_keyspace.node.server.monitoring.metrics import Histogram, Metrics
+from django_keyspace.node.server.monitoring.startup_probes import StartingPages
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import make_security
 from django_keyspace.testing import RunningNode, running_node
@@ -32,6 +36,40 @@ def test_probes(node: RunningNode) -> None:
     assert fetch(node, "/healthz") == (200, "text/plain; charset=utf-8", "ok\n")
     assert fetch(node, "/readyz?verbose=1")[::2] == (200, "ready\n")
     assert fetch(node, "/readyz", "HEAD")[::2] == (200, "")
+
+
+@pytest.mark.parametrize("iterations", range(5))
+def test_a_probe_at_the_end_of_the_start_is_not_lost(iterations: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pages stop this many iterations of their loop after a probe has connected."""
+    monkeypatch.setattr("django_keyspace.node.server.monitoring.startup_probes.DRAIN_S", 60)
+    config = NodeConfig("n1", "127.0.0.1", 0, "folder", http=("127.0.0.1", 0))
+    with contextlib.closing(StartingPages(config)) as pages, socket.socket() as probe:
+
+        def stop_after(left: int) -> None:
+            pages._loop.call_soon(stop_after, left - 1) if left else pages._stopping.set()
+
+        def connect() -> str:
+            probe.settimeout(10)
+            probe.connect(pages.socket.getsockname())
+            probe.sendall(b"GET /healthz HTTP/1.1\r\n\r\n")
+            stop_after(iterations)
+            return ""
+
+        pages.reason = connect
+        with socket.create_connection(pages.socket.getsockname()) as first:
+            first.sendall(b"GET /readyz HTTP/1.1\r\n\r\n")
+            pages._thread.join()
+        if not select.select([pages.socket], [], [], 0)[0]:  # otherwise it waits for the node's own server
+            with probe.makefile("rb") as reply:
+                assert reply.read().endswith(b"ok\n")
+
+
+@pytest.mark.slow
+def test_an_unfinished_probe_leaves_no_traceback() -> None:
+    with running_node(http="127.0.0.1:0") as node, socket.create_connection(http_address(node)):
+        fetch(node, "/healthz")  # connections are accepted in order
+        node.stop()
+        assert "Traceback" not in node.errors()
 
 
 def samples(text: str) -> dict[str, float]:

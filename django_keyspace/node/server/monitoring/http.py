@@ -79,13 +79,6 @@ class HttpServer:
         if self._server is not None:
             self._server.close()
 
-    async def drain(self, timeout_s: float) -> None:
-        """Wait until all requests are answered, or for the timeout."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self._open:
-                    await asyncio.sleep(0.005)
-
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._open += 1
         try:
@@ -100,6 +93,8 @@ class HttpServer:
             writer.write(_answer(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, _TEXT, "The request is too large.\n"))
         except (TimeoutError, OSError, EOFError):
             pass  # the client disconnected, or never finished its request
+        except asyncio.CancelledError:
+            pass  # the loop is ending, and some versions of asyncio log a cancelled handler as an error
         except Exception:
             logger.exception("Unexpected error in a status page")
             writer.write(
@@ -108,7 +103,7 @@ class HttpServer:
         finally:
             self._open -= 1
             writer.close()
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError, asyncio.CancelledError):
                 await writer.wait_closed()
 
     def _answer_to(self, request: bytes) -> bytes:

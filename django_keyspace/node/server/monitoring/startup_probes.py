@@ -7,6 +7,7 @@ loop takes over the listening socket.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import threading
 from collections.abc import Callable
@@ -38,7 +39,7 @@ class StartingPages:
         self.socket = http_socket(config)
         self.reason: Callable[[], str] = lambda: ""
         self._config = config
-        self._loop = asyncio.new_event_loop()
+        self._loop = asyncio.SelectorEventLoop()
         self._stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="keyspace-probes", daemon=True)
         self._thread.start()
@@ -55,17 +56,21 @@ class StartingPages:
         self.socket.close()
 
     def _run(self) -> None:
-        try:
-            self._loop.run_until_complete(self._serve())
-        finally:
-            self._loop.close()
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.run(self._serve())
 
     async def _serve(self) -> None:
         server = HttpServer(self._config, Pages(self._not_ready, self._metrics, self._status))
-        await server.listen(self.socket.dup())
+        listening = self.socket.dup()
+        await server.listen(listening)
         await self._stopping.wait()
+        # Only stop accepting for now: a closed server abandons the connections that it has just accepted.
+        self._loop.remove_reader(listening)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_S):
+                while requests := asyncio.all_tasks() - {asyncio.current_task()}:
+                    await asyncio.wait(requests)
         await server.stop()
-        await server.drain(DRAIN_S)
 
     def _not_ready(self) -> str:
         return self.reason() or STARTING
