@@ -165,6 +165,15 @@ def test_slow_calls(place: Place) -> None:
     assert all(character.isprintable() or character == "\n" for character in out)
 
 
+@pytest.mark.parametrize("place", ["folder"], indirect=True)
+@pytest.mark.parametrize("command", [["keyspace_slowlog"], ["keyspace_top", "--seconds=0.01"]], ids=["slowlog", "top"])
+def test_model_keys_are_readable(place: Place, command: list[str]) -> None:
+    call = ("set", 1024, b"sshop.product\0", (1, 0, b"x"), None, "always")
+    place.engine.execute(*call)
+    slow_calls.note_in_folder(place.location, [call], 0.5)
+    assert "model shop.product sequence" in run(*command, "--location", place.location).out
+
+
 def test_counting_stops_after_watching(request: pytest.FixtureRequest) -> None:
     """Messages are inspected only while a command is watching."""
     node = request.getfixturevalue("one_node")
