@@ -96,7 +96,11 @@ class KeyspaceCommand(BaseCommand):
         """Run from a shell. Redirected output is UTF-8 on Windows too, where it would use a code page."""
         if IS_WINDOWS and isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(encoding="utf-8", errors=sys.stdout.errors)
-        super().run_from_argv(argv)
+        try:
+            super().run_from_argv(argv)
+        except BrokenPipeError:  # the reader, such as head, has exited
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes the rest at exit
+            sys.exit(1)
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the command, and turn the package's errors into ``CommandError``."""

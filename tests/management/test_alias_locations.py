@@ -10,6 +10,7 @@ import sys
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlparse
 
 import pytest
 from django.core.cache import caches as site_caches
@@ -150,6 +151,8 @@ def test_the_node_prints_a_location_for_each_alias(settings: Any, tmp_path: Path
             assert [(one.is_remote, one.database) for one in site_configs().values()] == [(True, 0), (True, 1)]
             assert ids() == (["keyspace.W023"] if flags else [])
             assert flags or f"--id dev --data {tmp_path / 'keyspace-node'} " in "".join(lines), "it keeps its data"
+            port = urlparse(caches["default"]["LOCATION"]).port
+            assert flags or f"--listen 0.0.0.0:{port} " in "".join(lines), "it keeps its port"
         finally:
             node.terminate()
         assert ("restart it with --durability commit" in node.stdout.read()) is bool(flags)

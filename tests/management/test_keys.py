@@ -189,6 +189,17 @@ def test_without_a_site(tmp_path: Path) -> None:
     assert nowhere.returncode == 1 and "--location" in nowhere.stderr and "Traceback" not in nowhere.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows reports a closed pipe as an invalid argument")
+@pytest.mark.parametrize("place", ["folder"], indirect=True)
+def test_output_piped_into_head(place: Place) -> None:
+    place.put("long", "line\n" * 100_000)
+    command = [sys.executable, "-m", "django_keyspace.management", "keyspace_get", "long", "--location", place.location]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        process.stdout.close()
+        assert (process.stderr.read(), process.wait()) == (b"", 1)
+
+
 @pytest.mark.parametrize("place", ["node"], indirect=True)
 @pytest.mark.parametrize(
     "command", [("keyspace_clear", "--database=0", "--everything"), ("keyspace_delete", "--prefix=k")]

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core.management.base import CommandError
@@ -30,7 +31,7 @@ DEVELOPMENT_FOLDER: Final = "keyspace-node"
 _DEPLOYMENT_FLAGS: Final = ("id", "data", "config", "peer", "join", "log")
 _DEVELOPMENT: Final = """
 This is a development node, which only this host can reach. Ctrl-C stops it. For other hosts or containers, add:
-  --id dev --data %s --listen 0.0.0.0:7080 --secret-file FILE --durability %s"""
+  --id dev --data %s --listen 0.0.0.0:%s --secret-file FILE --durability %s"""
 _CACHES_ENTRY: Final = """\
 CACHES = {
     "default": {
@@ -90,7 +91,10 @@ class Command(KeyspaceCommand):
         aliases = site_configs()
         if not is_development and all(alias.is_remote for alias in aliases.values()):
             return  # the site has moved to nodes already
-        lines = [_DEVELOPMENT % (shlex.quote(str(config.data)), config.durability)] if is_development else []
+        lines = []
+        if is_development:
+            port = config.port or urlsplit(location).port
+            lines.append(_DEVELOPMENT % (shlex.quote(str(config.data)), port, config.durability))
         lines.append("\nTo use this node, put this at the end of your settings:\n")
         lines += location_lines(location, aliases) or [_CACHES_ENTRY % location]
         lines += ["", *copy_lines(aliases)]
