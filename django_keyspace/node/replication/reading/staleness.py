@@ -26,7 +26,8 @@ class Freshness:
     leader had committed no more than this node has applied.
 
     A heartbeat that was delayed, in the network or while this process was paused, describes an earlier moment. Its log
-    time shows how much earlier: it lags further behind the local monotonic clock than that of other heartbeats.
+    time shows how much earlier: it lags further behind the local monotonic clock than that of other heartbeats. The first
+    heartbeat after a start has no other to compare with, so its delay goes unnoticed.
 
     Arguments:
         clock: the node's clock, which timestamps heartbeats.
