@@ -54,7 +54,10 @@ def test_a_file_of_a_node(tmp_path: Path, synced: list[int]) -> None:
 
 def test_a_backup(store: Store, tmp_path: Path, synced: list[int]) -> None:
     make_backup(FolderSource(store), str(tmp_path / "backup"), lambda total: lambda size_bytes: None)
-    assert steps_in_mib(synced) == [4, 4, 2]
+    # A step ends with whatever one read from a socket returned, so the size of the remainder varies.
+    *steps, last = synced
+    assert steps_in_mib(steps) == [4, 4]
+    assert last == (tmp_path / "backup").stat().st_size
 
 
 def test_compaction_also_with_a_default_timeout_for_sockets(store: Store, tmp_path: Path, synced: list[int]) -> None:
