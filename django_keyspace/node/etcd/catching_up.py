@@ -14,6 +14,7 @@ from zlib import crc32
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import DiskFailed, KeyspaceError, NoConnection, NoSpace, ProtocolError
+from django_keyspace.node.etcd.history import History
 from django_keyspace.node.etcd.nodes import Directory
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
 from django_keyspace.node.io.interfaces import Scheduler
@@ -40,11 +41,8 @@ class Lagging(Protocol):
     cluster: str
     is_over: bool
     directory: Directory
+    history: History
     waits_for: str
-
-    @property
-    def applied_index(self) -> int:
-        """The last entry that this node has applied."""
 
     def announce(self, **changes: int) -> None:
         """Update this node's registration."""
@@ -71,10 +69,25 @@ class CatchUp:
 
     def begin(self, index: int) -> None:
         """Start catching up, because the entry at ``index`` is missing from etcd."""
-        driver = self._driver
+        driver, snapshots = self._driver, self._parts.snapshots
         addresses = [facts.address for facts in driver.directory.nodes.values() if facts.id != driver.node]
         self._parts.random.shuffle(addresses)  # spread the load of several new nodes
-        self._fetch(index, addresses)
+
+        def verified(result: Snapshot | Exception | None) -> None:
+            if isinstance(result, Exception):
+                if not snapshots.cancelled.is_set():
+                    driver.fail(result)
+            elif result is not None and result.last_index >= index:
+                self._install(result)
+            else:
+                self._fetch(index, addresses)
+
+        latest = snapshots.latest
+        if latest is not None and latest.last_index >= index:  # the node was stopped before it had installed this one
+            driver.waits_for = f"The log in etcd lacks entry {index}: installing a snapshot that was copied earlier."
+            self._parts.scheduler.in_thread(THREAD, snapshots.newest_sound, verified)
+        else:
+            self._fetch(index, addresses)
 
     def _fetch(self, index: int, addresses: list[str]) -> None:
         driver, parts = self._driver, self._parts
@@ -93,7 +106,7 @@ class CatchUp:
         StoreFetch(self._ask, address, driver, parts.snapshots, parts.scheduler, done)
 
     def _fetch_shared(self, index: int) -> None:
-        driver, shared, snapshots = self._driver, self._shared, self._parts.snapshots
+        shared, snapshots = self._shared, self._parts.snapshots
         if shared is None:
             self._wait(index)
             return
@@ -104,7 +117,7 @@ class CatchUp:
             else:
                 self._copied(result, "A snapshot in the folder of --shared-snapshots", partial(self._wait, index))
 
-        self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, driver.applied_index), done)
+        self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, index - 1), done)
 
     def _copied(self, result: Snapshot | Exception, what: str, otherwise: Callable[[], None]) -> None:
         """Install a fetched snapshot, or call ``otherwise`` if fetching failed."""
@@ -197,7 +210,7 @@ class StoreFetch:
 
     def _begun(self, facts: Any) -> None:
         last_index = int(facts["revision"])
-        if last_index <= self._driver.applied_index:
+        if last_index <= self._driver.history.last.index:  # this includes entries that wait to be applied
             self._fail(
                 NoConnection(f"The node at {self._address} is at entry {last_index}, which is not ahead of this node.")
             )

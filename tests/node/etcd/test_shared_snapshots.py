@@ -14,7 +14,7 @@ from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
 from django_keyspace.node.raft import make_membership
 from django_keyspace.node.state.snapshot_files import KEPT, Snapshot, SnapshotStore
 from tests.node.etcd.fleet import CLUSTER, Fleet, Node
-from tests.node.replicas import incr
+from tests.node.replicas import MS, incr
 from tests.sim.disk import Faults, SimDisk
 
 # --- Files ------------------------------------------------------------------------------------------------------------
@@ -184,3 +184,41 @@ def test_a_node_waits_while_the_folder_cannot_be_read(fleet: Fleet) -> None:
     fleet.shared.faults = Faults()
     fleet.until(lambda: second.leads)
     assert second.here(b"n") == b"%d" % counted
+
+
+@pytest.mark.parametrize("is_damaged", [False, True], ids=["intact", "damaged"])
+def test_a_node_is_killed_before_it_installs_a_copy_newer_than_the_folder(fleet: Fleet, is_damaged: bool) -> None:
+    first, second = start_alone(fleet, "n1"), fleet["n2"]
+    count_until_shortened(fleet, first)
+    (counted,) = first.write(incr())
+    second.thread_us["applier"] = 10_000 * MS
+    second.start()
+    snapshots = second.runtime.parts.snapshots
+    fleet.until(lambda: snapshots.latest)
+    assert second.runtime.applied_index == 0
+    first.end()
+    second.end()
+    if is_damaged:
+        second.disk.cut_short(snapshots.path(snapshots.latest.file_name), 1_000)
+    second.thread_us.clear()
+    assert start_alone(fleet, "n2").write(incr()) == [counted + 1]
+
+
+def test_a_slow_node_refuses_a_copy_that_its_backlog_would_overtake(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = start_alone(fleet, "n1"), fleet["n2"]
+    first.write(incr())
+    outdated, answer = first.answer(("copy_begin",)), first.answer
+    monkeypatch.setattr(first, "answer", lambda call: outdated if call == ("copy_begin",) else answer(call))
+    first.write(incr())
+    second.start()
+    monkeypatch.setattr(second.runtime._applier, "_apply_queued", lambda: None)
+    fleet.until(lambda: second.runtime.history.last.index > outdated["revision"])
+    second.runtime._follower.stop()
+    count_until_shortened(fleet, first)
+    assert second.runtime.applied_index < outdated["revision"]
+    received = second.runtime.history.last.index
+    second.runtime.resume()
+    fleet.until(lambda: second.runtime.applied_index)
+    assert second.runtime.applied_index > received
