@@ -26,7 +26,7 @@ from tests.sim.operator import Operator
 from tests.sim.places import Places
 from tests.sim.profiles import PLACES, PROFILES, Plan, draw
 from tests.sim.watch import Watch
-from tests.sim.workload import Wish
+from tests.sim.workload import BULKY, Wish
 from tests.sim.world import Violated, World
 
 DEFERRED_MAX = 3_000
@@ -160,11 +160,15 @@ class SimCluster:
         for client in self.clients:
             client.is_stopping = True
         last: Call | None = None
+        may_be_full = self.plan.tight
         while world.now_us < deadline_us:
             world.run_until(world.now_us + 250_000)
             if any(client.under_way for client in self.clients) or not self.operator.is_idle:
                 continue
-            if last is None:
+            if may_be_full:  # of records that cannot be evicted, in which case a refusal would be correct
+                may_be_full = False
+                Call(self.clients[0], "c1.room", Wish("write", ("delete_many", 0, tuple(BULKY))), 20_000)
+            elif last is None:
                 wish = Wish("write", ("set", 0, b"last", self.clients[0].workload.value(), None, "always"))
                 last = Call(self.clients[0], "c1.last", wish, 20_000)
             elif last.is_over and self.is_whole():
