@@ -185,7 +185,7 @@ class Serializer:
             reraise_interrupt(error, lambda: self.load(payload))
             raise as_kt_error(
                 WrongType(
-                    f"The serializer {self.name!r} cannot read this value: {error or type(error).__name__}. Use get_bytes "
+                    f"The serializer {self.name!r} cannot read this value: {str(error) or type(error).__name__}. Use get_bytes "
                     "to read it."
                 )
             ) from None

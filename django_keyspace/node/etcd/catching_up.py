@@ -40,6 +40,7 @@ class Lagging(Protocol):
     node: str
     cluster: str
     is_over: bool
+    is_stopping: bool
     directory: Directory
     history: History
     waits_for: str
@@ -84,14 +85,14 @@ class CatchUp:
 
         latest = snapshots.latest
         if latest is not None and latest.last_index >= index:  # the node was stopped before it had installed this one
-            driver.waits_for = f"The log in etcd lacks entry {index}: installing a snapshot that was copied earlier."
+            driver.waits_for = f"The log in etcd lacks entry {index}: verifying a snapshot that was copied earlier."
             self._parts.scheduler.in_thread(THREAD, snapshots.newest_sound, verified)
         else:
             self._fetch(index, addresses)
 
     def _fetch(self, index: int, addresses: list[str]) -> None:
         driver, parts = self._driver, self._parts
-        if driver.is_over:
+        if driver.is_over or driver.is_stopping:
             return
         if not addresses:
             self._fetch_shared(index)
@@ -117,6 +118,9 @@ class CatchUp:
             else:
                 self._copied(result, "A snapshot in the folder of --shared-snapshots", partial(self._wait, index))
 
+        self._driver.waits_for = (
+            f"The log in etcd lacks entry {index}: fetching a snapshot from the folder of --shared-snapshots."
+        )
         self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, index - 1), done)
 
     def _copied(self, result: Snapshot | Exception, what: str, otherwise: Callable[[], None]) -> None:
@@ -144,6 +148,7 @@ class CatchUp:
         """Replace the store on the applier's thread, after any entries that are being applied."""
         if self._driver.is_over:
             return
+        self._driver.waits_for = f"The node is installing a snapshot at entry {snapshot.last_index}."
         self._driver.installing()
         machine, snapshots = self._parts.machine, self._parts.snapshots
         self._parts.scheduler.in_thread(
@@ -158,6 +163,7 @@ class CatchUp:
             self._driver.fail(error)
         elif not self._driver.is_over:
             logger.info("Installed a snapshot at entry %d", snapshot.last_index)
+            self._driver.waits_for = ""
             self._driver.announce(snapshot=snapshot.last_index)
             self._driver.resume()
 

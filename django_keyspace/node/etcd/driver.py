@@ -123,7 +123,7 @@ class EtcdDriver(LogDriver):
         self._heard_leader_ms = clock.monotonic_ms()
         self.failure: BaseException | None = None
         self._queued_bytes = 0
-        self._is_handing_over = self._is_stopping = False
+        self._is_handing_over = self.is_stopping = False
         self._replay_index: int | None = None  # the end of the log when this node first reached it
         self._timer: Handle | None = None
         self.lacks_room: set[str] = set()
@@ -347,7 +347,7 @@ class EtcdDriver(LogDriver):
 
     def stop_leading(self, done: ChangeDone) -> None:
         """Hand over before a shutdown, if another node is running."""
-        self._is_stopping = True
+        self.is_stopping = True
         self._pacer.flush()
         if self._appender is None or len(self.directory.nodes) < 2:
             done(None)
@@ -426,7 +426,7 @@ class EtcdDriver(LogDriver):
         super().propose_held(calls, size_bytes, done)
 
     def _reply(self, writer: int, size_bytes: int, done: Done, results: list[Any]) -> None:
-        delay_ms = self._pruner.delay_ms(size_bytes) if self.leads and not self._is_stopping else 0
+        delay_ms = self._pruner.delay_ms(size_bytes) if self.leads and not self.is_stopping else 0
         self._pacer.reply(writer, delay_ms, done, results)
 
     # --- Entries ------------------------------------------------------------------------------------------------------
@@ -660,9 +660,10 @@ class EtcdDriver(LogDriver):
         """Return why the log in etcd cannot be used, as this node sees it."""
         if refusal := self.etcd.refusal:
             return refusal
-        if self.etcd.trouble or not self.directory.is_known:
-            cause = self.etcd.trouble.rstrip(".") or "no answer"
+        if cause := self.etcd.trouble.rstrip("."):
             return f"The node cannot reach etcd ({cause}). Check etcd and the network."
+        if not self.directory.is_known:
+            return "The node is waiting for an answer from etcd. If this lasts, check etcd and the network."
         if self._leader and self._clock.monotonic_ms() - self._heard_leader_ms > STALLED_MS:
             return "The leader has stopped writing to etcd. Check the leader's log and 'etcdctl alarm list'."
         return None

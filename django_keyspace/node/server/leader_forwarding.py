@@ -125,7 +125,9 @@ class LeaderLink(asyncio.Protocol):
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connect_protocol(lambda: self, host, port, tls)
         except (OSError, TimeoutError) as error:
-            self.end(NoConnection(f"The leader at {self.address} cannot be reached: {error or 'it does not answer'}."))
+            self.end(
+                NoConnection(f"The node at {self.address} cannot be reached: {str(error) or 'it does not answer'}.")
+            )
 
     def send(self, call: Call, take: Take) -> None:
         """Send an operation, or queue it until the handshake is complete."""
@@ -180,7 +182,7 @@ class LeaderLink(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the pending operations."""
         self._transport = None
-        self.end(NoConnection(f"The connection to the leader at {self.address} has ended."))
+        self.end(NoConnection(f"The connection to the node at {self.address} has ended."))
 
     # Closing
 
@@ -188,7 +190,7 @@ class LeaderLink(asyncio.Protocol):
         """Close the connection if the leader has stopped answering."""
         self._timer = self._loop.call_later(ANSWER_TIMEOUT_S / 4, self._check_timeout)
         if self._is_busy() and self._loop.time() - self._heard_s > ANSWER_TIMEOUT_S:
-            self.end(NoConnection(f"The leader at {self.address} has not answered for {ANSWER_TIMEOUT_S:.0f} seconds."))
+            self.end(NoConnection(f"The node at {self.address} has not answered for {ANSWER_TIMEOUT_S:.0f} seconds."))
 
     def finish(self) -> None:
         """Accept no more operations, and close once all are answered."""

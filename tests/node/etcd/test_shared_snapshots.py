@@ -222,3 +222,30 @@ def test_a_slow_node_refuses_a_copy_that_its_backlog_would_overtake(
     second.runtime.resume()
     fleet.until(lambda: second.runtime.applied_index)
     assert second.runtime.applied_index > received
+
+
+def test_a_stopping_node_starts_no_other_copy(fleet: Fleet) -> None:
+    first, second = start_alone(fleet, "n1"), fleet["n2"]
+    count_until_shortened(fleet, first)
+    fleet.shared.faults = Faults(eio_read=1.0)  # so that the node tries its peer first
+    second.start()
+    fleet.until(lambda: "copying the store" in second.runtime.waits_for)
+    fleet.shared.faults = Faults()
+    second.runtime.stop_leading(lambda error: None)
+    first.end()
+    fleet.run(5_000)
+    assert second.runtime.parts.snapshots.latest is None
+
+
+def test_a_node_names_each_step_of_catching_up(fleet: Fleet) -> None:
+    first, second = start_alone(fleet, "n1"), fleet["n2"]
+    count_until_shortened(fleet, first)
+    first.end()
+    second.start()
+    for step in (
+        "waiting for an answer from etcd",
+        "fetching a snapshot from the folder",
+        "installing a snapshot",
+        "still reading the log",
+    ):
+        fleet.until(lambda step=step: step in str(second.runtime.not_ready()))

@@ -96,3 +96,11 @@ async def test_a_command_that_may_have_taken_effect_does_not_invite_a_retry(resu
     for result in results:
         await node.answer(result)
     assert node.replies == {b"a": "ERR"}
+
+
+async def test_a_timeout_while_connecting_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader_forwarding, "connect_protocol", mock.AsyncMock(side_effect=TimeoutError))
+    results: list[Any] = []
+    Forwarder("n1", lambda: None, lambda: None).forward("127.0.0.1:7080", ("node_status",), results.extend)
+    (error,) = await until(lambda: results)
+    assert str(error) == "The node at 127.0.0.1:7080 cannot be reached: it does not answer."
