@@ -123,7 +123,7 @@ class EtcdDriver(LogDriver):
         self._heard_leader_ms = clock.monotonic_ms()
         self.failure: BaseException | None = None
         self._queued_bytes = 0
-        self._is_handing_over = self.is_stopping = False
+        self._is_handing_over = self._is_catching_up = self.is_stopping = False
         self._replay_index: int | None = None  # the end of the log when this node first reached it
         self._timer: Handle | None = None
         self.lacks_room: set[str] = set()
@@ -258,6 +258,9 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def _won(self, won: Election) -> None:
         """Take over as soon as this node has the previous leader's last entry."""
+        if self._is_catching_up:  # following the log now would start a second copy
+            self.leadership.release("it lacks entries of the log")
+            return
         self._taking_over = won
         if not won.head.extends(self.history.last):
             self.history.invalidate()
@@ -539,6 +542,7 @@ class EtcdDriver(LogDriver):
         if self.leadership.term:
             self.leadership.release("it lacks entries of the log")
         self._replay_index = None
+        self._is_catching_up = True
         self._catch_up.begin(index)
 
     @fail_stop
@@ -552,6 +556,7 @@ class EtcdDriver(LogDriver):
     @fail_stop
     def resume(self) -> None:
         """See :class:`~django_keyspace.node.etcd.catching_up.Lagging`."""
+        self._is_catching_up = False
         if self._snapshot_maker.is_installing:
             self._snapshot_maker.is_installing = False
             self._reset_history()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -249,3 +250,18 @@ def test_a_node_names_each_step_of_catching_up(fleet: Fleet) -> None:
         "still reading the log",
     ):
         fleet.until(lambda step=step: step in str(second.runtime.not_ready()))
+
+
+def test_a_node_that_wins_an_election_during_a_copy_starts_no_second_copy(fleet: Fleet) -> None:
+    first, second = start_alone(fleet, "n1"), fleet["n2"]
+    counted = count_until_shortened(fleet, first)
+    first.end()
+    fleet.run(10_000)  # until its lease has expired
+    second.thread_us["snapshot"] = 2_000 * MS
+    second.start()
+    with mock.patch.object(second.machine, "install", wraps=second.machine.install) as install:
+        fleet.until(lambda: second.runtime.waits_for)
+        second.runtime.leadership.campaign()  # as if it had begun before the node missed an entry
+        fleet.run(20_000)
+    assert install.call_count == 1
+    assert fleet.leader().write(incr()) == [counted + 1]
