@@ -17,6 +17,7 @@ from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.write_queue import BYTES_MAX, CALLS_MAX, Done, Proposal, WriteQueue, bytes_of, calls_of
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, named_keys
 from django_keyspace.operations.collections import is_brief
+from django_keyspace.operations.provisional import Claim, TermReport
 from django_keyspace.operations.results import Members
 
 logger = logging.getLogger("django_keyspace.node")
@@ -81,6 +82,16 @@ class Reads(Protocol):
 
     def at_once(self, level: str, min_index: int = 0, max_staleness_ms: int | None = None) -> View | None:
         """Return a view if the read need not wait. Otherwise return None, and the caller must use :meth:`read`."""
+
+    @property
+    def gives_claims(self) -> bool:
+        """Whether this kind of log has provisional answers: see ``operations/provisional.py``."""
+
+    def provisional(self, read: Call) -> tuple[tuple[Any, int, int, str], Claim] | None:
+        """Return the reply of ``at`` and the claim that the client must confirm, or None if the read needs :meth:`read`."""
+
+    def term_report(self) -> TermReport | None:
+        """Return the result of the request ``node_term``."""
 
     def in_thread(self, read: Callable[[], Any], done: Callable[[Any], None]) -> None:
         """Run a long read on a background thread, so that heartbeats continue. ``done`` gets its result or exception."""

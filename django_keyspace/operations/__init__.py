@@ -681,6 +681,7 @@ CONTROLS: Final[dict[str, Operation]] = {
     for control in (
         _control("node_status", [], "The status of a node and its cluster, as a dict."),
         _control("node_store", [], "Where the store of a node is, for processes of its host, as a dict."),
+        _control("node_term", [], "A follower's cluster, term and member id. None from a node that follows no leader."),
         _control("node_digest", [], "The last entry that a node has applied, and a digest of all that it holds there."),
         _control(
             "copy_begin", [], "Begin a copy of all that a node has stored. Its number and what it is of, as a dict."

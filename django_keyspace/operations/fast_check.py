@@ -213,4 +213,10 @@ _ORDINARY_READS: Final[dict[str, _Check]] = {
     "changes": _is_changes,
 }
 
-_ORDINARY: Final[dict[str, _Check]] = {**_ORDINARY_READS, **_ORDINARY_WRITES, "once": _is_once, "at": _is_at}
+_ORDINARY: Final[dict[str, _Check]] = {
+    **_ORDINARY_READS,
+    **_ORDINARY_WRITES,
+    "once": _is_once,
+    "at": _is_at,
+    "node_term": lambda call, limits: len(call) == 1,
+}

@@ -166,6 +166,19 @@ def ttl(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) ->
     return deadline_ms - now_ms if deadline_ms else -1
 
 
+def may_expire_between(
+    txn: Any, store: Environment, addresses: Sequence[tuple[int, bytes]], after_ms: int, until_ms: int
+) -> bool:
+    """Return False if these records look the same at both log times. Gives up on large ones, since a lookup copies them."""
+    room_bytes = PAGE_BYTES_MAX
+    for database, key in addresses:
+        if (record := txn.get(key, None, store.databases[database])) is not None:
+            (deadline_ms,) = deadline_of(record)
+            if after_ms < deadline_ms <= until_ms or (room_bytes := room_bytes - len(record)) < 0:
+                return True
+    return False
+
+
 def list_page(
     txn: Any,
     store: Environment,

@@ -14,6 +14,7 @@ from typing import Any
 from django_keyspace.node.raft import MOVE, BadMessage
 from django_keyspace.node.replication.disk_space import Room
 from django_keyspace.node.state.entries import pack_calls
+from django_keyspace.operations.provisional import supporter
 from tests.mutate.changes import always
 from tests.mutate.tool import applied
 from tests.sim.run import run_seed
@@ -267,7 +268,99 @@ def follow_the_wall_clock(original: Any) -> Any:
     return now_ms
 
 
+def any_term(original: Any) -> Any:
+    return lambda claim, report: original(claim, report and (report[0], claim[1], report[2]))
+
+
+def count_learners(original: Any) -> Any:
+    def is_confirmed(claim: Any, reports: Any) -> bool:
+        members = {report[2] for report in reports if report and report[:2] == claim[:2]}
+        return 2 * (1 + len(members)) > len(claim[3])
+
+    return is_confirmed
+
+
+def count_replies(original: Any) -> Any:
+    return lambda claim, reports: 2 * (1 + sum(bool(supporter(claim, report)) for report in reports)) > len(claim[3])
+
+
+def reuse_replies(original: Any) -> Any:
+    """The replies to the last read that a claim was confirmed for, late ones included, also count for the next."""
+    earlier: dict[Any, Any] = {}
+
+    def is_confirmed(claim: Any, reports: Any) -> bool:
+        if original(claim, reports):
+            earlier[claim] = reports
+        return bool(original(claim, earlier.get(claim, ())))
+
+    return is_confirmed
+
+
+def claim_before_the_first_commit(original: Any) -> Any:
+    return lambda raft: raft._state.log.commit if raft._state.is_leader else None
+
+
+def claim_before_applying(original: Any) -> Any:
+    return lambda raft: original(raft) and 0
+
+
 TABLE = [
+    RuntimeMutation(
+        "accept-another-term",
+        "has clients that count a witness in another term",
+        "operations.provisional.supporter",
+        any_term,
+        2,
+        "stranded",
+    ),
+    RuntimeMutation(
+        "count-a-learner",
+        "has clients that count a witness without a vote",
+        "operations.provisional.is_confirmed",
+        count_learners,
+        20,
+        "stranded",
+    ),
+    RuntimeMutation(
+        "count-a-voter-twice",
+        "has clients that count replies instead of voters",
+        "operations.provisional.is_confirmed",
+        count_replies,
+        2,
+        "stranded",
+    ),
+    RuntimeMutation(
+        "reuse-a-late-reply",
+        "has clients that count the replies to an earlier read",
+        "operations.provisional.is_confirmed",
+        reuse_replies,
+        1,
+        "stranded",
+    ),
+    RuntimeMutation(
+        "claim-before-the-first-commit",
+        "answers provisionally before it has committed in its term",
+        "node.raft.core.Raft.provisional_index",
+        claim_before_the_first_commit,
+        34,
+        "network",
+    ),
+    RuntimeMutation(
+        "claim-before-applying",
+        "answers provisionally before it has applied what is committed",
+        "node.raft.core.Raft.provisional_index",
+        claim_before_applying,
+        1,
+        "slow appliers",
+    ),
+    RuntimeMutation(
+        "claim-an-expired-key",
+        "hides a record provisionally, by a time that no majority knows",
+        "node.replication.reading.reads.NodeReads._has_unconfirmed_expiry",
+        always(False),
+        11,
+        "clocks",
+    ),
     RuntimeMutation(
         "let-older-copies-in",
         "takes part with a data folder that is older than the member's last start",

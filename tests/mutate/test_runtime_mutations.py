@@ -19,9 +19,16 @@ QUICK = [
     "forget-without-snapshots",
     "lead-with-a-backlog",
     "campaign-before-applying",
+    "accept-another-term",
+    "count-a-learner",
+    "count-a-voter-twice",
+    "reuse-a-late-reply",
+    "claim-before-the-first-commit",
+    "claim-before-applying",
+    "claim-an-expired-key",
 ]
 ALL = [*TABLE, *ETCD_TABLE]
-SEEDS = 20
+SEEDS = 200
 """The number of seeds to try, since changes to the package change what a seed does."""
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_keyspace.operations import OPERATIONS, check_call
+from django_keyspace.operations import CONTROLS, OPERATIONS, check_call
 from django_keyspace.operations.arguments import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEY_BYTES_MAX, Limits
 from django_keyspace.operations.fast_check import _ORDINARY, passes_fast_check
 
@@ -114,4 +114,4 @@ def is_as_check_call_says(call: tuple[Any, ...]) -> bool:
 
 
 def test_only_operations_of_the_table_are_ordinary() -> None:
-    assert set(_ORDINARY) <= set(OPERATIONS)
+    assert set(_ORDINARY) <= {*OPERATIONS, *CONTROLS}

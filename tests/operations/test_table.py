@@ -272,6 +272,7 @@ def test_unknown_operation_is_refused(call: Any) -> None:
 CONTROL_CALLS = {
     "node_status": [()],
     "node_store": [()],
+    "node_term": [()],
     "node_digest": [()],
     "copy_begin": [()],
     "copy_read": [(1, 1)],

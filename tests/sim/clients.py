@@ -7,6 +7,7 @@ node.
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +27,7 @@ from django_keyspace.exceptions import (
     TooStale,
     UnknownOutcome,
 )
+from tests.sim.witnessed import WitnessedRead
 from tests.sim.workload import Wish, Workload
 from tests.sim.world import Event, Violated, World
 
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 
 CHECK_AGES = True
 """Whether what a dirty read saw is held against the age that came with it."""
+WITNESSED_SHARE = 0.85
+"""The other safe reads ask for a round, as the clients of earlier releases do."""
 SENT_NOTHING = (NotLeader, NoLeader, Overloaded, TooStale, NoConnection)
 
 
@@ -176,12 +180,11 @@ class Call:
         """Have the attempt travel."""
         self.was_sent = True
         name, arguments = self.request.parts()
-        self.client.cluster.ask(
-            self.client.name,
-            host,
-            (self.wish.level, (name, *arguments), self.min_index, self.staleness_ms),
-            lambda answer, attempt=self.attempt: self.on_answer(host, attempt, answer),
-        )
+        client, call, answered = self.client, (name, *arguments), partial(self.on_answer, host, self.attempt)
+        if self.wish.level == "safe" and client.cluster.gives_claims and client.random.random() < WITNESSED_SHARE:
+            WitnessedRead(client, host, call, answered)
+        else:
+            client.cluster.ask(client.name, host, (self.wish.level, call, self.min_index, self.staleness_ms), answered)
 
     def lost_patience(self, attempt: int) -> None:
         if attempt == self.attempt and not self.is_over:
@@ -191,7 +194,7 @@ class Call:
     # --- Answers ------------------------------------------------------------------------------------------------------
 
     def on_answer(self, host: str, attempt: int, answer: Any) -> None:
-        """An answer has come: (result, index, age in ms) or an error."""
+        """An answer has come: (result, index, age in ms), with its claim if it was provisional, or an error."""
         if self.is_over or attempt != self.attempt:
             self.world.counts["late_answer"] += 1
             return
@@ -200,7 +203,9 @@ class Call:
         if isinstance(answer, KeyspaceError):
             self.on_error(host, answer)
             return
-        result, index, age_ms = answer
+        result, index, age_ms, *claim = answer
+        if self.wish.level == "safe":
+            self.world.counts["safe_read:witnessed" if claim else "safe_read:round"] += 1
         if self.wish.level != "dirty":
             self.client.hint = host if self.is_write or self.wish.level == "safe" else self.client.hint
             self.client.seen_index = max(self.client.seen_index, index)

@@ -59,6 +59,7 @@ class SimCluster:
 
     mixes = PROFILES
     """What a seed draws from."""
+    gives_claims = True
 
     def __init__(
         self,

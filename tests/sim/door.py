@@ -28,7 +28,7 @@ def serve(node: SimNode, writer: int, request: Any, reply: Reply) -> None:
         node: which one was asked.
         writer: the number of the client.
         request: (level, call, min_index, max_staleness_ms).
-        reply: takes (result, index, age in ms), or an error.
+        reply: takes (result, index, age in ms), or an error. A provisional answer also has its claim.
     """
     level, call, min_index, max_staleness_ms = request
     try:
@@ -37,7 +37,15 @@ def serve(node: SimNode, writer: int, request: Any, reply: Reply) -> None:
             node.writes.propose(call, _size(call), lambda results: _answer(node, results[0], reply), writer)
         elif level == "script":
             _Script(node, call, reply)
+        elif level == "term":
+            reply(node.runtime.reads.term_report())
+        elif level == "provisional" and (found := node.runtime.reads.provisional(call)):
+            (result, index, age_ms, _), claim = found
+            node.check_has_data()
+            node.cluster.watch.saw_provisional(node, call, result)
+            reply((result, index, age_ms, claim))
         else:
+            level = "safe" if level == "provisional" else level
             node.check_has_data()
             node.runtime.read(level, lambda view: _read(view, call, reply), min_index, max_staleness_ms)
     except KeyspaceError as error:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from django_keyspace.exceptions import KeyspaceError
 from tests.sim.assembly import BUSY_TICKS, TICK_MS
 from tests.sim.network import Weather
+from tests.sim.witnessed import probe
 
 if TYPE_CHECKING:
     from tests.sim.cluster import SimCluster
@@ -202,6 +203,26 @@ class Spirit:
         node.pause()
         longest_ms = self.random.choice((50, 400, 1_500, 6_000))
         self.later(10, longest_ms, self._resume, node, node.life)
+        return True
+
+    def strand_leader(self) -> bool:
+        """The leader, its learners and a minority sleep through an election, and wake up where only clients reach them."""
+        leader = self.leader()
+        if leader is None or len(voters := leader.raft.membership.voters) < 3:
+            return False
+        followers = [voter for voter in voters if voter != leader.id]
+        majority = self.random.sample(followers, len(voters) // 2 + 1)
+        stranded = [node for node in self.running() if node.id not in majority]
+        others = [host for host, node in self.cluster.nodes.items() if node not in stranded]
+        links = {pair for node in stranded for host in others for pair in ((node.host, host), (host, node.host))}
+        self.world.note("network", f"stranded: {[node.host for node in stranded]}")
+        self.cluster.network.cut |= links
+        sleep_ms = self.random.randint(2_000, 3_500)
+        for node in stranded:
+            node.pause()
+            self.later(sleep_ms, sleep_ms, self._resume, node, node.life)
+        self.later(sleep_ms, sleep_ms + 300, probe, self.random.choice(self.cluster.clients), leader.host)
+        self.later(sleep_ms + 500, sleep_ms + 1_500, self.mend, links)
         return True
 
     def stall(self) -> bool:

@@ -46,6 +46,7 @@ CLOCK = {"drift": 2.0, "wall_jump": 3.0}
 MEMBERS = {"transfer": 3.0, "stop_leading": 1.0, "grow": 2.0, "shrink": 2.0, "wipe": 1.5}
 OVERLAPS = {"slow_apply": 1.0, "backlog": 1.0, "kill_leader": 0.5}
 STALLS = {"stall": 2.0, "long_stall": 2.0}
+STRANDED = {"strand_leader": 1.0}
 BUSY = Profile("busy", faults={"stall": 1.0}, fault_every_ms=700, keeps_leader=True)
 SLOW_PASSES = Profile(
     "slow passes",
@@ -78,13 +79,14 @@ PROFILES = (
         Profile(
             "everything",
             Weather(loss=0.02, duplicate=0.02, reorder=0.2, spike=0.005),
-            {**NETWORK, **PROCESS, **POWER, **DISK, **CLOCK, **MEMBERS, **OVERLAPS, **STALLS, **SMALL},
+            {**NETWORK, **PROCESS, **POWER, **DISK, **CLOCK, **MEMBERS, **OVERLAPS, **STALLS, **SMALL, **STRANDED},
             600,
             lose_requests=0.02,
         ),
     ),
     (1.0, Profile("places", Weather(loss=0.01), {**PLACES, "kill": 1.0, "transfer": 1.0, "partition": 1.0}, 700)),
     (1.0, Profile("small disks", faults={"kill": 1.0, "transfer": 1.0, **SMALL}, disk_bytes=SMALL_DISK_BYTES)),
+    (2.0, Profile("stranded", faults={**STRANDED, "grow": 0.7, "shrink": 0.3, "transfer": 0.3}, fault_every_ms=1_200)),
     (0.5, BUSY),
     (1.5, SLOW_APPLIERS),
     (0.5, SLOW_PASSES),

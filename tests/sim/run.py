@@ -32,6 +32,7 @@ KINDS = (
     "cut_write", "power_cut", "gave_up", "unusable", "rejoin", "slow_apply", "sign",
     "install", "digest", "sweep", "evict", "expire_sessions", "script_barrier",
     "members:add", "members:promote", "members:remove",
+    "safe_read:witnessed", "safe_read:round", "unconfirmed_claim",
 )  # fmt: skip
 """The events that must occur in a run of many seeds, or its coverage is incomplete."""
 LOGS: dict[str, tuple[type[SimCluster], tuple[str, ...]]] = {

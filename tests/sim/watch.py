@@ -14,8 +14,9 @@ from zlib import crc32
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.raft import Entry, Role
 from django_keyspace.node.state.entries import LoggedCalls
-from django_keyspace.store.record import payload_of
+from django_keyspace.store.record import deadline_of, payload_of
 from tests.sim.profiles import DISK, POWER, PROCESS
+from tests.sim.witnessed import probe
 from tests.sim.workload import ACCOUNT, COUNTERS, TIMED
 from tests.sim.world import Violated
 
@@ -61,6 +62,7 @@ class Watch:
         self.acknowledged: list[tuple[Place, Any]] = []
         self.timed: dict[bytes, list[tuple[int, int, bytes | None]]] = {key: [] for key in TIMED}
         self.begun: dict[Any, int] = {}
+        self.heard_ms: dict[str, int] = {}
 
     # --- Processes ----------------------------------------------------------------------------------------------------
 
@@ -115,6 +117,7 @@ class Watch:
     def saw_ready(self, node: SimNode, ready: Any) -> None:
         """A core has said what is to be done."""
         raft = node.raft
+        self.heard_ms[node.id] = max(raft.log_time_ms, self.heard_ms.get(node.id, 0))
         if raft.role is Role.LEADER and self.leaders.get(raft.term) != node.id:
             self.saw_leader(node)
         if ready.entries:
@@ -131,6 +134,7 @@ class Watch:
         self.leaders[term] = node.id
         self.world.counts["leader"] += 1
         self.world.note(node.host, f"leads: {node.describe()}")
+        self.world.at(1_000, None, probe, self.cluster.clients[0], node.host)
         for entry, committed_in in self.committed.values():
             self.must_have(node, entry, committed_in)
 
@@ -254,6 +258,17 @@ class Watch:
     def begins(self, call: Call) -> None:
         """A client begins a call."""
         self.begun[call] = self.world.now_us
+
+    def saw_provisional(self, node: SimNode, call: Any, result: Any) -> None:
+        """A provisional answer hides a record on time, but not by a time that only the leader knows."""
+        if call[0] != "get" or (record := node.machine.read(0, *call)) is None:
+            return
+        (deadline_ms,) = deadline_of(record)
+        if (result is None) != (0 < deadline_ms <= node.runtime.log_time_ms()):
+            raise Violated(f"{node.id} answers {result!r} at {node.runtime.log_time_ms()}, for deadline {deadline_ms}")
+        heard_ms = max((log_ms for other, log_ms in self.heard_ms.items() if other != node.id), default=0)
+        if result is None and self.cluster.plan.nodes > 1 and heard_ms < deadline_ms:
+            raise Violated(f"{node.id} hides a record that expires at {deadline_ms}, and others know only {heard_ms}")
 
     def answered(self, call: Call, result: Any) -> None:
         """A client has the state machine's answer."""

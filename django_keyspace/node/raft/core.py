@@ -396,6 +396,11 @@ class Raft:
         return reads.quorum_contact_ticks(self._state)
 
     @property
+    def provisional_index(self) -> int | None:
+        """The index that a provisional answer must see. None unless this node is a leader that knows it (rule 59)."""
+        return self._state.log.commit if self._state.has_committed_in_term else None
+
+    @property
     def lease(self) -> reads.Lease | None:
         """The index and log time for a lease read, or None unless this node is a leader with a valid lease."""
         if not self._is_settled:

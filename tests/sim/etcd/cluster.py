@@ -48,6 +48,7 @@ class EtcdCluster(SimCluster):
     """
 
     mixes = MIXES
+    gives_claims = False
     nodes: dict[str, EtcdNode]
     watch: EtcdWatch
 

@@ -12,6 +12,8 @@ from django_keyspace.node.io.clock import LogClock
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.replication.reading.pending_reads import Batch, Readable, StoreView, WaitingReads
 from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.operations import Call
+from django_keyspace.operations.provisional import Claim, TermReport
 from django_keyspace.operations.results import Members
 
 SAFE: Final = "safe"
@@ -142,6 +144,19 @@ class LogReads(ABC):
             )
         else:
             self._wait_for(min_index, ready)
+
+    @property
+    def gives_claims(self) -> bool:
+        """See :attr:`Reads.gives_claims`."""
+        return False
+
+    def provisional(self, read: Call) -> tuple[tuple[Any, int, int, str], Claim] | None:
+        """See :meth:`Reads.provisional`."""
+        return None
+
+    def term_report(self) -> TermReport | None:
+        """See :meth:`Reads.term_report`."""
+        return None
 
     def in_thread(self, read: Callable[[], Any], done: Callable[[Any], None]) -> None:
         """See :meth:`Reads.in_thread`."""

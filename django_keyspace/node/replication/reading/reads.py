@@ -1,7 +1,7 @@
 """Answers reads on a node of a bundled cluster, by consistency level.
 
 =========  ===========================================================================================================
-safe       the leader, after a majority has confirmed that it still leads; sees every acknowledged write
+safe       the leader; a majority confirms, to it or to the client, that it still leads; sees every acknowledged write
 lease      like safe, but without a round trip while a majority has promised not to elect another leader
 session    any node that has applied what the session has seen
 dirty      any node, however stale its copy is
@@ -10,7 +10,7 @@ dirty      any node, however stale its copy is
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node import raft as consensus
@@ -20,6 +20,9 @@ from django_keyspace.node.replication.reading.log_reads import LogReads
 from django_keyspace.node.replication.reading.pending_reads import Batch, Readable, StoreView
 from django_keyspace.node.replication.reading.staleness import Freshness
 from django_keyspace.node.runtime_settings import RuntimeSettings
+from django_keyspace.operations import Call
+from django_keyspace.operations.provisional import Claim, TermReport, addresses_of, may_be_provisional
+from django_keyspace.store.queries import may_expire_between
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
@@ -54,6 +57,42 @@ class NodeReads(LogReads):
         if lease.log_time_ms > self._floor_ms:  # Fast path: otherwise reading the clock would change nothing
             return self._confirmed_view(self._log_clock.now_ms(), lease.log_time_ms)
         return self._view(self._floor_ms, 0)
+
+    @property
+    def gives_claims(self) -> bool:
+        """See :attr:`Reads.gives_claims`."""
+        return True
+
+    def provisional(self, read: Call) -> tuple[tuple[Any, int, int, str], Claim] | None:
+        """See :meth:`Reads.provisional`. Nothing is left to apply, so the store cannot change during this call."""
+        driver = self._raft_driver
+        raft = driver.raft
+        index = raft.provisional_index
+        if index is None or index > self._machine.applied_index or not driver.can_read or not may_be_provisional(read):
+            return None
+        now_ms = self._log_clock.now_ms()
+        try:
+            if self._has_unconfirmed_expiry(read, now_ms):
+                return None
+            answer = self._view(now_ms, 0).answer(read)
+        except KeyspaceError:  # an error has no claim, and may be due to outdated data
+            return None
+        return answer, (driver.cluster, raft.term, driver.node, raft.membership.voters)
+
+    def _has_unconfirmed_expiry(self, read: Call, now_ms: int) -> bool:
+        """Return whether a read would hide a record that the next leader might still show (rule 62)."""
+        confirmed_ms = self._confirmed_view(now_ms, self._raft_driver.raft.confirmed_log_time_ms).now_ms
+        return self._raft_driver.parts.machine.store.read_transaction(
+            "check deadlines",
+            lambda txn, store: may_expire_between(txn, store, addresses_of(read), confirmed_ms, now_ms),
+        )
+
+    def term_report(self) -> TermReport | None:
+        """See :meth:`Reads.term_report`. An old copy of a folder may have any term, but no leader links to it (rule 63)."""
+        driver = self._raft_driver
+        if not driver.is_running or driver.raft.leader in (None, driver.node):
+            return None
+        return driver.cluster, driver.raft.term, driver.node
 
     def _refusal(self) -> KeyspaceError | None:
         driver = self._raft_driver

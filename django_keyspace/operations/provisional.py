@@ -1,0 +1,56 @@
+"""Provisional answers: the leader answers a safe read at once, and the client checks that it was still the leader. Sans-IO.
+
+The answer comes with a :data:`Claim`. Meanwhile, the client asks followers, its *witnesses*, for their term. If a majority of the
+voters was in the leader's term after the read began, no later leader can have been elected before it. So the answer includes
+every write that had finished by then. ``docs/internals/consensus.md`` has the argument.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from django_keyspace.operations import BY_KEY, DATA_READS, Call, may_take_long, named_keys
+
+Claim = tuple[str, int, str, Sequence[str]]
+"""The cluster's id, the leader's term, its member id, and the ids of the voters."""
+TermReport = tuple[str, int, str]
+"""The cluster's id, a follower's term, and its member id."""
+
+_KEYED_READS: Final = (BY_KEY & DATA_READS) | {"changes"}
+
+
+def is_confirmed(claim: Claim, reports: Iterable[TermReport | None]) -> bool:
+    """Return whether a provisional answer is linearizable (rule 60).
+
+    Arguments:
+        claim: what the leader sent with the answer.
+        reports: the replies to questions that were sent after the read began (rule 61).
+    """
+    _, _, leader, voters = claim
+    agreeing = {leader, *(supporter(claim, report) for report in reports)}
+    return 2 * len(agreeing.intersection(voters)) > len(voters)
+
+
+def supporter(claim: Claim, report: TermReport | None) -> str | None:
+    """Return the id of the report's sender if that is a voter in the claimed cluster and term, otherwise None."""
+    cluster, term, _, voters = claim
+    return next((voter for voter in voters if report == (cluster, term, voter)), None)
+
+
+def may_be_provisional(read: Call) -> bool:
+    """Return whether a read is short and names its keys, so that the leader can check their deadlines."""
+    name = read[0]
+    if name == "batch":
+        return not may_take_long(read) and all(map(may_be_provisional, read[1]))
+    return name in _KEYED_READS or (name == "collection_read" and not may_take_long(read))
+
+
+def addresses_of(read: Call) -> list[tuple[int, bytes]]:
+    """Return the database and key of each record that such a read uses."""
+    if read[0] == "batch":
+        return [address for inner in read[1] for address in addresses_of(inner)]
+    if read[0] == "changes":
+        _, database, _, _, wanted, _ = read
+        return [(database, key) for key, _ in wanted]
+    return [(read[1], key) for key in named_keys(read) or ()]
