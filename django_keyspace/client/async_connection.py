@@ -23,6 +23,7 @@ from django_keyspace.client.sync_connection import patience_s, prepare_socket
 from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import KeyspaceError, NoConnection, Overloaded
 from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.link import Extra
 from django_keyspace.protocol.name_lookup import alook_up
 
 _Waiting = tuple[asyncio.Future[Answer | Failure], float, str, Sequence[Any]]
@@ -51,6 +52,7 @@ class LoopConnection(asyncio.Protocol):
         self.link = link
         self.loop = loop
         self.usable = True
+        self.opened_s = steady_s()
         self._raw_socket = raw_socket
         self._timeout_ms = timeout_ms
         self._replace = replace
@@ -59,6 +61,7 @@ class LoopConnection(asyncio.Protocol):
         self._waiting: dict[int, _Waiting] = {}
         self._output: list[bytes] = []
         self._sent_id = 0
+        self._unsent_question: asyncio.Future[Answer | Failure] | None = None
         self._flush_scheduled = False
         self._timer: timers.Timer | None = None
         self._timer_at_s = math.inf  # uvloop's handle of a timer that is already due does not tell its time
@@ -128,20 +131,23 @@ class LoopConnection(asyncio.Protocol):
 
     # Calls
 
-    def call(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> asyncio.Future[Answer | Failure]:
+    def call(
+        self, name: str, arguments: Sequence[Any], deadline_at_s: float, extra: Extra | None = None
+    ) -> asyncio.Future[Answer | Failure]:
         """Make a request.
 
         Arguments:
             name: the operation.
             arguments: its arguments.
             deadline_at_s: the call's deadline, on the steady clock.
+            extra: a second question for the node.
         Returns:
             A future with the reply, or with a :class:`Failure`.
         Raises:
             LocalError: the arguments cannot be sent.
         """
         link = self.link
-        frame = link.request(name, arguments)
+        frame = link.request(name, arguments, extra)
         future: asyncio.Future[Answer | Failure] = self.loop.create_future()
         self._waiting[link.last_id] = (future, deadline_at_s, name, arguments)
         self._output.append(frame)
@@ -153,6 +159,12 @@ class LoopConnection(asyncio.Protocol):
         if deadline_at_s < self._timer_at_s:
             self._set_timer(deadline_at_s)
         return future
+
+    def ask_term(self, deadline_at_s: float) -> asyncio.Future[Answer | Failure]:
+        """Request ``node_term``. Reads share a question until it is sent, so the caller must not cancel it."""
+        if self._unsent_question is None:
+            self._unsent_question = self.call("node_term", (), deadline_at_s)
+        return self._unsent_question
 
     async def until_writable(self, deadline_at_s: float) -> None:
         """Wait while the node accepts no more requests. Raises DeadlineExceeded."""
@@ -169,7 +181,7 @@ class LoopConnection(asyncio.Protocol):
         return self._writable is not None
 
     def _flush(self) -> None:
-        self._flush_scheduled = False
+        self._flush_scheduled, self._unsent_question = False, None
         output, self._output = self._output, []
         if self.usable:
             self._sent_id = self.link.last_id

@@ -22,6 +22,7 @@ from django_keyspace.client.retries import Ask, Pause, Steps
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.link import Extra
 from django_keyspace.protocol.security import Security
 
 
@@ -74,11 +75,12 @@ class LoopConnections:
         self._connecting: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Task[LoopConnection]]
         self._connecting = weakref.WeakKeyDictionary()
 
-    async def ask(self, ask: Ask) -> Answer | Failure:
+    async def ask(self, ask: Ask, extra: Extra | None = None) -> Answer | Failure:
         """Make one attempt.
 
         Arguments:
             ask: what to send, and how long that may take.
+            extra: a second question for the node.
         Returns:
             The node's reply, or the failure.
         Raises:
@@ -99,7 +101,23 @@ class LoopConnections:
                 return Failure(connection_broke(connection.link.endpoint, "the node closed it"), sent=False)
         if request is not None:
             name, arguments = request.parts()
-        return await connection.call(name, arguments, until_s)
+        return await connection.call(name, arguments, until_s, extra)
+
+    def current(self) -> LoopConnection | None:
+        """Return the running loop's connection, if it has a usable one."""
+        connection = self._connections.get(asyncio.get_running_loop())
+        return connection if connection is not None and connection.usable else None
+
+    def connect_witness(self, failed: Callable[[float], None]) -> None:
+        """Open the running loop's connection in the background, so that no read waits for an unreachable follower."""
+
+        def done(task: asyncio.Task[LoopConnection]) -> None:
+            if not task.cancelled() and task.exception() is not None:
+                failed(steady_s())
+
+        loop = asyncio.get_running_loop()
+        if loop not in self._connecting:
+            self._begin(loop).add_done_callback(done)
 
     async def _connection(self, loop: asyncio.AbstractEventLoop, deadline_at_s: float) -> LoopConnection:
         """Return the loop's connection. If there is none, one task opens it and the others wait."""
@@ -156,6 +174,8 @@ class LoopConnections:
 
     def _discard_dead_loops(self) -> None:
         """Close the connections of loops that were closed without shutting down their asynchronous generators."""
+        for loop in [loop for loop in list(self._connecting) if loop.is_closed()]:
+            self._connecting.pop(loop, None)
         for loop, connection in list(self._connections.items()):
             if loop.is_closed():
                 connection.discard()

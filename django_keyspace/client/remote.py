@@ -18,6 +18,7 @@ from django_keyspace.client.cluster_calls import BlockingCluster, LoopCluster
 from django_keyspace.client.deduplication import Sessions, error_of_answer
 from django_keyspace.client.errors import ClusterMet
 from django_keyspace.client.outages import outage_of
+from django_keyspace.client.own_writes import ListingWrite
 from django_keyspace.client.request_splitting import TOO_LARGE, in_parts
 from django_keyspace.client.retries import SingleNode, attempt_s
 from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT, Link, RestartPolicy, require_single
@@ -138,15 +139,16 @@ class RemoteEngine(Steppable):
             TransportError: the node could not be reached; nothing was changed.
             KeyspaceError: the error that the node returned.
         """
+        extra = name.extra if type(name) is ListingWrite else None
         try:
-            return self._blocking.execute(name, arguments)
+            return self._blocking.execute(name, arguments, extra)
         except ClusterMet:
             self._become_cluster()
             return self.execute(name, *arguments)
         except TOO_LARGE as error:
-            steps = in_parts((name, *arguments), error, self._hello)
+            steps = in_parts((str(name), *arguments), error, self._hello)
         finally:
-            if name in CHANGES:
+            if name in CHANGES and extra is None:
                 own_writes.note()
         return self._run(steps)
 
@@ -168,15 +170,16 @@ class RemoteEngine(Steppable):
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
+        extra = name.extra if type(name) is ListingWrite else None
         try:
-            return await self._loops.execute(name, arguments)
+            return await self._loops.execute(name, arguments, extra)
         except ClusterMet:
             self._become_cluster()
             return await self.aexecute(name, *arguments)
         except TOO_LARGE as error:
-            steps = in_parts((name, *arguments), error, self._hello)
+            steps = in_parts((str(name), *arguments), error, self._hello)
         finally:
-            if name in CHANGES:
+            if name in CHANGES and extra is None:
                 own_writes.note()
         return await self._arun(steps)
 

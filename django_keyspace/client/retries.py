@@ -586,7 +586,7 @@ class Route(RetryLimits):
         if request.name == "at":
             read_result, index, _, _ = result
         if len(self._answer) > 3:
-            _, _, _, index = self._answer
+            _, _, _, index, *_ = self._answer
         if type(index) is not int:
             raise ProtocolError(f"{endpoint} answered {request.name!r} without an index.")
         if index and cluster.id is not None:

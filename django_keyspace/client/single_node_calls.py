@@ -20,6 +20,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import OK
+from django_keyspace.protocol.link import Extra
 from django_keyspace.protocol.security import Security
 
 
@@ -37,7 +38,7 @@ class BlockingSingleNode(BlockingPool):
         self._retries = retries
         self._breaker = retries.breaker
 
-    def execute(self, name: str, arguments: Sequence[Any]) -> Any:
+    def execute(self, name: str, arguments: Sequence[Any], extra: Extra | None = None) -> Any:
         """Run an operation and return its result. Raises KeyspaceError."""
         now_s = steady_s()
         deadline_at_s = now_s + self._timeout_s
@@ -52,7 +53,7 @@ class BlockingSingleNode(BlockingPool):
             if connection is not None:
                 try:
                     sent_name, sent = (name, arguments) if request is None else request.parts()
-                    answer = connection.exchange(sent_name, sent, deadline_at_s)
+                    answer = connection.exchange(sent_name, sent, deadline_at_s, extra)
                 except (KeyspaceError, OSError) as error:
                     failure = self._give_up(connection, error)
                 except BaseException:
@@ -62,7 +63,9 @@ class BlockingSingleNode(BlockingPool):
                     if connection.usable:
                         connection.used_at_s = now_s
                         self._idle.append(connection)
-                    _, status, result = answer
+                    if extra is not None:
+                        extra.take(answer)
+                    status, result = answer[1], answer[2]
                     if status == OK:
                         return shape_result(name, arguments, result) if name in SHAPES else result
             request = request or Request(self._sessions, name, arguments)
@@ -91,7 +94,7 @@ class LoopSingleNode(LoopConnections):
         self._retries = retries
         self._breaker = retries.breaker
 
-    async def execute(self, name: str, arguments: Sequence[Any]) -> Any:
+    async def execute(self, name: str, arguments: Sequence[Any], extra: Extra | None = None) -> Any:
         """Run an operation and return its result. Raises KeyspaceError."""
         loop = asyncio.get_running_loop()
         deadline_at_s = steady_s() + self._timeout_s
@@ -106,9 +109,11 @@ class LoopSingleNode(LoopConnections):
         try:
             if connection is not None:
                 sent_name, sent = (name, arguments) if request is None else request.parts()
-                answer = await connection.call(sent_name, sent, deadline_at_s)
+                answer = await connection.call(sent_name, sent, deadline_at_s, extra)
                 if type(answer) is tuple:
-                    _, status, result = answer
+                    if extra is not None:
+                        extra.take(answer)
+                    status, result = answer[1], answer[2]
                     if status == OK:
                         return shape_result(name, arguments, result)
             request = request or Request(self._sessions, name, arguments)

@@ -30,6 +30,7 @@ from django_keyspace.exceptions import (
     ProtocolError,
 )
 from django_keyspace.protocol.frames import HEADER_BYTES, OK, length_at
+from django_keyspace.protocol.link import Extra
 from django_keyspace.protocol.name_lookup import connect_socket
 from django_keyspace.protocol.security import Security
 
@@ -37,6 +38,7 @@ RECEIVE_BYTES: Final = 64 * 1024
 SMALL_FRAME_BYTES: Final = 64 * 1024
 SEND_BYTES: Final = 8 * 1024 * 1024
 PATIENCE_S_MOST: Final = 1.0
+_REPORT_BYTES: Final = 4096
 
 _sockets: WeakValueDictionary[int, socket.socket] = WeakValueDictionary()
 """The latest socket of a connection with each descriptor number."""
@@ -146,13 +148,14 @@ class BlockingConnection:
             uses_tls = isinstance(self._socket, ssl.SSLSocket)
             raise closed_before_hello(self.link.endpoint, uses_tls=uses_tls) from error
 
-    def exchange(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> Answer:
+    def exchange(self, name: str, arguments: Sequence[Any], deadline_at_s: float, extra: Extra | None = None) -> Answer:
         """Send a request and receive its answer.
 
         Arguments:
             name: the operation.
             arguments: its arguments.
             deadline_at_s: the call's deadline.
+            extra: a second question for the node.
         Returns:
             The id, the status, and the result or error message.
         Raises:
@@ -161,7 +164,7 @@ class BlockingConnection:
         """
         link = self.link
         self.sent = False
-        frame = link.request(name, arguments)
+        frame = link.request(name, arguments, extra)
         self.usable = False
         if len(frame) <= SMALL_FRAME_BYTES:
             self._socket.sendall(frame)
@@ -192,16 +195,42 @@ class BlockingConnection:
             return self._receive_rest(bytes(self._buffer[:size]), deadline_at_s)
         raise link.ended_by or connection_broke(link.endpoint, "the node closed it")
 
-    def exchange_within(self, name: str, arguments: Sequence[Any], deadline_at_s: float) -> Answer:
+    def exchange_within(
+        self, name: str, arguments: Sequence[Any], deadline_at_s: float, extra: Extra | None = None
+    ) -> Answer:
         """Like :meth:`exchange`, for a call that has used up a part of its time."""
         left_s = deadline_at_s - steady_s()
         if left_s >= self._patience_s:
-            return self.exchange(name, arguments, deadline_at_s)
+            return self.exchange(name, arguments, deadline_at_s, extra)
         self.is_hurried = True
         self._socket.settimeout(max(left_s, 0.001))
-        answer = self.exchange(name, arguments, deadline_at_s)
+        answer = self.exchange(name, arguments, deadline_at_s, extra)
         self._wait_as_ever()
         return answer
+
+    def ask_term(self) -> None:
+        """Send ``node_term``. The connection is unusable until :meth:`term_report` has received the reply. Raises OSError."""
+        self.usable = False
+        self._socket.sendall(self.link.request("node_term", ()))
+
+    def term_report(self, until_s: float) -> Any:
+        """Return the result of :meth:`ask_term`, or None if anything else arrives. Raises KeyspaceError or OSError."""
+        for request_id, status, report, *_ in self.link.receive(self._receive_by(until_s)):
+            if request_id == self.link.last_id and status == OK:
+                self.usable = self.link.ended_by is None
+                return report
+        return None
+
+    def _receive_by(self, until_s: float) -> bytes:
+        if self._own_timeout_s is None:
+            try:  # Fast path: the data has usually arrived, and changing the timeout takes three more system calls.
+                return self._socket.recv(_REPORT_BYTES, socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                pass
+        self._socket.settimeout(max(until_s - steady_s(), 0.001))
+        data = self._socket.recv(_REPORT_BYTES)
+        self._wait_as_ever()
+        return data
 
     def _wait_as_ever(self) -> None:
         """Restore the default socket timeout. Until then, other calls must not use the connection."""

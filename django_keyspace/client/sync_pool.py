@@ -8,6 +8,7 @@ another call's.
 from __future__ import annotations
 
 import contextlib
+import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from typing import Any, Final
 
 from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.retries import Ask, Pause, Steps
@@ -23,10 +25,14 @@ from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.frames import CLAIM_EXTRA
+from django_keyspace.protocol.link import Extra
 from django_keyspace.protocol.security import Security
 
 IDLE_CONNECTIONS_MAX: Final = 64
 """More connections than this are closed after their call."""
+WITNESS_CONNECTIONS_MAX: Final = 8
+"""No more are opened to ask a follower for its term. Further concurrent reads share the leader's rounds, which costs less."""
 TRUSTED_IDLE_S: Final = 1.0
 """A connection that has been idle for longer is checked before a read uses it. Before a write, it is always checked."""
 
@@ -82,6 +88,7 @@ class BlockingPool:
         self._idle: deque[BlockingConnection] = deque()
         self._all: weakref.WeakSet[BlockingConnection] = weakref.WeakSet()
         self._sessions = sessions
+        self._connecting_until_s = 0.0
 
     def _take(self, check_connection: bool, now_s: float) -> BlockingConnection | None:
         """Return an idle connection that seems healthy, or None if there is none left.
@@ -117,13 +124,14 @@ class BlockingPool:
         else:
             connection.close()
 
-    def ask(self, ask: Ask, *, check_connection: bool = True) -> Answer | Failure:
+    def ask(self, ask: Ask, *, check_connection: bool = True, extra: Extra | None = None) -> Answer | Failure:
         """Make one attempt.
 
         Arguments:
             ask: what to send, and how long that may take.
             check_connection: whether to check a connection even if it was used just now. If one has failed, others may
                 have too.
+            extra: a second question for the node.
         Returns:
             The node's reply, or the failure.
         Raises:
@@ -143,7 +151,7 @@ class BlockingPool:
             # The socket timeout of this pool's connections is set for a first attempt.
             is_usual = abs(until_s - now_s - self._timeout_s) < self._timeout_s / 4
             exchange = connection.exchange if is_usual else connection.exchange_within
-            answer: Answer = exchange(name, arguments, until_s)
+            answer: Answer = exchange(name, arguments, until_s, extra)
         except (KeyspaceError, OSError) as error:
             return self._give_up(connection, error)
         except BaseException:
@@ -151,6 +159,54 @@ class BlockingPool:
             raise
         self._put_back(connection)
         return answer
+
+    def ask_term(self, now_s: float) -> BlockingConnection | None:
+        """Ask for the node's term if a connection is idle. Pass that connection to :meth:`term_report`, or close it."""
+        connection = self._take(False, now_s)
+        if connection is None:
+            return None
+        try:
+            if connection.link.knows(CLAIM_EXTRA):
+                connection.ask_term()
+                return connection
+        except OSError as error:
+            reraise_interrupt(error)
+        connection.close()
+        return None
+
+    def term_report(self, connection: BlockingConnection, until_s: float) -> Any:
+        """Return the reply to :meth:`ask_term`, or None if it does not arrive in time."""
+        try:
+            return connection.term_report(until_s)
+        except (KeyspaceError, OSError) as error:
+            reraise_interrupt(error)
+            return None
+        finally:
+            self._put_back(connection)
+
+    def connect_witness(self, failed: Callable[[float], None]) -> None:
+        """Open a connection for :meth:`ask_term` on another thread, so that no read waits for an unreachable follower."""
+        now_s = steady_s()
+        if now_s < self._connecting_until_s or len(self._all) >= WITNESS_CONNECTIONS_MAX or sys.is_finalizing():
+            return
+        until_s = self._connecting_until_s = now_s + self._timeout_s
+
+        def connect() -> None:
+            try:
+                connection = self._open(until_s)
+            except Exception:  # no caller could handle it
+                failed(steady_s())
+            else:
+                if not connection.link.knows(CLAIM_EXTRA):
+                    failed(steady_s())
+                connection.usable = self._connecting_until_s == until_s  # unless the pool was closed meanwhile
+                self._put_back(connection)
+            self._connecting_until_s = 0.0
+
+        try:
+            DaemonThread(target=connect, name="keyspace-witness").start()
+        except RuntimeError as error:  # the process is exiting, or has too many threads
+            reraise_interrupt(error)
 
     def _open(self, connect_by_s: float) -> BlockingConnection:
         connection = BlockingConnection(
@@ -173,7 +229,7 @@ class BlockingPool:
 
     def close(self) -> int:
         """Close the idle connections, and return their number. Those in use are closed or kept by their calls."""
-        closed = 0
+        closed, self._connecting_until_s = 0, 0.0
         while self._idle:
             with contextlib.suppress(IndexError):
                 self._idle.pop().close()

@@ -18,7 +18,7 @@ from typing import Any, Final
 from django_keyspace.client.circuit_breaker import FAILURES_MAX, Breaker
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, ProtocolError
 from django_keyspace.protocol.addresses import Endpoint, parse_location
-from django_keyspace.protocol.frames import NodeHello
+from django_keyspace.protocol.frames import CLAIM_EXTRA, NodeHello
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -59,6 +59,8 @@ class Cluster:
     Attributes:
         id: the cluster's id, None until a node has been reached.
         leader: the presumed leader, or None.
+        voters: the most promising address of each voter, or None for a voter without one.
+        gives_claims: whether the latest hello from each address announced provisional answers.
         learn_at_s: when to ask for the members again, on the drivers' clock.
     """
 
@@ -81,6 +83,7 @@ class Cluster:
         self._members: tuple[Member, ...] = ()
         self._names: dict[Endpoint, str] = {}  # the name in the latest hello from each address
         self._hellos: set[tuple[Endpoint, str]] = set()  # the addresses and names of all hellos
+        self.gives_claims: dict[Endpoint, bool] = {}
         self._breakers: dict[Endpoint, Breaker] = {}
         self._answered_s = float("-inf")
         self._turn = itertools.count(int(self._jitter() * 1000))
@@ -114,6 +117,7 @@ class Cluster:
             logger.warning("Cluster %s was replaced by %s at the same addresses", known, node.cluster)
         self._hellos.add((endpoint, node.node))
         self._names[endpoint] = node.node
+        self.gives_claims[endpoint] = CLAIM_EXTRA in node.extras
         self._order()
 
     def learned(self, facts: Mapping[str, Any], now_s: float) -> None:
@@ -283,6 +287,7 @@ class Cluster:
             near = tuple(endpoint for endpoint in found if endpoint.path or endpoint.host in _LOOPBACK)
             self._near = near if len(near) < len(found) else ()
             self._endpoints = tuple(found)
+            self.voters = tuple(self._endpoint_of(member.name) for member in members if member.is_voter)
             if members is self._members and names == self._names:
                 return
 

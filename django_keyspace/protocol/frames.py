@@ -9,6 +9,10 @@ before anything is buffered or decoded. The bodies are:
 ``(id, operation, *arguments)``    A request. The client chooses the id, 1 or more, unique among those in flight.
 ``(id, "ok", result)``             The answer to the request with that id. Answers may come in any order.
 ``(id, "ok", result, index)``      The same for a write to a cluster, if the client's hello asks for it.
+``(id, extra, operation, ...)``    A request with an *extra*: a second question, as ``(name, *arguments)``. The node's
+                                   hello names the extras that it knows. It is free to ignore one.
+``(id, "ok", result, index,        The answer to such a request, if the node has also answered the extra.
+reply)``
 ``(id, code, message)``            The request failed; the code is a key of ``exceptions.ERRORS_BY_CODE``.
 ``(id, "not-leader", (message,     The error of a node that is not the leader, with the leader's address or None.
 address))``
@@ -50,6 +54,10 @@ OK: Final = "ok"
 CONNECTION_ID: Final = 0
 """The id of a frame that is about the connection as a whole."""
 REQUEST_ID_MAX: Final = 2**63 - 1
+CLAIM_EXTRA: Final = "claim"
+"""Allows a provisional answer to a safe read. A node that knows this extra also answers ``node_term``."""
+CHANGES_EXTRA: Final = "changes"
+"""Runs the operation of this name after a write."""
 
 HELLO_BYTES_MAX: Final = 16 * 1024
 """The frame limit until the handshake is complete."""
@@ -363,6 +371,7 @@ class NodeHello:
         more_proofs: proofs for the other secrets that it accepts, while its secret is being changed.
         log_ms: its log clock in milliseconds, which is the start time of sessions on this connection. None if the node keeps
             no sessions.
+        extras: the names of the extras that a request may have.
     """
 
     version: int
@@ -376,6 +385,7 @@ class NodeHello:
     proof: bytes | None = None
     log_ms: int | None = None
     more_proofs: tuple[bytes, ...] = ()
+    extras: tuple[str, ...] = ()
 
     def message(self) -> tuple[Any, ...]:
         """Return the message to encode."""
@@ -392,6 +402,8 @@ class NodeHello:
         }
         if self.more_proofs:
             fields["more_proofs"] = self.more_proofs
+        if self.extras:
+            fields["extras"] = self.extras
         return (PROTOCOL_NAME, self.version, fields)
 
     @classmethod
@@ -423,6 +435,7 @@ class NodeHello:
             proof=hello_field(fields, "proof", bytes, None),
             log_ms=_positive(fields, "log_ms") if fields.get("log_ms") is not None else None,
             more_proofs=hello_field(fields, "more_proofs", tuple, ()),
+            extras=hello_field(fields, "extras", tuple, ()),
         )
 
 

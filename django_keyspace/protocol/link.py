@@ -10,6 +10,7 @@ from django_keyspace.exceptions import (
     AuthenticationFailed,
     KeyspaceError,
     ProtocolError,
+    ValueTooLarge,
 )
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import (
@@ -30,8 +31,23 @@ _TLS_ALERT: Final = b"\x15\x03"
 
 
 Answer = tuple[Any, ...]
-"""A node's reply: id, status, result, and optionally an index."""
+"""A node's reply: id, status, result, and optionally an index and the reply to an extra."""
 Meet = Callable[[Endpoint, NodeHello], None]
+
+
+class Extra:
+    """A second question that travels with a call's first attempt. ``reply`` stays None unless the node answers it."""
+
+    __slots__ = ("call", "reply")
+
+    def __init__(self, *call: Any) -> None:
+        self.call = call
+        self.reply: Any = None
+
+    def take(self, answer: object) -> None:
+        """Keep the extra's part of an attempt's outcome."""
+        if type(answer) is tuple and len(answer) == 5:
+            _, _, _, _, self.reply = answer
 
 
 class Link:
@@ -101,14 +117,26 @@ class Link:
             return None
         return self._encode([PROOF, client_proof(self._secret, self._nonce, node.nonce, node.node, node.cluster)])
 
-    def request(self, name: str, arguments: Sequence[Any]) -> bytes:
+    def knows(self, extra_name: str) -> bool:
+        """Return whether the node has announced an extra."""
+        return self.node is not None and extra_name in self.node.extras
+
+    def request(self, name: str, arguments: Sequence[Any], extra: Extra | None = None) -> bytes:
         """Return the frame for the next request, whose id becomes :attr:`last_id`.
+
+        The extra is left out if the node does not know it, or if the frame has no room for it.
 
         Raises:
             InvalidArgument: an argument cannot be sent. (ValueTooLarge: the frame would be above the node's limit.)
         """
         request_id = self.last_id + 1
-        frame = self._encode([request_id, name, *arguments])
+        if extra is None or not self.knows(extra.call[0]):
+            frame = self._encode([request_id, name, *arguments])
+        else:
+            try:
+                frame = self._encode([request_id, extra.call, name, *arguments])
+            except ValueTooLarge:
+                return self.request(name, arguments)
         self.last_id = request_id
         return frame
 
@@ -146,7 +174,7 @@ class Link:
         Raises:
             ProtocolError: the message is neither a reply nor a closing error.
         """
-        if type(message) is not tuple or not 3 <= len(message) <= 3 + self._wants_index:
+        if type(message) is not tuple or len(message) not in (3, 3 + self._wants_index, 5):
             raise self._not_ours("an answer that is not [id, status, result]")
         request_id, status = message[:2]
         if request_id == CONNECTION_ID:

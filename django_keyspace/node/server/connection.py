@@ -30,15 +30,17 @@ from django_keyspace.node.server.base_connection import (
 )
 from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
+from django_keyspace.node.server.listed_changes import listed_changes
 from django_keyspace.node.server.long_reads import is_long_combination, unless_stopping
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.scripts import SLICED
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
-from django_keyspace.operations import CONTROLS, RUNS, WRITES, changes_data, check_call, unwrap, unwrap_once
+from django_keyspace.operations import CONTROLS, RUNS, WRITES, Call, changes_data, check_call, unwrap, unwrap_once
 from django_keyspace.operations.collections import REPLY_BYTES_MAX, is_brief
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.protocol.frames import (
+    CLAIM_EXTRA,
     CONNECTION_ID,
     HELLO_BYTES_MAX,
     OK,
@@ -53,6 +55,7 @@ from django_keyspace.store.replies import dropped_reply, reply_too_large
 from django_keyspace.store.retention.large_prunes import is_large_prune
 
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
+_WANTS_CLAIM: Final = (CLAIM_EXTRA,)
 _PROPOSED: Final = WRITES - SLICED
 _SPECIAL: Final = frozenset({*RUNS, *CONTROLS, *SLICED, "at", "members"})
 """Operations that are neither plain writes nor plain reads."""
@@ -145,7 +148,7 @@ class ClientConnection(BaseConnection):
         request_id = message[0]
         if type(request_id) is not int or not 0 < request_id <= REQUEST_ID_MAX:
             raise ProtocolError("A request's id must be a positive integer.")
-        call = message[1:]
+        extra, call = (message[1], message[2:]) if type(message[1]) is tuple else (None, message[1:])
         try:
             if not passes_fast_check(call, self._limits):
                 check_call(call, self._limits)
@@ -164,11 +167,11 @@ class ClientConnection(BaseConnection):
                     return self._serve_special(pending)
                 if is_alone and (done := self._log.write_at_once(call, len(body), id(self))) is not None:
                     (result,) = done
-                    return self._answer_write(pending, result)
-                self._propose(name, pending)
+                    return self._answer_write(pending, extra, result)
+                self._propose(name, pending, extra)
                 return None
             if name in _SPECIAL:
-                return self._serve_special(pending)
+                return self._serve_special(pending, extra)
             if self._reads is None:
                 return self._answer_read(pending, self._read(*call), self._took if name != "get" else self._took_get)
             self._in_flight += 1
@@ -186,29 +189,33 @@ class ClientConnection(BaseConnection):
             return bool(self._service.store.read_transaction("estimate", partial(is_large_prune, database, prefix)))
         return False
 
-    def _propose(self, name: str, pending: PendingRequest) -> None:
+    def _propose(self, name: str, pending: PendingRequest, extra: Call | None) -> None:
         request_id, size_bytes, call, began_s = pending
         if size_bytes < LARGE_REQUEST_BYTES and (name in CHEAP_WRITES or is_brief(unwrap_once(call))):
-            self._service.admission.propose_cheap(call, size_bytes, partial(self._written, pending), id(self))
+            self._service.admission.propose_cheap(call, size_bytes, partial(self._written, pending, extra), id(self))
         else:
             estimate = self._service.admission.estimate(call)
             pending = request_id, size_bytes + estimate.total_bytes, call, began_s
-            self._service.admission.propose(call, size_bytes, estimate, partial(self._written, pending), id(self))
+            self._service.admission.propose(
+                call, size_bytes, estimate, partial(self._written, pending, extra), id(self)
+            )
         _, held_bytes, _, _ = pending
         self._in_flight += 1
         self._in_flight_bytes += held_bytes
 
-    def _answer_read(self, pending: PendingRequest, result: Any, took: Callable[..., None]) -> bytes:
+    def _answer_read(self, pending: PendingRequest, result: Any, took: Callable[..., None], *more: Any) -> bytes:
         """Return the answer to a read that did not have to wait."""
         request_id, _, call, began_s = pending
-        frame = self._answer(request_id, OK, result)
+        frame = self._answer(request_id, OK, result, *more)
         took(call, perf_counter() - began_s, self)
         return frame
 
-    def _serve_special(self, pending: PendingRequest) -> bytes | None:
+    def _serve_special(self, pending: PendingRequest, extra: Call | None = None) -> bytes | None:
         """Serve an operation of :data:`_SPECIAL`, or a large ``prune``."""
         service, (request_id, size_bytes, call, _) = self._service, pending
         name = call[0]
+        if name == "node_term":
+            return self._answer(request_id, OK, None if self._reads is None else self._reads.term_report())
         if name == "members":
             return self._answer(request_id, OK, service.members())
         if name == "at":
@@ -217,6 +224,10 @@ class ClientConnection(BaseConnection):
                 return self._answer_read(pending, (result, index, age_ms, service.hello.node), self._took)
             _, level, min_index, max_staleness_ms, read = call
             is_long = read[0] != "get" and is_long_combination(call, service.store)
+            if extra == _WANTS_CLAIM and not is_long and (found := self._reads.provisional(read)):
+                result, claim = found
+                _, index, _, _ = result
+                return self._answer_read(pending, result, self._took, index, claim)
             view = None if is_long else self._reads.at_once(level, min_index, max_staleness_ms)
             if view is not None:
                 return self._answer_read(pending, view.answer(read), self._took)
@@ -290,23 +301,23 @@ class ClientConnection(BaseConnection):
 
     def _ran(self, pending: PendingRequest, results: list[Any]) -> None:
         """Send the result of a script or admin request, which is not part of a commit group."""
-        self._written(pending, results)
+        self._written(pending, None, results)
         self._service.unflushed.discard(self)
         self.group_done()
 
-    def _written(self, pending: PendingRequest, results: list[Any]) -> None:
+    def _written(self, pending: PendingRequest, extra: Call | None, results: list[Any]) -> None:
         """Send the result of a write, or queue it until the rest of its commit group is answered."""
         _, held_bytes, _, _ = pending
         self._in_flight -= 1
         self._in_flight_bytes -= held_bytes
-        frame = self._answer_write(pending, results[0])
+        frame = self._answer_write(pending, extra, results[0])
         if self._in_flight or self._output or self._backlog or self._reading_paused or self._input_ended:
             self._put(frame)
             self._service.unflushed.add(self)
         elif self._transport is not None:  # no other reply to this client could share the write
             self._transport.write(frame)
 
-    def _answer_write(self, pending: PendingRequest, result: Any) -> bytes:
+    def _answer_write(self, pending: PendingRequest, extra: Call | None, result: Any) -> bytes:
         """Return the reply to a completed write."""
         request_id, _, call, began_s = pending
         self._took(call, perf_counter() - began_s, self)
@@ -316,6 +327,10 @@ class ClientConnection(BaseConnection):
                 reply += (self._reads.applied_index,)
             if call[0] in CONTROLS:
                 return self._answer(*reply)
+            if extra is not None and (changes := listed_changes(self._service, extra)) is not None:
+                _, index, _, _, _ = changes
+                with suppress(ValueTooLarge, MemoryError):
+                    return self._encode((request_id, OK, result, index, changes))
             try:
                 # Not checked against the output budget: it is too late to refuse.
                 return self._encode(reply)
@@ -332,10 +347,10 @@ class ClientConnection(BaseConnection):
         result = (str(error), error.address) if isinstance(error, NotLeader) else str(error)
         return self._answer(request_id, error.code, result)
 
-    def _answer(self, request_id: int, status: str, result: Any, *index: int) -> bytes:
+    def _answer(self, request_id: int, status: str, result: Any, *more: Any) -> bytes:
         """Encode a reply."""
         try:
-            frame = self._encode((request_id, status, result, *index))
+            frame = self._encode((request_id, status, result, *more))
             if len(frame) > OUTPUT_BYTES_HIGH:
                 self._service.outputs.require_room(len(frame))
         except KeyspaceError as error:
@@ -358,7 +373,7 @@ class ClientConnection(BaseConnection):
         def noted(body: Body | memoryview) -> Any:
             message = decode(body)
             if note is not None:
-                note(message)
+                note(_without_extra(message))
             return message
 
         self._decode = decode if note is None else noted
@@ -404,6 +419,13 @@ class ClientConnection(BaseConnection):
 
     def _closing_message(self, reason: KeyspaceError) -> bytes:
         return self._encode((CONNECTION_ID, reason.code, str(reason)))
+
+
+def _without_extra(message: Any) -> Any:
+    match message:
+        case request_id, tuple(), *call:
+            return request_id, *call
+    return message
 
 
 def connection_factory(service: Service, loop: asyncio.AbstractEventLoop) -> Callable[[], ClientConnection]:

@@ -34,7 +34,7 @@ from django_keyspace.node.server.write_admission import WriteAdmission
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.operations import Limits
 from django_keyspace.operations.results import Members
-from django_keyspace.protocol.frames import PROTOCOL_VERSION, NodeHello, frame_bytes_max_for
+from django_keyspace.protocol.frames import CHANGES_EXTRA, CLAIM_EXTRA, PROTOCOL_VERSION, NodeHello, frame_bytes_max_for
 from django_keyspace.store.files.file_ownership import give_to_owner
 
 logger = logging.getLogger("django_keyspace.node")
@@ -92,6 +92,7 @@ class Server:
             value_bytes_max=limits.value_bytes_max,
             frame_bytes_max=frame_bytes_max_for(limits.value_bytes_max),
             release=__version__,
+            extras=(CHANGES_EXTRA, CLAIM_EXTRA) if log.reads and log.reads.gives_claims else (CHANGES_EXTRA,),
         )
         self.connections: set[Client] = set()
         self.connections_max = config.connections_max

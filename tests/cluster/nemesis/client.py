@@ -280,7 +280,7 @@ def main() -> int:
     if failures:
         raise failures[0]
     Path(orders.file).write_text("".join(history.dump() for history in histories), encoding="ascii")
-    print("done", flush=True)
+    print("done", engine._blocking.witnesses.confirmed + engine._loops.witnesses.confirmed, sep="\n", flush=True)
     return 0
 
 

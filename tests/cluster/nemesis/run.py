@@ -16,6 +16,7 @@ from time import monotonic
 
 from tests.sim.checker import Report
 from tests.sim.history import History, now_us
+from tests.sim.model import READS
 
 from .client import PAUSE_S, Orders
 from .faults import FAULTS, TELLS
@@ -41,6 +42,7 @@ class Result:
         impatient: of those that do not: their calls may end without an answer.
         errors: codes of what patient clients were told instead of an answer.
         longest_gap_ms: the longest time in which no write was acknowledged.
+        safe_reads, witnessed: how many safe reads were answered, and how many of them their client confirmed.
         checked: what the checker has looked at.
     """
 
@@ -49,6 +51,8 @@ class Result:
     impatient: Counter[str] = field(default_factory=Counter)
     errors: Counter[str] = field(default_factory=Counter)
     longest_gap_ms: int = 0
+    safe_reads: int = 0
+    witnessed: int = 0
     checked: Report = field(default_factory=Report)
 
     def lines(self) -> list[str]:
@@ -57,6 +61,7 @@ class Result:
             f"faults: {', '.join(f'{name} {count}' for name, count in sorted(self.faults.items()))}",
             f"patient clients: {dict(self.patient)}, errors {dict(self.errors)}; impatient: {dict(self.impatient)}",
             f"longest time without an acknowledged write: {self.longest_gap_ms:,} ms",
+            f"safe reads: {self.safe_reads:,}, of which {self.witnessed:,} took one round trip",
             f"checked: {self.checked.events:,} calls in {self.checked.parts:,} groups, the largest of {self.checked.largest:,}: "
             f"{self.checked.verdict}",
         ]
@@ -79,7 +84,7 @@ def run(
     """
     random, result = Random(seed), Result()
     began_s = monotonic()
-    with _clients(place, random, folder, pause_s) as files:
+    with _clients(place, random, folder, pause_s, result) as files:
         scene = Scene(place, random)
         for name in faults:
             say(f"{monotonic() - began_s:6.1f} s  {name}")
@@ -107,6 +112,9 @@ def run(
         event.returned_us for event in history.events if event.outcome == "ok" and event.call[0] == "set"
     )
     result.longest_gap_ms = max((later - earlier for earlier, later in pairwise(writes_us)), default=0) // 1000
+    result.safe_reads = sum(
+        event.outcome == "ok" and event.level == "safe" and event.call[0] in READS for event in history.events
+    )
     result.checked = check_all(place, history)
     if unexpected := set(result.errors).difference(*(TELLS.get(name, ()) for name in faults)):
         raise Broken(f"Clients that wait long enough were not answered: {unexpected} of {dict(result.errors)}")
@@ -114,7 +122,7 @@ def run(
 
 
 @contextlib.contextmanager
-def _clients(place: Place, random: Random, folder: Path, pause_s: float) -> Iterator[list[Path]]:
+def _clients(place: Place, random: Random, folder: Path, pause_s: float, result: Result) -> Iterator[list[Path]]:
     """Client processes at work; at the end their histories are in the files."""
     began_us = now_us()
     orders = [
@@ -144,6 +152,7 @@ def _clients(place: Place, random: Random, folder: Path, pause_s: float) -> Iter
                 process.stdin.close()
         for process in processes:
             _expect(process, b"done")
+            result.witnessed += int(process.stdout.readline())
             if process.wait(CLIENT_END_S) != 0:
                 raise Broken(f"A client process has failed with exit code {process.returncode}.")
     finally:

@@ -1,0 +1,104 @@
+"""Chooses the followers that confirm a safe read, and how long the read waits for them. Sans-IO.
+
+``operations/provisional.py`` has the rule that accepts a read. Nothing here affects that: after a poor choice, the read is
+repeated, and the leader asks a majority itself. So threads share this state without a lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from django_keyspace.client.retries import Ask
+from django_keyspace.client.topology import Cluster
+from django_keyspace.operations.provisional import is_confirmed, may_be_provisional, supporter
+from django_keyspace.protocol.addresses import Endpoint
+
+WAIT_S_LEAST: Final = 0.01
+WAIT_S_MOST: Final = 0.1
+"""After the leader's answer, a read waits for its witnesses as long as the leader took, within these limits."""
+ASIDE_S_LEAST: Final = 0.25
+ASIDE_S_MOST: Final = 8.0
+"""A witness that has failed is not asked for a while. The time doubles with each further failure."""
+_HALF_LIFE_S: Final = 3.0
+"""How fast a measured delay is forgotten, so that a follower that was slow gets another chance."""
+
+
+def wait_s(leader_took_s: float) -> float:
+    """Return how long a read waits for its witnesses once the leader has answered."""
+    return min(max(leader_took_s, WAIT_S_LEAST), WAIT_S_MOST)
+
+
+class Witness:
+    """What a process has observed of one follower."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        self.aside_until_s = self._delay_s = self._measured_s = 0.0
+        self._aside_s = ASIDE_S_LEAST
+
+    def delay_s(self, now_s: float) -> float:
+        """Return about how long reads have had to wait for it after the leader's answer."""
+        weight: float = 0.5 ** (abs(now_s - self._measured_s) / _HALF_LIFE_S)
+        return self._delay_s * weight
+
+    def helped(self, delay_s: float, now_s: float) -> None:
+        """Record a useful reply."""
+        self._delay_s, self._measured_s = (3 * self.delay_s(now_s) + delay_s) / 4, now_s
+        self._aside_s = ASIDE_S_LEAST
+
+    def failed(self, now_s: float) -> None:
+        """Record that it was unreachable, too slow, or no voter in the leader's term."""
+        if now_s >= self.aside_until_s:
+            self._delay_s, self._measured_s = WAIT_S_MOST, now_s
+            self.aside_until_s, self._aside_s = now_s + self._aside_s, min(2 * self._aside_s, ASIDE_S_MOST)
+
+
+Reply = tuple[Witness, Any, float]
+"""A witness, its report or None, and how long the read waited for it."""
+
+
+class Witnesses:
+    """The witnesses of one cluster.
+
+    Attributes:
+        confirmed: the number of provisional answers that were accepted.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._known: dict[Endpoint, Witness] = {}
+        self.confirmed = 0
+
+    def choose(self, ask: Ask, now_s: float) -> Sequence[Witness]:
+        """Return the quickest followers that complete a majority, or none if the leader has to confirm this call."""
+        if ask.name != "at":
+            return ()
+        cluster, known, (level, _, _, read) = self._cluster, self._known, ask.arguments
+        if level != "safe" or not cluster.gives_claims.get(ask.endpoint) or not may_be_provisional(read):
+            return ()
+        needed, usable = len(cluster.voters) // 2, []
+        for endpoint in cluster.voters:
+            if endpoint is not None and endpoint != ask.endpoint:
+                witness = known.get(endpoint) or known.setdefault(endpoint, Witness(endpoint))
+                if witness.aside_until_s <= now_s and witness not in usable:
+                    usable.append(witness)
+        usable.sort(key=lambda witness: witness.delay_s(now_s))
+        return usable[:needed] if len(usable) >= needed else ()
+
+    def accepts(self, claim: Any, replies: Sequence[Reply], now_s: float) -> bool:
+        """Return whether the leader's answer may be used, and rate the witnesses. An answer without a claim has had its round."""
+        useless = []
+        for witness, report, delay_s in replies:
+            if report is None or (claim is not None and supporter(claim, report) is None):
+                useless.append(witness)
+            else:
+                witness.helped(delay_s, now_s)
+        is_accepted = claim is None or is_confirmed(claim, [report for _, report, _ in replies])
+        if not is_accepted and not useless:  # the cluster has grown, or two addresses lead to one node
+            self._cluster.learn_at_s = now_s
+            useless = [witness for witness, _, _ in replies]
+        for witness in useless:
+            witness.failed(now_s)
+        self.confirmed += is_accepted and claim is not None
+        return is_accepted

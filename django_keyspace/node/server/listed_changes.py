@@ -1,0 +1,31 @@
+"""Lists the changed keys in a write's reply, so that a client at the ``request`` level need not ask before its next read.
+
+The store includes the write, and so every write that had finished when the client sent it. The list is neither logged nor kept
+for retries, and is left out in any doubt.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.node.server.interfaces import Service
+from django_keyspace.operations import Call
+from django_keyspace.operations.fast_check import passes_fast_check
+from django_keyspace.operations.results import Changes
+from django_keyspace.protocol.frames import CHANGES_EXTRA
+
+KEYS_MAX: Final = 1_000
+"""Nothing reserves memory for the list, so a longer one is left to a read."""
+
+
+def listed_changes(service: Service, extra: Call) -> Changes | None:
+    """Answer the extra of a write that has just been applied, or return None."""
+    match extra:
+        case name, _, _, _, (), _ if name == CHANGES_EXTRA and passes_fast_check(extra, service.limits):
+            with suppress(KeyspaceError):
+                changes: Changes = service.store.read(*extra)
+                _, _, _, keys, _ = changes
+                return changes if len(keys or ()) <= KEYS_MAX else None
+    return None

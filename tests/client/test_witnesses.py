@@ -1,0 +1,61 @@
+"""Which followers a safe read asks for their term."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django_keyspace.client.retries import Ask
+from django_keyspace.client.topology import Cluster
+from django_keyspace.client.witnesses import ASIDE_S_MOST, Witnesses
+from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.frames import CLAIM_EXTRA, NodeHello
+
+LEADER = Endpoint("a", 1)
+CLAIM = ("c1", 7, "a", ("a", "b", "c"))
+
+
+def witnesses_of(voters: str, extras: tuple[str, ...] = (CLAIM_EXTRA,)) -> Witnesses:
+    cluster = Cluster([LEADER])
+    cluster.met(LEADER, NodeHello(1, "a", "c1", 16, 1000, 2000, extras=extras))
+    rows = [{"name": n, "address": f"{n}:1", "role": "voter" if n in voters else "learner"} for n in "z" + voters]
+    cluster.learned({"leader": "a", "nodes": rows}, 0)
+    return Witnesses(cluster)
+
+
+def choose(witnesses: Witnesses, now_s: float = 0, level: str = "safe", read: Any = ("get", 0, b"k")) -> Any:
+    return witnesses.choose(Ask(LEADER, "at", (level, 0, None, read), 9, 9), now_s)
+
+
+def names(chosen: Any) -> str:
+    return "".join(witness.endpoint.host for witness in chosen)
+
+
+def test_just_enough_voters_are_asked_and_only_for_safe_reads_of_keys() -> None:
+    assert [names(choose(witnesses_of("abcde"[:size]))) for size in range(1, 6)] == ["", "b", "b", "bc", "bc"]
+    assert not choose(witnesses_of("abc", extras=()))
+    assert not choose(witnesses_of("abc"), level="lease")
+    assert not choose(witnesses_of("abc"), read=("status",))
+
+
+def test_a_slow_follower_is_rarely_asked() -> None:
+    witnesses, asked = witnesses_of("abc"), ""
+    for tenth in range(600):
+        (witness,) = choose(witnesses, tenth / 10)
+        asked += (name := witness.endpoint.host)
+        assert witnesses.accepts(CLAIM, [(witness, ("c1", 7, name), 0.008 if name == "b" else 0.0001)], tenth / 10)
+    assert 1 < asked.count("b") < 10
+
+
+def test_failed_followers_are_left_alone_for_a_while() -> None:
+    witnesses = witnesses_of("abc")
+    for report in (None, ("c1", 8, "c")):
+        (witness,) = choose(witnesses)
+        assert not witnesses.accepts(CLAIM, [(witness, report, 0)], 0)
+    assert not choose(witnesses) and choose(witnesses, ASIDE_S_MOST)
+
+
+def test_the_members_are_fetched_again_when_the_cluster_has_grown() -> None:
+    witnesses = witnesses_of("abc")
+    (witness,) = choose(witnesses)
+    assert not witnesses.accepts(("c1", 7, "a", tuple("abcde")), [(witness, ("c1", 7, "b"), 0)], 1)
+    assert witnesses._cluster.learn_at_s <= 1
