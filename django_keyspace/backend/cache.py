@@ -37,7 +37,7 @@ from django_keyspace.backend.memoize import Memoize
 from django_keyspace.backend.overridden_methods import adapt, needs_location, show_async_calls
 from django_keyspace.backend.planner import PLANNED, Planner, latest_records
 from django_keyspace.backend.responses import set_result
-from django_keyspace.backend.running_requests import note_key
+from django_keyspace.backend.running_requests import note_key, require_fresh_reads
 from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import Flight
 from django_keyspace.backend.tagging import checking, computations
@@ -587,7 +587,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
                 raise _missing_counter(key) from missing
             except NotANumber as refusal:
                 raise not_an_integer(refusal, "incr_float") from None
-        own_writes.note()  # a folder's fast path bypasses its engine, and a counter can serve as a lock
+        if not self._is_remote:
+            own_writes.note()  # a folder's fast path bypasses its engine, and a counter can serve as a lock
         self._set_last_status(_SUCCESS)
         return number
 
@@ -894,6 +895,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             basket, revision = cache.get_with_revision("basket")
             cache.cas("basket", None, {**basket, "pears": 2}, revision=revision)  # -> True
         """
+        if self._is_per_request:
+            require_fresh_reads()
         record = yield from ops.get(self._database, self._key(key, version))
         value = self._value(record, _MISSING)
         return (default, 0) if record is None or value is _MISSING else (value, revision_of(record)[0])
@@ -940,6 +943,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.set("page", "hello")
             cache.length("page")  # -> 5
         """
+        if self._is_per_request:
+            require_fresh_reads()
         record = yield from ops.get(self._database, self._key(key, version))
         codec = self._alias_state.codec
         return None if record is None or codec.counts_as_missing(record) else codec.length(record)

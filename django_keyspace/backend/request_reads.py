@@ -6,10 +6,14 @@ it was sent. A read is served from memory if it belongs to a running request, an
 
 - the request's start, and ``max_staleness_ms`` ago;
 - this process's last write to any alias, since any write can acquire a lock or announce a claim;
-- the request's last read that bypassed the held records, since it may have shown a later state.
+- the request's last read that bypassed the held records, since it may have shown a later state;
+- the request's second look at a key that it has missed, since it may have acquired a lock outside the cache in between.
 
 These count as they are when the read begins. A read that lacks a confirmation waits for the check in flight. If that was
 sent too early, one of the waiting reads sends the next, with the keys of all of them.
+
+A request's write takes the position along, and its reply lists the changes. That confirms the records like a fetch, and includes
+the write, which therefore does not count as the last write for this alias.
 
 With the ``request_check`` option, a request's fetches trust the leader's lease in place of a majority.
 
@@ -20,26 +24,42 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from django_keyspace._platform.process_id import process_id
 from django_keyspace.backend import running_requests
 from django_keyspace.backend.conf import REQUEST, Config
 from django_keyspace.backend.shared_check import Check, Fetched, Wait
 from django_keyspace.backend.values.read_cache import shared_read_cache
+from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
-from django_keyspace.client.own_writes import last_write, note_now
+from django_keyspace.client.own_writes import ListingWrite, last_write, note_now
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
-from django_keyspace.operations import Call, ops
+from django_keyspace.operations import WRITES, Call, ops
+from django_keyspace.operations.results import Changes
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
+from django_keyspace.protocol.frames import CHANGES_EXTRA
+from django_keyspace.protocol.link import Extra
 from django_keyspace.store.clock import boot_ns
-from django_keyspace.store.record import type_and_deadline
-from django_keyspace.store.tag_records import PLACEHOLDER, RESERVED_PREFIX, UNCOUNTED_KEY, is_placeholder
+from django_keyspace.store.record import TYPE_AT, deadline_of
+from django_keyspace.store.tag_records import (
+    RESERVED_PREFIX,
+    TAGGED,
+    UNCOUNTED_KEY,
+    inner_start,
+    is_current,
+    is_placeholder,
+    is_tagged,
+    tag_keys,
+)
 
 STALENESS_MS_DEFAULT: Final = 50
 _KEYS_MAX: Final = 1_000
 """A longer ``get_many`` goes to the node. It is also the most uses that one fetch reports."""
+_MISSED_MAX: Final = 10_000
+_UNREAD_LISTS_MAX: Final = 16
+"""After this many writes without a read, their replies list no changes until the next read."""
 _REPORT_INTERVAL_NS: Final = 200_000_000
 _OLD_NODE_RETRY_NS: Final = 600 * 10**9
 _MS: Final = 1_000_000
@@ -58,13 +78,14 @@ class _Copy:
     Attributes:
         confirmed_ns: the records include every write that had finished at this moment.
         log_offset_ms: added to the host's steady clock, it is no earlier than the node's log time.
+        written_ns: when a write's reply last updated it.
     """
 
-    __slots__ = ("confirmed_ns", "identity", "log_offset_ms", "node", "position")
+    __slots__ = ("confirmed_ns", "identity", "log_offset_ms", "node", "position", "written_ns")
 
     def __init__(self, identity: bytes = b"", node: str = "") -> None:
         self.identity, self.node = identity, node
-        self.position = self.confirmed_ns = self.log_offset_ms = 0
+        self.position = self.confirmed_ns = self.log_offset_ms = self.written_ns = 0
 
 
 class RequestEngine:
@@ -78,8 +99,7 @@ class RequestEngine:
 
     def __init__(self, engine: Engine, config: Config, note: Callable[[ReadNote], Any]) -> None:
         self.engine = engine
-        self.read = self.execute
-        self.write = engine.write
+        self.read = self.write = self.execute
         self.close = engine.close
         self._database = config.database
         staleness_ms = STALENESS_MS_DEFAULT if config.max_staleness_ms is None else config.max_staleness_ms
@@ -94,14 +114,18 @@ class RequestEngine:
         self._wanted: set[bytes] = set()  # by the reads that wait for the next check
         self._wait_ns = min(config.timeout_ms * _MS // 20, _WAIT_MS_MOST * _MS)
         self._used: set[bytes] = set()
-        self._hits = self._misses = self._report_at_ns = self._ask_from_ns = 0
+        self._hits = self._misses = self._report_at_ns = self._ask_from_ns = self._lists_left = 0
+        self._last_listing_write = own_writes.watch_listing_writes(self)
         running_requests.watch()
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises KeyspaceError."""
         if name == "get" and arguments[0] == self._database:
-            if records := self._from_memory(arguments[1:2], self._needed_ns()):
+            keys = arguments[1:2]
+            if records := self._from_memory(keys, self._needed_ns(keys)):
                 return records[0]  # Fast path: saves the generators.
+        elif name in WRITES and self._lists_left <= 0:
+            return self.engine.execute(name, *arguments)
         # Steps get every exception, so that an interrupted or cancelled check wakes those who wait for it.
         return run_steps(self._steps((name, *arguments)), self._step, (BaseException,))
 
@@ -128,8 +152,35 @@ class RequestEngine:
             case "at", level, _, _, read if level == REQUEST:
                 return (yield from self._steps(read)), self._copy.position, 0, self._copy.node
             case ("status", *_) if self._hits or self._misses:
-                yield from self._fetch([], self._needed_ns())  # reports them
+                yield from self._fetch([], self._needed_ns(()))  # reports them
+            case (name, *_) if name in WRITES and self._lists_left > 0 and running_requests.current() is not None:
+                return (yield from self._listing_write(call))
         return (yield from self._bypass(call))
+
+    def _listing_write(self, call: Call) -> Steps[Any]:
+        """Run a write, and update the copy from its reply. It also reports the uses, since the request may fetch nothing."""
+        self._lists_left -= 1
+        copy, sent_ns, name, is_listed = self._copy, boot_ns(), ListingWrite(call[0]), False
+        hits, misses, used = self._report(sent_ns)
+        name.extra = extra = Extra(
+            CHANGES_EXTRA, self._database, copy.identity, copy.position, (), (hits, misses, used)
+        )
+        try:
+            result = yield (name, *call[1:])
+            if extra.reply is not None:
+                identity, _, _, _, _ = extra.reply
+                is_listed = identity == copy.identity and self._take(copy, extra.reply, {}, copy.node, sent_ns, "write")
+            return result
+        finally:
+            if is_listed:
+                own_writes.note_listed(self._last_listing_write)
+            else:
+                own_writes.note()
+            if extra.reply is None:  # leave the report to the next fetch
+                self._hits, self._misses = self._hits + hits, self._misses + misses
+                if used:
+                    self._used.update(used)
+                    self._report_at_ns = 0
 
     def _bypass(self, call: Call) -> Steps[Any]:
         """Run a call on the node. Later reads must not show an earlier state than its answer."""
@@ -139,19 +190,29 @@ class RequestEngine:
 
     def _records(self, keys: Sequence[bytes]) -> Steps[Sequence[bytes | None]]:
         if keys and len(keys) <= _KEYS_MAX and boot_ns() >= self._ask_from_ns:
-            needed_ns = self._needed_ns()
+            needed_ns = self._needed_ns(keys)
             records = self._from_memory(keys, needed_ns) or (yield from self._checked(keys, needed_ns))
             if records is not None:
                 return records
         found: Sequence[bytes | None] = yield from self._bypass(("get_many", self._database, keys))
         return found
 
-    def _needed_ns(self) -> int:
+    def _needed_ns(self, keys: Sequence[bytes]) -> int:
         """Return the moment after which the records must have been confirmed, for a read that begins now."""
         request = running_requests.current()
         if request is None:
             return _NEVER_NS
-        return max(request.fresh_from[0], last_write[0], boot_ns() - self._staleness_ns)
+        if missed := request.missed:
+            for key in keys:
+                if (found := missed.get((self, key))) is not None:
+                    missed[self, key] = None
+                    if found == _ABSENT or not self._has_current_tags(found):
+                        note_now(request.fresh_from)
+        return max(request.fresh_from[0], last_write[0], self._last_listing_write[0], boot_ns() - self._staleness_ns)
+
+    def _has_current_tags(self, record: bytes) -> bool:
+        """Return whether a tagged value, of which the start is enough, is a hit by the tags that are held."""
+        return is_current(record, [self._held.use((self._copy, key)) or None for key in tag_keys(record)])
 
     def _checked(self, keys: Sequence[bytes], needed_ns: int) -> Steps[_Records | None]:
         """Return the records after the check of another read, or else after a fetch of its own."""
@@ -192,7 +253,7 @@ class RequestEngine:
         records_by_key, note = fetched
         records = [records_by_key[key] for key in keys]
         self._note(note)
-        self._count(keys, len([record for record in records if record and not is_placeholder(record)]))
+        self._count(keys, records)
         return records
 
     def _from_memory(self, keys: Sequence[bytes], needed_ns: int) -> _Records | None:
@@ -201,36 +262,47 @@ class RequestEngine:
         if updates & 1 or copy.confirmed_ns <= needed_ns:
             return None
         now_ns = boot_ns()
-        records, lacking, hits = self._held_records(copy, keys, now_ns)
+        records, lacking = self._held_records(copy, keys, now_ns)
         if lacking or updates != self._updates:
             return None
         if len(self._used) < _KEYS_MAX:
             self._used.update(keys)
         self._note((copy.node, copy.position, (now_ns - copy.confirmed_ns) // _MS))
-        self._count(keys, hits)
+        self._count(keys, records)
         return records
 
-    def _held_records(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> tuple[_Records, set[bytes], int]:
-        """Return the records as ``get_many`` does, the keys that are not held or may have expired, and the number of hits."""
+    def _held_records(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> tuple[_Records, set[bytes]]:
+        """Return the records as ``get_many`` does, and the keys that are not held or may have expired."""
         log_ms, use = now_ns // _MS + copy.log_offset_ms, self._held.use
         records: _Records = []
-        lacking, hits = set(), 0
+        lacking = set()
         for key in keys:
             if record := use((copy, key)):
-                value_type, deadline_ms = type_and_deadline(record)
+                (deadline_ms,) = deadline_of(record)
                 if deadline_ms > log_ms or not deadline_ms:
-                    hits += value_type != PLACEHOLDER or not is_placeholder(record)
                     records.append(record)
                     continue
             if record != _ABSENT and key != UNCOUNTED_KEY:
                 lacking.add(key)
             records.append(None)
-        return records, lacking, hits
+        return records, lacking
 
-    def _count(self, keys: Sequence[bytes], hits: int) -> None:
-        if keys and not keys[-1].startswith(RESERVED_PREFIX):
-            self._hits += hits
-            self._misses += len(keys) - hits
+    def _count(self, keys: Sequence[bytes], records: _Records) -> None:
+        """Count a read's hits and misses, and remember the keys that the request may have missed."""
+        self._lists_left = _UNREAD_LISTS_MAX
+        if not keys or keys[-1].startswith(RESERVED_PREFIX):
+            return
+        misses = 0
+        for index, record in enumerate(records):
+            if record is None or record[TYPE_AT] == TAGGED:
+                misses += record is None or is_placeholder(record)
+                if request := running_requests.current():
+                    if len(request.missed) >= _MISSED_MAX:
+                        request.missed.clear()
+                    tags = record[: inner_start(record)] if record and is_tagged(record) else _ABSENT
+                    request.missed.setdefault((self, keys[index]), tags)
+        self._hits += len(keys) - misses
+        self._misses += misses
 
     def _fetch(self, keys: Sequence[bytes], needed_ns: int) -> Steps[Fetched | None]:
         """Ask for the changes, and for the records that are not held or have changed.
@@ -239,7 +311,7 @@ class RequestEngine:
         """
         copy, sent_ns = self._copy, boot_ns()
         position = copy.position  # read before the records, so that they are at least as new
-        records, lacking, _ = self._held_records(copy, keys, sent_ns)
+        records, lacking = self._held_records(copy, keys, sent_ns)
         if not copy.confirmed_ns:  # without the node's log time, any record may have expired
             lacking = set(keys)
         wanted = [(key, key not in lacking) for key in keys]
@@ -259,40 +331,52 @@ class RequestEngine:
             return None
         except ValueTooLarge:  # fall back to a plain read, which can be split
             return None
-        identity, revision, log_ms, changed, found = answer
+        _, revision, _, _, found = answer
         fetched = {}
         for index, record in found:
             records[index], fetched[keys[index]] = record, record or _ABSENT
-        lock = self._locks.get(process_id()) or self._locks.setdefault(process_id(), threading.Lock())
-        if lock.acquire(blocking=False):
-            try:
-                updated = self._update(copy, identity, revision, changed, fetched, node)
-                if updated is not None and is_safe and sent_ns > updated.confirmed_ns:
-                    updated.log_offset_ms = log_ms + 2 - sent_ns // _MS
-                    updated.confirmed_ns = sent_ns
-            finally:
-                lock.release()
-        else:
-            updated = None
-        if updated is None:  # the caller has now seen a state that may be ahead of the copy
-            note_now(last_write)
+        if not self._take(copy, answer, fetched, node, sent_ns, "safe" if is_safe else "dirty"):
+            note_now(last_write)  # the caller has now seen a state that may be ahead of the copy
         return dict(zip(keys, records, strict=True)), (node, revision, 0)
 
-    def _update(
+    def _take(
         self,
         asked: _Copy,
-        identity: bytes,
-        revision: int,
-        changed: Sequence[bytes] | None,
+        answer: Changes,
         fetched: dict[bytes, bytes],
         node: str,
+        sent_ns: int,
+        source: Literal["dirty", "safe", "write"],
+    ) -> bool:
+        """Update the copy, and confirm it unless the answer is dirty. Returns False if it may be older than the answer."""
+        lock = self._locks.get(process_id()) or self._locks.setdefault(process_id(), threading.Lock())
+        if not lock.acquire(blocking=False):
+            return False
+        try:
+            copy = self._update(asked, answer, fetched, node, sent_ns)
+            if copy is None:
+                return False
+            if source == "write":
+                copy.written_ns = boot_ns()
+            if source != "dirty" and sent_ns > copy.confirmed_ns:
+                _, _, log_ms, _, _ = answer
+                copy.log_offset_ms = log_ms + 2 - sent_ns // _MS
+                copy.confirmed_ns = sent_ns
+            return True
+        finally:
+            lock.release()
+
+    def _update(
+        self, asked: _Copy, answer: Changes, fetched: dict[bytes, bytes], node: str, sent_ns: int
     ) -> _Copy | None:
         """Move the copy to the state of an answer. Returns it, or None if another answer has replaced it meanwhile."""
-        copy = self._copy
+        copy, (identity, revision, _, changed, _) = self._copy, answer
         if identity == copy.identity and revision < copy.position:
             return copy  # a later answer has overtaken this one
         if copy is not asked:
             return None
+        if identity != copy.identity and sent_ns <= copy.written_ns:
+            return None  # another node's answer may lack that write
         was_interrupted = self._updates & 1
         self._updates |= 1
         if changed is None or was_interrupted:

@@ -30,13 +30,16 @@ class Request:
 
     Attributes:
         fresh_from: its reads must see every write that had finished at this moment.
+        missed: by engine and key, empty for a miss, or the start of a tagged value, which may have been one. None after the
+            second look.
     """
 
-    __slots__ = ("fresh_from", "is_running")
+    __slots__ = ("fresh_from", "is_running", "missed")
 
     def __init__(self) -> None:
         self.is_running = True
         self.fresh_from: Latest = [boot_ns()]
+        self.missed: dict[tuple[object, bytes], bytes | None] = {}
 
 
 _own_request: Final[ContextVar[Request | None]] = ContextVar("django_keyspace_request", default=None)

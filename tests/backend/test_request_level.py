@@ -100,11 +100,108 @@ def test_a_request_costs_one_round_trip(address: str) -> None:
     for _ in range(2):
         begin_request()
         trips.clear()
-        assert [cache.get("a"), cache.get("tagged"), cache.get_many("abc"), cache.has_key("c")] == [
+        assert [cache.get("a"), cache.get("tagged"), cache.get_many("abc"), cache.has_key("d")] == [
             1, 3, {"a": 1, "b": [2]}, False,
         ]  # fmt: skip
     assert len(trips) == 1
     assert cache.get("b") is not cache.get("b")
+
+
+@pytest.mark.parametrize("write", ["incr", "set", "delete", "touch"])
+def test_a_writes_reply_saves_the_next_reads_round_trip(address: str, write: str) -> None:
+    (cache, trips), other = connect(address), OtherProcess(address)
+    other.set_many({"k": 1, "same": 1, "changed": 1})
+    cache.get_many(["same", "changed"])
+    begin_request()
+    other.set("changed", 2)
+    WRITES[write](cache)
+    trips.clear()
+    assert (cache.get("same"), trips) == (1, [])
+    assert cache.get("changed") == 2
+
+
+async def test_an_async_writes_reply_does_so_too_and_reports_the_hits(address: str) -> None:
+    (cache, trips), other = connect(address), OtherProcess(address)
+    other.set("k", 1)
+    await cache.aget("k")
+    before = other.status()["hits"]
+    for _ in range(30):
+        begin_request()
+        await cache.aincr("visits", default=0)
+        assert cache.get("k") == 1
+    assert trips == [] and other.status()["hits"] == before + 30
+
+
+def test_a_writes_reply_covers_neither_other_aliases_nor_writes_that_end_meanwhile(address: str) -> None:
+    (cache, _), (locks, _), other = connect(address), connect(address, timeout_ms=59_000), OtherProcess(address)
+    engine = cache._alias_state.engine
+    locks.get("warm")
+    assert_refreshed_by(lambda: locks.add("claim", 1), cache, other)
+
+    def execute(call: Any) -> Any:
+        answer = engine.engine.execute(*call)
+        if call[0] == "incr":
+            other.set("k", "under the lock")
+            in_thread(lambda: other.cache.add("mutex", 1))
+        return answer
+
+    engine._execute = execute
+    cache.incr("visits", default=0)
+    assert cache.get("k") == "under the lock"
+
+
+def test_the_next_read_asks_if_a_writes_reply_has_no_list(address: str) -> None:
+    (cache, trips), other = connect(address), OtherProcess(address)
+
+    def fail() -> None:
+        with pytest.raises(ValueError, match="no-counter"):
+            cache.incr("no-counter")
+
+    for write in (fail, lambda: cache.set_many(dict.fromkeys(range(2000), 1)), lambda: [*map(cache.delete, range(20))]):
+        assert_refreshed_by(write, cache, other)
+        write()
+        trips.clear()
+        assert (cache.get("k"), trips) == ("new", ["at"])
+
+
+LOOKS = {
+    "get": lambda cache: cache.get("k"),
+    "aget": lambda cache: asyncio.run(cache.aget("k")),
+    "get_many": lambda cache: cache.get_many(["k"]),
+    "has_key": lambda cache: cache.has_key("k"),
+}
+
+
+@pytest.mark.parametrize("reason", ["absent", "invalidated"])
+@pytest.mark.parametrize("look", LOOKS)
+def test_a_second_look_at_a_missed_key_asks_the_node(address: str, look: str, reason: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    if reason == "invalidated":
+        other.set("k", 1, tags="t")
+        other.invalidate_tags("t")
+    for _ in range(2):
+        begin_request()
+        assert not LOOKS[look](cache)
+    other.set("k", 2, tags="t")
+    assert LOOKS[look](cache)
+
+
+def test_further_looks_and_repeated_hits_come_from_memory(address: str) -> None:
+    (cache, trips), other = connect(address), OtherProcess(address)
+    other.set("tagged", 1, tags="t")
+    cache.get_many(["tagged", "missing"])
+    trips.clear()
+    assert {(cache.get("tagged"), cache.get("missing")) for _ in range(100)} == {(1, None)}
+    assert trips == ["at"]
+
+
+@pytest.mark.parametrize("method", ["get_with_revision", "length"])
+def test_other_reads_of_a_held_record_are_safe(address: str, method: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    other.set("k", "old")
+    cache.get("k")
+    other.set("k", "newer")
+    assert getattr(cache, method)("k") == getattr(other, method)("k")
 
 
 WRITES = {

@@ -16,6 +16,8 @@ from django_keyspace.backend.settings import native_options
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import is_loopback
 
+REQUEST_COMMENT = "# faster, but reads can be 50 ms stale"
+
 
 def site_configs() -> dict[str, Config]:
     """Return the valid aliases of this package, as the settings have them."""
@@ -57,7 +59,7 @@ def location_lines(location: str, configs: Mapping[str, Config]) -> list[str]:
         if _suits_request_level(alias, configs):
             # A new dictionary, since aliases may share their options.
             others = f'{entry}.get("OPTIONS", {{}}) | ' if written.get("OPTIONS", {}) is not None else ""
-            lines.append(f'{entry}["OPTIONS"] = {others}{{"consistency": "request"}}  # saves round trips')
+            lines.append(f'{entry}["OPTIONS"] = {others}{{"consistency": "request"}}  {REQUEST_COMMENT}')
     return lines
 
 

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any, Final
 
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.cluster.alias_locations import copy_lines, location_lines, site_configs
+from django_keyspace.management.cluster.alias_locations import REQUEST_COMMENT, copy_lines, location_lines, site_configs
 from django_keyspace.management.cluster.local_cluster import ASK_TIMEOUT_MS, LocalCluster, make_plan
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.commands.keyspace_status import as_json, status_lines
@@ -83,7 +83,7 @@ class Command(KeyspaceCommand):
                 self.write_hint("To use this cluster, put the CACHES lines at the end of your settings:\n\n", options)
             lines = location_lines(cluster.location, aliases) or [
                 f'"LOCATION": "{cluster.location}",',
-                '"OPTIONS": {"consistency": "request"},',
+                f'"OPTIONS": {{"consistency": "request"}},  {REQUEST_COMMENT}',
             ]
             self.write_lines([*lines, *copy_lines(aliases)])
             self.stdout.write(f"The data and the logs are in {cluster.plan.folder}. Ctrl-C stops all nodes.")
