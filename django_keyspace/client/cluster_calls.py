@@ -21,6 +21,8 @@ from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import CLAIM_EXTRA, OK
 from django_keyspace.protocol.link import Extra
 
+_WITNESSED_CALLS_MAX: Final = 8
+"""A process with this many blocking calls in flight is busy. Its reads then share the leader's rounds, which is less work."""
 _BRIEF_LOOP_S: Final = 0.25
 """A younger event loop connects to no witness. Under WSGI, each async view has its own loop, which would not gain from that."""
 
@@ -113,7 +115,8 @@ class BlockingCluster(_Driver[BlockingPool]):
         route = self._route(request, prefers_leader)
         try:
             if (ask := route.first()) is not None:
-                if witnesses := self.witnesses.choose(ask, steady_s()):
+                is_quiet = ask.name == "at" and self._node(ask.endpoint).calls_in_flight < _WITNESSED_CALLS_MAX
+                if is_quiet and (witnesses := self.witnesses.choose(ask, steady_s())):
                     outcome = self._witnessed(ask, witnesses)
                 else:
                     outcome = self._ask(ask, extra, check_connection=name in CHANGES)

@@ -31,8 +31,6 @@ from django_keyspace.protocol.security import Security
 
 IDLE_CONNECTIONS_MAX: Final = 64
 """More connections than this are closed after their call."""
-WITNESS_CONNECTIONS_MAX: Final = 8
-"""No more are opened to ask a follower for its term. Further concurrent reads share the leader's rounds, which costs less."""
 TRUSTED_IDLE_S: Final = 1.0
 """A connection that has been idle for longer is checked before a read uses it. Before a write, it is always checked."""
 
@@ -90,6 +88,11 @@ class BlockingPool:
         self._sessions = sessions
         self._connecting_until_s = 0.0
 
+    @property
+    def calls_in_flight(self) -> int:
+        """About how many connections are in use."""
+        return len(self._all) - len(self._idle)
+
     def _take(self, check_connection: bool, now_s: float) -> BlockingConnection | None:
         """Return an idle connection that seems healthy, or None if there is none left.
 
@@ -123,6 +126,7 @@ class BlockingPool:
             self._idle.append(connection)
         else:
             connection.close()
+            self._all.discard(connection)  # a traceback may keep it alive
 
     def ask(self, ask: Ask, *, check_connection: bool = True, extra: Extra | None = None) -> Answer | Failure:
         """Make one attempt.
@@ -187,7 +191,7 @@ class BlockingPool:
     def connect_witness(self, failed: Callable[[float], None]) -> None:
         """Open a connection for :meth:`ask_term` on another thread, so that no read waits for an unreachable follower."""
         now_s = steady_s()
-        if now_s < self._connecting_until_s or len(self._all) >= WITNESS_CONNECTIONS_MAX or sys.is_finalizing():
+        if now_s < self._connecting_until_s or sys.is_finalizing():
             return
         until_s = self._connecting_until_s = now_s + self._timeout_s
 
