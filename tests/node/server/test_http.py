@@ -35,6 +35,7 @@ def node() -> Iterator[RunningNode]:
 def test_probes(node: RunningNode) -> None:
     assert fetch(node, "/healthz") == (200, "text/plain; charset=utf-8", "ok\n")
     assert fetch(node, "/readyz?verbose=1")[::2] == (200, "ready\n")
+    assert fetch(node, "/readyz?voter")[::2] == (200, "ready\n")
     assert fetch(node, "/readyz", "HEAD")[::2] == (200, "")
 
 

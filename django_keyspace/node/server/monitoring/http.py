@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final
+from urllib.parse import parse_qs
 
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.node.config import NodeConfig, format_address
@@ -40,11 +41,13 @@ class Pages:
         not_ready: returns why the node is not ready, or None if it is.
         metrics: returns the metrics in Prometheus's text format.
         status: returns the node's status as data for JSON.
+        is_learner: returns whether the node still has to be promoted to voter.
     """
 
     not_ready: Callable[[], str | None]
     metrics: Callable[[], str]
     status: Callable[[], dict[str, Any]]
+    is_learner: Callable[[], bool] = lambda: False
 
 
 class HttpServer:
@@ -120,7 +123,7 @@ class HttpServer:
                 _TEXT,
                 "This page requires the token in KEYSPACE_HTTP_TOKEN. Send Authorization: Bearer TOKEN.\n",
             )
-        status, content_type, body = self._page(path)
+        status, content_type, body = self._page(path, head.query)
         return _answer(status, content_type, body, with_body=method == "GET")
 
     def _may_see_figures(self, authorization: str) -> bool:
@@ -129,11 +132,13 @@ class HttpServer:
             return self._config.http is not None and is_loopback(self._config.http[0])
         return hmac.compare_digest(authorization.encode(), f"Bearer {token}".encode())
 
-    def _page(self, path: str) -> tuple[HTTPStatus, str, str]:
+    def _page(self, path: str, query: str) -> tuple[HTTPStatus, str, str]:
         if path == "/healthz":
             return HTTPStatus.OK, _TEXT, "ok\n"
         if path == "/readyz":
             reason = self._pages.not_ready()
+            if reason is None and "voter" in parse_qs(query, keep_blank_values=True) and self._pages.is_learner():
+                reason = f"The node is a learner. Promote it with keyspace_members promote {self._config.node_id}."
             return (
                 (HTTPStatus.OK, _TEXT, "ready\n")
                 if reason is None

@@ -12,6 +12,7 @@ from django_keyspace import __version__
 from django_keyspace._platform import free_disk_bytes
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.identity import IDENTITY_FILE
+from django_keyspace.node.replication.administration import LEARNER
 from django_keyspace.node.replication.served_member import ServedMember
 from django_keyspace.node.server.backup_copies import Copies
 from django_keyspace.node.server.monitoring.http import Pages
@@ -95,7 +96,14 @@ def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember
             "store_counters": current().counters.as_dict(),
         }
 
-    return Pages(not_ready, metrics, status)
+    return Pages(not_ready, metrics, status, lambda: _is_learner(figures()))
+
+
+def _is_learner(cluster: dict[str, Any] | None) -> bool:
+    """Return whether a node is a learner. One that has just joined may not be in its own list of members yet."""
+    if cluster is None or cluster.get("log") == "etcd":
+        return False
+    return all(member["role"] == LEARNER for member in cluster["members"] if member["id"] == cluster["member_id"])
 
 
 def _created_ms(data: str, store: Store) -> int:
