@@ -108,7 +108,8 @@ def _availability(answers: Answers) -> Verdict:
         nodes = counted(len(leader.facts["members"]), "node")
         sentence = f"{leader.name} leads, and etcd keeps the log; {nodes}; lag {_lag(answers):,}."
         has_trouble = needs_attention or any(
-            status.get("is_full") or status.get("etcd_trouble") for status in answers.statuses
+            status.get("is_full") or status.get("etcd_trouble") or status.get("is_log_long")
+            for status in answers.statuses
         )
         return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings_of(answers)]))
     voters = [member for member in leader.facts["members"] if member["role"] == "voter"]

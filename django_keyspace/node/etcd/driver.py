@@ -613,6 +613,7 @@ class EtcdDriver(LogDriver):
             "log_ms": self.log_time_ms(),
             "pending_writes": self.pending_calls,
             "is_full": "disk" in self.lacks_room,
+            "is_log_long": long_log is not None,
             "etcd_trouble": self._trouble() or (long_log if is_log_full else None),
             "etcd_warning": (None if is_log_full else long_log) or self.etcd.compaction_warning,
             "snapshots": [snapshot.last_index for snapshot in self.parts.snapshots.kept],

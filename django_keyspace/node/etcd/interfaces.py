@@ -137,6 +137,10 @@ class Etcd(Protocol):
         """Why no member can be used; empty if one can."""
 
     @property
+    def quota_bytes(self) -> int | None:
+        """The quota of the member in use; None if it has none, or has not reported it."""
+
+    @property
     def connection(self) -> int:
         """A number that changes whenever the connection is lost. Watches then end with :class:`EtcdUnknown`."""
 

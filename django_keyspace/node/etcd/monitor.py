@@ -93,6 +93,11 @@ class MonitoredEtcd:
         return self._etcd.trouble
 
     @property
+    def quota_bytes(self) -> int | None:
+        """See :attr:`Etcd.quota_bytes`."""
+        return self._etcd.quota_bytes
+
+    @property
     def connection(self) -> int:
         """See :attr:`Etcd.connection`."""
         return self._etcd.connection

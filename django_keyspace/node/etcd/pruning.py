@@ -1,8 +1,7 @@
 """Deletes log entries that snapshots cover, and compacts etcd's history.
 
 An entry takes up etcd's quota until both have happened, and only an operator can lift the alarm of a full quota. So a long log
-slows writes down, and a full one refuses them. The limits suit a quota of 4 GiB, because entries of a few kilobytes fill
-only about half of each page in etcd.
+slows writes down, and a full one refuses them. If the quota is unknown, writes are only slowed down.
 """
 
 from __future__ import annotations
@@ -40,6 +39,8 @@ STEP_BYTES: Final = 1024 * 1024
 COMPACT_BYTES: Final = 64 * 1024 * 1024
 COMPACT_REVISIONS: Final = 100_000
 """Compaction affects etcd's other users, so it waits for this many bytes or revisions: three hours when idle."""
+QUOTA_BYTES: Final = 4 * 1024 * 1024 * 1024
+"""The quota that the next three limits suit. Entries of a few kilobytes fill only about half of each page in etcd."""
 LONG_BYTES: Final = 512 * 1024 * 1024
 """Above this size, the log is long, and writes are slowed down."""
 FULL_BYTES: Final = 1280 * 1024 * 1024
@@ -87,11 +88,19 @@ class Pruner:
         self._freed_index = 0  # etcd has compacted the deletions up to here
         self._size_bytes = self._next_check_ms = 0
 
+    @property
+    def _scaled_bytes(self) -> int:
+        """The log's size, scaled down by the factor by which etcd's quota exceeds :data:`QUOTA_BYTES`.
+
+        A smaller quota does not lower the limits, because a healthy log would then reach them between two snapshots.
+        """
+        return self._size_bytes * QUOTA_BYTES // max(self._etcd.quota_bytes or 0, QUOTA_BYTES)
+
     def delay_ms(self, size_bytes: int) -> float:
         """Return how long to delay the reply to a write. The delay rises steeply, so that it also slows many writers."""
-        if self._size_bytes <= LONG_BYTES:
+        log_bytes = min(self._scaled_bytes, FULL_BYTES)
+        if log_bytes <= LONG_BYTES:
             return 0
-        log_bytes = min(self._size_bytes, FULL_BYTES)
         pressure = (log_bytes - LONG_BYTES) / (FULL_BYTES + RESERVE_BYTES - log_bytes)
         return 1000 * pressure**2 * size_bytes / PACE_BYTES
 
@@ -100,7 +109,7 @@ class Pruner:
         if not self.is_full:
             return
         is_small = sum(map(incoming_bytes, calls)) <= SMALL_WRITE_BYTES_MAX
-        if is_small and self._size_bytes <= FULL_BYTES + RESERVE_BYTES:
+        if is_small and self._scaled_bytes <= FULL_BYTES + RESERVE_BYTES:
             return
         if any(self._machine.growing(calls)):
             if any(map(is_retry, calls)):
@@ -112,15 +121,20 @@ class Pruner:
     @property
     def is_full(self) -> bool:
         """Whether the log is too long for large writes."""
-        return self._size_bytes > FULL_BYTES
+        return self._scaled_bytes > FULL_BYTES and self._etcd.quota_bytes is not None
 
     @property
     def warning(self) -> str | None:
         """Why writes are slowed down or refused, if they are. Only the leader knows."""
-        if self._size_bytes <= LONG_BYTES or not self._driver.term:
+        if self._scaled_bytes <= LONG_BYTES or not self._driver.term:
             return None
         effect = "refused" if self.is_full else "slowed down"
-        return f"The log in etcd takes {self._size_bytes >> 20:,} MiB, so large writes are {effect}. {self._obstacle()}"
+        quota_bytes = self._etcd.quota_bytes
+        quota = f"a quota of {quota_bytes >> 20:,} MiB" if quota_bytes else "an unknown quota"
+        return (
+            f"The log in etcd takes {self._size_bytes >> 20:,} MiB, so large writes are {effect}. {self._obstacle()} "
+            f"etcd has {quota}."
+        )
 
     def _obstacle(self) -> str:
         """Return what keeps the log from being pruned, and the remedy."""

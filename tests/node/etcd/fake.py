@@ -211,6 +211,10 @@ class FakeClient:
         return "simulated" if self.is_cut or self._etcd.faults.is_silent else ""
 
     @property
+    def quota_bytes(self) -> int | None:
+        return self._etcd.model.quota_bytes
+
+    @property
     def connection(self) -> int:
         return self._cuts + self._etcd.restarts
 

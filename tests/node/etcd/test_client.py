@@ -19,6 +19,7 @@ from django_keyspace.node.process import free_ports
 from tests.certificates import Certificates
 from tests.node.etcd.conftest import Heard, ask
 from tests.node.etcd.servers import RealEtcd, needs_etcd
+from tests.waiting import until
 
 pytestmark = needs_etcd
 
@@ -163,6 +164,7 @@ async def test_tls(tmp_path: Path, client_of: Connect) -> None:
     try:
         client = client_of(servers.address(), **good)
         assert isinstance(await put(client, b"k"), Done)
+        assert await until(lambda: client.quota_bytes) == 2 << 30
         for change, why in (
             ({"ca": certificates.strangers_ca}, "certificate is not accepted"),
             ({"ca": None}, "certificate is not accepted"),
@@ -250,3 +252,21 @@ async def test_server_that_is_not_etcd(client_of: Connect) -> None:
         assert why in str(await put(client, b"k"))
         client.close()
         server.close()
+
+
+@pytest.mark.slow
+async def test_the_quota_is_read_again_after_a_restart(tmp_path: Path, client_of: Connect) -> None:
+    servers = RealEtcd(tmp_path, flags=(f"--quota-backend-bytes={8 << 30}",))
+    try:
+        client = client_of(servers.address())
+        await put(client, b"k")
+        assert await until(lambda: client.quota_bytes) == 8 << 30
+        servers.kill(0)
+        servers._flags = ("--quota-backend-bytes=-1",)
+        servers.start(0)
+        await until(lambda: client.connection)
+        servers.wait_until_healthy()
+        await put(client, b"k")
+        await until(lambda: client.quota_bytes is None)
+    finally:
+        servers.stop()

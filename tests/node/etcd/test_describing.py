@@ -80,6 +80,7 @@ def cluster(tmp_path: Path, etcd: RealEtcd) -> Iterator[RunningCluster]:
 
 def await_readiness(node: RunningNode, code: int) -> None:
     assert await_found(lambda: fetch(node, "/readyz")[0] == code or None), fetch(node, "/readyz")
+    assert await_found(lambda: fetch(node, "/readyz?voter")[0] == code or None)
 
 
 def status_of(cluster: RunningCluster) -> tuple[str, str]:
@@ -149,6 +150,11 @@ def test_a_new_node_that_has_all_entries_is_not_called_behind(heard_ms_ago, appl
 def test_a_refused_compaction_is_shown_without_failing_the_check() -> None:
     health, sentence = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Not compacted.")))
     assert health is Health.OK and sentence.endswith("n1: Not compacted.")
+
+
+def test_a_long_log_fails_the_check_before_writes_are_refused() -> None:
+    health, sentence = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Slow.", is_log_long=True)))
+    assert health is Health.WARNING and sentence.endswith("n1: Slow.")
 
 
 def test_missing_leader_always_has_a_reason() -> None:

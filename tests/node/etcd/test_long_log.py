@@ -9,6 +9,7 @@ import pytest
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.node.etcd import pruning
+from tests.node.etcd.fake import FakeClient
 from tests.node.etcd.fleet import Fleet, Node
 from tests.node.replicas import delete, put
 
@@ -25,8 +26,13 @@ def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
         if name.endswith("_BYTES"):
             monkeypatch.setattr(pruning, name, size_bytes // SCALE)
     fleet = Fleet(tmp_path, count=2, snapshot_bytes=2**50)
+    report_quota(monkeypatch, pruning.QUOTA_BYTES)
     yield fleet
     fleet.close()
+
+
+def report_quota(monkeypatch: pytest.MonkeyPatch, quota_bytes: int | None) -> None:
+    monkeypatch.setattr(FakeClient, "quota_bytes", quota_bytes)
 
 
 def start_alone(fleet: Fleet) -> Node:
@@ -130,3 +136,24 @@ def test_deleted_entries_count_until_etcd_has_compacted_them(fleet: Fleet, monke
     (finish,) = compactions
     finish(None)
     fleet.until(lambda: not complaints(leader))
+
+
+@pytest.mark.parametrize(("quota_gib", "factor"), [(2, 1), (8, 2)])
+def test_the_limits_grow_with_the_quota(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, quota_gib: int, factor: int
+) -> None:
+    report_quota(monkeypatch, (quota_gib << 30) // SCALE)
+    leader = start_alone(fleet)
+    write_pages(leader, 15 * factor)
+    assert not leader.runtime.describe()["is_log_long"]
+    write_pages(leader, 20 * factor)
+    assert leader.runtime.describe()["is_log_long"] and complaints(leader) == ["etcd_warning"]
+    fill(leader)
+
+
+def test_nothing_is_refused_while_the_quota_is_unknown(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    report_quota(monkeypatch, None)
+    leader = start_alone(fleet)
+    write_pages(leader, 70)
+    warning = leader.runtime.describe()["etcd_warning"]
+    assert "slowed down" in warning and "unknown quota" in warning

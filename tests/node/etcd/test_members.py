@@ -14,6 +14,8 @@ from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.interfaces import Done, Etcd, EtcdError, EtcdUnknown, Put, Read
 from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.etcd.rpc import messages
+from django_keyspace.node.etcd.rpc.quota import read_quota
+from django_keyspace.protocol.addresses import Endpoint
 from tests.node.etcd.conftest import Heard, ask
 from tests.node.etcd.servers import RealEtcd
 
@@ -149,3 +151,8 @@ async def test_failed_preconditions_of_etcd_3_6_go_to_another_member(
     one.answers["KV/Txn"] = grpc.StatusCode.FAILED_PRECONDITION, f"etcdserver: {words}"
     assert isinstance(await ask(client.transact, [], [Put(b"k", b"v")], []), Done)
     assert other.asked["KV/Txn"] == client.connection == 1
+
+
+async def test_a_member_that_serves_only_grpc_has_no_known_quota(pair: tuple[Member, Member, Etcd]) -> None:
+    one, _, _ = pair
+    assert await read_quota(Endpoint("127.0.0.1", one.port), EtcdOptions(timeout_ms=500), False) is None

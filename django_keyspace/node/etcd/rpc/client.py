@@ -57,6 +57,11 @@ class EtcdClient:
         return self._members.trouble
 
     @property
+    def quota_bytes(self) -> int | None:
+        """See :attr:`Etcd.quota_bytes`."""
+        return self._members.quota_bytes
+
+    @property
     def connection(self) -> int:
         """See :attr:`Etcd.connection`."""
         return self._members.connection

@@ -14,6 +14,7 @@ from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.etcd.rpc import messages
 from django_keyspace.node.etcd.rpc.channel import Channel, Metadata
 from django_keyspace.node.etcd.rpc.failures import CallFailed, Kind, explain
+from django_keyspace.node.etcd.rpc.quota import read_quota
 from django_keyspace.protocol.addresses import Endpoint
 
 logger = logging.getLogger("django_keyspace.node")
@@ -27,6 +28,7 @@ PAUSE_MAX_S: Final = 0.5
 """The initial and maximum backoff while no member is usable."""
 REFUSED_S: Final = 2.0
 """Pause after all members have refused the login. Each attempt costs etcd a password hash."""
+QUOTA_RETRY_S: Final = 30.0
 _HAS_LEADER: Final = (b"hasleader", b"true")
 
 
@@ -81,6 +83,7 @@ class Members:
     Attributes:
         connection: the number of connections lost so far.
         trouble: why no member is usable; empty if one is.
+        quota_bytes: see :attr:`Etcd.quota_bytes`.
     """
 
     def __init__(
@@ -96,6 +99,8 @@ class Members:
         self._tasks: set[asyncio.Task[None]] = set()
         self._refusal = ""
         self._refused_until_s = 0.0
+        self._quota_task: asyncio.Task[None] | None = None
+        self.quota_bytes: int | None = None
         self.connection = 0
         self.trouble = ""
 
@@ -115,11 +120,10 @@ class Members:
     def leave(self, member: Member, why: str) -> None:
         """Disconnect from a member, failing its pending calls."""
         if self._member is member:
-            self._member = None
+            self.close()
             self.connection += 1
             self._turn += 1
             logger.info("Disconnected from etcd member %s: %s", member.endpoint, why)
-            self._begin(member.channel.close())
 
     async def renew_token(self, member: Member, refused: str, error: EtcdError) -> None:
         """Log in again, unless another request has already replaced the ``refused`` token.
@@ -148,6 +152,8 @@ class Members:
     def close(self) -> None:
         """Close the connection."""
         member, self._member = self._member, None
+        if self._quota_task is not None:
+            self._quota_task.cancel()
         if member is not None:
             self._begin(member.channel.close())
 
@@ -168,6 +174,7 @@ class Members:
             else:
                 self.trouble = ""
                 self._begin(self._probe_until_failure(member))
+                self._quota_task = self._loop.create_task(self._learn_quota(endpoint))
                 return member
         if not self.trouble:
             logger.warning("No member of etcd can be used. %s", "; ".join(causes))
@@ -212,6 +219,14 @@ class Members:
                     await member.probe()
         except CallFailed as failed:
             self.leave(member, str(explain(failed).error))
+
+    async def _learn_quota(self, endpoint: Endpoint) -> None:
+        """Ask until the member reports its quota. Once per connection is enough, because a change takes a restart."""
+        while True:
+            self.quota_bytes = await read_quota(endpoint, self._options, self._tls is not None)
+            if self.quota_bytes is not None:
+                return
+            await asyncio.sleep(QUOTA_RETRY_S)
 
     def _read_tls(self) -> ssl.SSLContext | None:
         """Reload the certificates. Keeps the previous ones while the files are inconsistent, as during a renewal."""

@@ -1,0 +1,58 @@
+"""Reads an etcd member's quota from its metrics. Before etcd 3.6, no gRPC call reports it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from typing import Final
+
+from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.node.etcd.options import EtcdOptions
+from django_keyspace.protocol.addresses import Endpoint
+from django_keyspace.protocol.name_lookup import connect_protocol
+
+PAGE_BYTES_MAX: Final = 4 * 1024 * 1024
+_QUOTA: Final = re.compile(rb"\netcd_server_quota_backend_bytes (\d{1,20}(?:\.\d+)?(?:e\+\d\d)?)\n")
+"""A negative number, which disables the quota, does not match."""
+
+
+class _Download(asyncio.Protocol):
+    """Collects what a server sends until it disconnects."""
+
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self.data = bytearray()
+        self.ended = asyncio.Event()
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self.data += data
+        if len(self.data) > PAGE_BYTES_MAX:
+            self.ended.set()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.ended.set()
+
+
+async def read_quota(endpoint: Endpoint, options: EtcdOptions, uses_tls: bool) -> int | None:
+    """Return a member's quota in bytes, or None if it has none or does not report it."""
+    with contextlib.suppress(OSError, ConfigurationError):
+        tls = options.read_tls() if uses_tls else None
+        if tls is not None:
+            tls.set_alpn_protocols(["http/1.1"])
+        async with asyncio.timeout(options.timeout_ms / 1000):
+            page = await connect_protocol(_Download, endpoint.host, endpoint.port, tls)
+            try:
+                if not page.transport.is_closing():
+                    # With HTTP/1.0, the response is not split into chunks.
+                    page.transport.write(f"GET /metrics HTTP/1.0\r\nHost: {endpoint}\r\n\r\n".encode())
+                await page.ended.wait()
+            finally:
+                page.transport.abort()
+        if found := _QUOTA.search(page.data):
+            return int(float(found[1])) or None
+    return None
