@@ -121,13 +121,13 @@ async def _serve_member(config: NodeConfig, folder: DataFolder, process: Process
 async def serve(node: Node, process: Process) -> None:
     """Take a node through its lifecycle. Raises :class:`KeyspaceError` if it fails."""
     _handle_signals(node, process)
-    if not await _finishes_before(node.prepare(process.listening), node.stopping):
-        return
     async with contextlib.AsyncExitStack() as stack:
+        node.credentials.start()  # a bad certificate may be what keeps the node from finding its cluster
+        stack.callback(node.credentials.stop)
+        if not await _finishes_before(node.prepare(process.listening), node.stopping):
+            return
         try:
             server = node.start()
-            node.credentials.start()
-            stack.callback(node.credentials.stop)
             await stack.enter_async_context(_serving(node, server, process))
             await node.stopping.wait()
             if isinstance(node.failure, KeyspaceError):

@@ -1,4 +1,4 @@
-"""Reloads secrets and certificates on SIGHUP."""
+"""Reloads secrets and certificates on SIGHUP, and certificates also when their files change."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from django_keyspace.protocol.shared_secret import read_secret
 
 logger = logging.getLogger("django_keyspace.node")
 
-CHECK_INTERVAL_S: Final = 6 * 3600.0
-"""Interval between checks for expiring certificates."""
+POLL_INTERVAL_S: Final = 5.0
+"""Interval between checks for changed certificate files. A change is loaded at the second check that sees it."""
+WARN_INTERVAL_S: Final = 6 * 3600.0
+"""Interval between warnings about expiring certificates."""
 
 
 class CredentialReloader:
@@ -34,6 +36,7 @@ class CredentialReloader:
         self._file = config.secret_file
         self._tls = tls
         self._watch: asyncio.TimerHandle | None = None
+        self._warn_at_s = 0.0
         self.secret = config.secret
         self.listeners: list[Callable[[bytes | None], None]] = []
 
@@ -47,24 +50,33 @@ class CredentialReloader:
                 logger.error("Keeping the previous secret: %s", error)
         if self._tls is not None:
             self._tls.reload()
-        for listener in self.listeners:
-            listener(self.secret)
-        self._warn()
+        self._announce()
 
     def start(self) -> None:
-        """Start warning about certificates that expire soon."""
-        self._warn()
-        if self._tls is not None:
-            self._watch = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self.start)
+        """Start watching the certificates for changes and expiry."""
+        if self._tls is None:
+            return
+        loop = asyncio.get_running_loop()
+        self._watch = loop.call_later(POLL_INTERVAL_S, self.start)
+        if self._tls.reload_if_changed():
+            self._announce()
+        elif loop.time() >= self._warn_at_s:
+            self._warn_at_s = loop.time() + WARN_INTERVAL_S
+            self._warn()
 
     def stop(self) -> None:
-        """Stop the warnings."""
+        """Stop watching."""
         if self._watch is not None:
             self._watch.cancel()
 
     def warnings(self) -> list[str]:
         """Return warnings about certificates that expire soon."""
         return self._tls.warnings() if self._tls is not None else []
+
+    def _announce(self) -> None:
+        for listener in self.listeners:
+            listener(self.secret)
+        self._warn()
 
     def _warn(self) -> None:
         for warning in self.warnings():

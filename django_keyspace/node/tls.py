@@ -9,8 +9,10 @@ import logging
 import ssl
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final
 
+from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.protocol.certificates import Validity, set_policy, validity_of
 from django_keyspace.protocol.shared_secret import check_private
@@ -30,10 +32,14 @@ class _Contexts:
     Attributes:
         accepting: for connections to this node.
         dialling: for connections of this node to others; None before :meth:`ServerTls.meet_peers`.
+        contents: what the files held just before they were loaded.
+        validities: the path and validity of each loaded certificate.
     """
 
     accepting: ssl.SSLContext
     dialling: ssl.SSLContext | None
+    contents: list[bytes | None]
+    validities: list[tuple[str, Validity]]
 
 
 class ServerTls:
@@ -54,6 +60,8 @@ class ServerTls:
         self._cert, self._key, self._ca = cert, key, ca
         self._peer_ca: str | None = None
         self._meets_peers = False
+        self._seen: list[bytes | None] = []
+        self._log = RateLimitedLog(logger, 600)
         self._now = self._read()
         self.context = self._now.accepting
         self._listen_with(self.context)
@@ -84,6 +92,26 @@ class ServerTls:
         logger.info("Reloaded the certificate from %s", self._cert)
         return True
 
+    def reload_if_changed(self) -> bool:
+        """Load changed files, and return whether that happened.
+
+        The files must be the same as at the previous call, because half of a chain or a bundle can look valid.
+        """
+        before, self._seen = self._seen, self._contents()
+        if self._seen != before or self._seen == self._now.contents:
+            return False
+        try:
+            self._require_current()
+            self._now = self._read(password="")  # otherwise OpenSSL would prompt for it, and block the node
+        except ConfigurationError as error:
+            self._log.log(logging.ERROR, (str(error),), f"Keeping the previous certificate: {error}")
+            return False
+        logger.info("Reloaded the certificate from %s", self._cert)
+        return True
+
+    def _contents(self) -> list[bytes | None]:
+        return [_content(path) for path in (self._cert, self._key, self._ca, self._peer_ca) if path]
+
     def _listen_with(self, context: ssl.SSLContext) -> None:
         """Make a listener's context switch each connection to the newest one, since a listener keeps its first."""
 
@@ -93,7 +121,10 @@ class ServerTls:
 
         context.sni_callback = hand_over
 
-    def _read(self) -> _Contexts:
+    def _read(self, password: str | None = None) -> _Contexts:
+        contents = self._contents()
+        files = dict.fromkeys(filter(None, (self._cert, self._ca, self._peer_ca)))
+        validities = [(path, validity) for path in files for validity in validity_of(path)]
         accepting = _context(ssl.PROTOCOL_TLS_SERVER)
         if self._ca is not None:
             _trust(accepting, self._ca)
@@ -114,12 +145,12 @@ class ServerTls:
                 # Clients need no certificate. Nodes do, and ``node/cluster/peers.py`` enforces that.
                 accepting.verify_mode = ssl.CERT_OPTIONAL
         for context in filter(None, (accepting, dialling)):
-            self._show(context)
-        return _Contexts(accepting, dialling)
+            self._show(context, password)
+        return _Contexts(accepting, dialling, contents, validities)
 
-    def _show(self, context: ssl.SSLContext) -> None:
+    def _show(self, context: ssl.SSLContext, password: str | None) -> None:
         try:
-            context.load_cert_chain(self._cert, self._key)
+            context.load_cert_chain(self._cert, self._key, password)
         except (OSError, ValueError) as error:
             raise ConfigurationError(
                 f"The certificate {self._cert} with the key {self._key} cannot be used: {_why(error)}."
@@ -129,29 +160,42 @@ class ServerTls:
 
     @property
     def ends_in_s(self) -> float | None:
-        """Seconds until the first certificate in the node's files expires; negative afterwards, None if unknown."""
-        ends = [validity.end_s for _, validity in self._validities()]
+        """Seconds until the first of the loaded certificates expires; negative afterwards, None if unknown."""
+        ends = [validity.end_s for _, validity in self._now.validities]
         return min(ends) - _now_s() if ends else None
 
     def warnings(self) -> list[str]:
-        """Return warnings about certificates that expire soon or have expired."""
+        """Return warnings about loaded certificates that expire soon or have expired."""
         found = []
-        for path, validity in self._validities():
+        for path, validity in self._now.validities:
             left_s = validity.end_s - _now_s()
             if left_s < min(WARN_S, WARN_PART * (validity.end_s - validity.begin_s)):
                 when = "has ended" if left_s <= 0 else f"ends in {_duration(left_s)}"
-                found.append(f"A certificate in {path} {when}. Replace the file and send the node SIGHUP.")
+                found.append(
+                    f"A certificate in {path} {when}. Replace the file. If you already have, see the node's log."
+                )
         return found
 
-    def _validities(self) -> list[tuple[str, Validity]]:
-        files = dict.fromkeys(filter(None, (self._cert, self._ca, self._peer_ca)))
-        return [(path, validity) for path in files for validity in validity_of(path)]
+    def _require_current(self) -> None:
+        """Raise :class:`ConfigurationError` if clients would refuse the certificate in the file because of its dates."""
+        for begin_s, end_s in validity_of(self._cert)[:1]:
+            if not begin_s <= _now_s() < end_s:
+                raise ConfigurationError(
+                    f"The certificate {self._cert} has expired or is not valid yet. Check its dates and this host's clock."
+                )
 
 
 def check_key(path: str | None) -> None:
     """Refuse a key that other users of this host may read. Raises :class:`ConfigurationError`."""
     if path is not None:
         check_private(path, "The certificate's key")
+
+
+def _content(path: str) -> bytes | None:
+    try:
+        return Path(path).read_bytes()
+    except OSError:
+        return None
 
 
 def _context(protocol: int) -> ssl.SSLContext:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import ssl
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -22,6 +23,7 @@ from django_keyspace.protocol.certificates import validity_of
 from django_keyspace.protocol.security import make_security
 from django_keyspace.protocol.shared_secret import secrets_of
 from tests.certificates import Certificates
+from tests.waiting import until
 
 OLD, NEW = b"the old secret, long enough", b"the new secret, long enough"
 
@@ -81,6 +83,53 @@ def test_certificates_that_expire_soon_are_reported(tmp_path: Path, caplog: pyte
     assert tls.ends_in_s is not None and abs(tls.ends_in_s - 5 * 86_400) < 600
     assert abs(validity_of(files.cert)[0].end_s - soon.timestamp()) < 2
     assert validity_of(files.key) == validity_of(str(tmp_path / "none")) == []
+
+
+def write_pair(files: Certificates, begin_days: int, end_days: int) -> None:
+    begin, end = (datetime.now(UTC) + timedelta(days=days) for days in (begin_days, end_days))
+    issued = files.authority.issue_cert("127.0.0.1", not_before=begin, not_after=end)
+    Path(files.cert).write_bytes(issued.cert_chain_pems[0].bytes())
+    Path(files.key).write_bytes(issued.private_key_pem.bytes())
+
+
+SPOILERS = {
+    "another key": lambda files: Path(files.issue("other", "other")[1]).replace(files.key),
+    "no key": lambda files: Path(files.key).unlink(),
+    "half a certificate": lambda files: os.truncate(files.cert, 300),
+    "empty authority": lambda files: os.truncate(files.ca, 0),
+    "expired": lambda files: write_pair(files, -9, -1),
+    "not valid yet": lambda files: write_pair(files, 1, 90),
+}
+
+
+@pytest.mark.parametrize("fault", SPOILERS)
+def test_the_loaded_certificate_is_reported_until_a_valid_one_replaces_it(
+    fault: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    write_pair(files := Certificates(tmp_path), -90, 5)
+    tls = ServerTls(files.cert, files.key, files.ca)
+    write_pair(files, -1, 90)
+    SPOILERS[fault](files)
+    assert not any(tls.reload_if_changed() for _ in range(4))
+    assert caplog.text.count("Keeping the previous certificate") == 1
+    assert tls.warnings() and round(tls.ends_in_s / 86_400) == 5
+    write_pair(Certificates(tmp_path), -1, 90)
+    assert [tls.reload_if_changed() for _ in range(3)] == [False, True, False]
+    assert not tls.warnings() and round(tls.ends_in_s / 86_400) == 90
+
+
+async def test_changed_certificates_do_not_reload_the_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_keyspace.node.credential_reload.POLL_INTERVAL_S", 0.01)
+    files, taken = Certificates(tmp_path), []
+    (file := tmp_path / "secret").write_bytes(NEW)
+    file.chmod(0o600)
+    config = NodeConfig("n1", "127.0.0.1", 7080, "x", secret=OLD, secret_file=str(file))
+    renewal = CredentialReloader(config, ServerTls(files.cert, files.key, None))
+    renewal.listeners.append(taken.append)
+    renewal.start()
+    write_pair(files, -1, 90)
+    assert await until(lambda: taken) == [OLD]
+    renewal.stop()
 
 
 def test_nodes_and_clients_use_the_same_verify_flags(tmp_path: Path) -> None:

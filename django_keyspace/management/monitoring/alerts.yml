@@ -128,4 +128,4 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Replace it, and send the node SIGHUP."
+          description: "Replace its files. If you already have, the node's log says why it cannot load them."

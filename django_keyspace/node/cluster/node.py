@@ -113,9 +113,8 @@ class RaftMember(ServedMember):
 
     def renew(self, secret: bytes | None) -> None:
         """Use the reloaded secret and certificates for new connections."""
-        self._credentials = Credentials(secret, self._tls.dialling if self._tls is not None else None)
-        if self._reception is not None:
-            self.peers.renew(self._credentials)
+        self._credentials.secret = secret
+        self._credentials.tls = self._tls.dialling if self._tls is not None else None
 
     # --- Finding a cluster --------------------------------------------------------------------------------------------
 
@@ -138,7 +137,9 @@ class RaftMember(ServedMember):
         seeker = self._seeker()
         if config.join:
             self._report_waiting(f"Waiting to join the cluster through {', '.join(config.join)}.")
-            await join(seeker, config.join, folder.become)
+            # This node does not answer yet, so asking it would only run into the timeout.
+            others = [address for address in config.join if address != config.address]
+            await join(seeker, others or config.join, folder.become)
             return
         founding = Bootstrap(seeker, dict(config.peers), folder.become, self._report_waiting)
         async with self._answering(listening, seeker.hello, founding.answer):

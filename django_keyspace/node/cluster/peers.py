@@ -73,9 +73,9 @@ Answer = Callable[[Any], None]
 """Receives the result of a request, or its :class:`KeyspaceError`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Credentials:
-    """The secret and TLS context with which a node authenticates to its peers.
+    """The secret and TLS context with which a node authenticates to its peers. A reload updates them in place.
 
     Attributes:
         secret: the shared secret, or None.
@@ -133,10 +133,6 @@ class Peers:
         self.doubles = DuplicateMembers()
         self.on_stale: Callable[[StaleFolder], None] = lambda error: None
         """Called when another member remembers a later start of this one."""
-
-    def renew(self, credentials: Credentials) -> None:
-        """Use other credentials for new connections."""
-        self._credentials = credentials
 
     # Sending, called by the runtime
 
