@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
@@ -38,6 +38,18 @@ _EVICTABLE: Final = int(Flag.EVICTABLE)
 _ATTEMPTS_MAX: Final = 20
 
 
+class Count(NamedTuple):
+    """The result of a scan for evictable records.
+
+    Attributes:
+        found: how many the scan saw.
+        estimate: the same, unless the scan ran out of time. It may then include records that are meant to be evictable.
+    """
+
+    found: int
+    estimate: int
+
+
 class EvictableRecords:
     """The evictable records among the keys of an alias.
 
@@ -55,16 +67,16 @@ class EvictableRecords:
         self._has_others = bool(caches)  # whether the database is known to have evictable records that do not count
         self.evictable_alias = next((name for name, prefix in caches.items() if self._prefix.startswith(prefix)), None)
 
-    def count(self, limit_s: float) -> int:
-        """Return their number. If the scan runs out of time, the result is an estimate."""
+    def count(self, limit_s: float) -> Count:
+        """Count them, for at most ``limit_s`` seconds."""
         if self.evictable_alias or not self._count_in_database():
-            return 0
+            return Count(0, 0)
         found, end_s = 0, monotonic() + limit_s
         for rows in self._pages():
             found += len(rows)
             if monotonic() > end_s:
-                return found if self._has_others else self._count_in_database()
-        return found
+                return Count(found, found if self._has_others else self._count_in_database())
+        return Count(found, found)
 
     def make_durable(self, advance: Advance) -> list[bytes]:
         """Rewrite the records, without losing a concurrent write. Returns the keys that kept changing."""

@@ -73,7 +73,10 @@ def test_a_record_beyond_the_end_of_the_scan(tmp_path: Path, settings: Any, monk
     use(settings, alias_at(tmp_path, evictable=True)).set("z", 1)
     use(settings, alias_at(tmp_path)).set_many(dict.fromkeys(map(str, range(3000)), 1))
     monkeypatch.setattr(keyspace_status, "SIGNATURE_SCAN_S", -1)
-    assert "has 1 evictable record" in check().out
+    assert check().code == 0 and "may have 1 evictable record" in check().out
+    use(settings, alias_at(tmp_path, evictable=True)).set("!", 1)
+    use(settings, alias_at(tmp_path))
+    assert check().code == 1 and "has 2 evictable records" in check().out
 
 
 @pytest.mark.parametrize("races", [2, 100])

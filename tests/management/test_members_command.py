@@ -237,6 +237,38 @@ def test_remove(cluster: FakeCluster) -> None:
     assert "! There are 2 voters" in out
 
 
+@pytest.mark.parametrize("name", ["n1", "n1.00000001"])
+def test_a_leader_hands_over_before_it_is_removed(
+    cluster: FakeCluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse_once(cluster: FakeCluster) -> None:
+        cluster.refusals = [ChangeRefused("This leader is new.")] if len(cluster.asked) == 1 else []
+
+    monkeypatch.setattr(keyspace_members, "REFUSALS_S", 60)
+    cluster.before_asking = refuse_once
+    _, _, error = run("remove", name)
+    assert error is None
+    assert cluster.asked == [("n1", "transfer_leadership", None), *[("n2", "change_member", "remove", name)] * 2]
+
+
+def test_a_leader_that_cannot_be_spared_keeps_leading(cluster: FakeCluster) -> None:
+    cluster.members()[-1]["is_connected"] = False
+    cluster.refusals = [ChangeRefused("No majority.")]
+    _, _, error = run("remove", "n1")
+    assert error == "No majority." and cluster.asked == [("n1", "change_member", "remove", "n1")]
+
+
+def test_a_removal_that_outlives_its_leader_succeeds(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def change_and_step_down(change: str, name: str) -> None:
+        FakeCluster.change_member(cluster, change, name)
+        cluster.transfer_leadership("n2")
+        raise ChangeRefused("The node lost its leadership.")
+
+    monkeypatch.setattr(cluster, "change_member", change_and_step_down)
+    out, _, error = run("remove", "n3")
+    assert error is None and out.startswith("n3 is no longer a member.")
+
+
 def test_remove_that_would_lose_the_quorum_shows_the_leaders_refusal(cluster: FakeCluster) -> None:
     sentence = "After this change, the reachable voters would not be a majority of n1, n3. Nothing was changed."
     cluster.refusals = [ChangeRefused(sentence)]

@@ -47,7 +47,7 @@ class Command(KeyspaceCommand):
         figures = target.status()
         evicted, used_bytes = figures.get("evicted", 0), figures["used_bytes"]
         # A collection exists twice for a moment, and a value that was stored in pieces now takes whole pages.
-        if 0 < figures["max_bytes"] < 2 * used_bytes and records.count(math.inf):
+        if 0 < figures["max_bytes"] < 2 * used_bytes and records.count(math.inf).found:
             confirm(
                 f"{target.name} is more than half full, so rewriting its records could evict some of them. To avoid "
                 f"that, first raise max_bytes above {size(2 * used_bytes)}.",

@@ -185,9 +185,25 @@ class Command(KeyspaceCommand):
         self._changed(nodes, options, f"{name} is a voter now.")
 
     def remove(self, nodes: NodeGroup, options: Options) -> None:
-        """Remove a member."""
-        name = options["member"]
-        self._ask(nodes, "change_member", "remove", name)
+        """Remove a member. A leader hands over first, because it would step down before it could confirm its removal."""
+        name, leader = options["member"], ask_all(nodes, options["timeout"]).leader
+        member = find(leader.facts, name) if leader is not None else None
+        give_up_s = 0.0
+        if leader is not None and name in (leader.name, leader.member_id) and _can_leave(leader.facts):
+            with contextlib.suppress(ChangeRefused, DeadlineExceeded):  # it can still remove itself
+                ask_leader(nodes, "transfer_leadership", None, timeout_ms=CHANGE_TIMEOUT_MS)
+            give_up_s = monotonic() + REFUSALS_S  # a new leader refuses changes at first
+        while True:
+            try:
+                self._ask(nodes, "change_member", "remove", name)
+                break
+            except ChangeRefused:
+                leader = _wait_for_leader(nodes, options).leader if member is not None else None
+                if member is not None and leader is not None and find(leader.facts, member["id"]) is None:
+                    break  # the next leader has the change
+                if monotonic() >= give_up_s:
+                    raise
+                sleep(POLL_INTERVAL_S)
         self._changed(nodes, options, f"{name} is no longer a member. Stop it; its data folder cannot be reused.")
 
     def move(self, nodes: NodeGroup, options: Options) -> None:
@@ -300,6 +316,12 @@ def find(known: dict[str, Any], name: str) -> dict[str, Any] | None:
     """Return a member by name or id. If several have the name, prefer the learner, which is the newer one."""
     found = [member for member in known["members"] if name in (member["name"], member["id"])]
     return min(found, key=lambda member: str(member["role"]), default=None)
+
+
+def _can_leave(leader: dict[str, Any]) -> bool:
+    """Return whether a majority of the voters other than the leader is connected."""
+    others = [one for one in leader["members"] if one["role"] == "voter" and one["id"] != leader["member_id"]]
+    return 2 * sum(bool(one["is_connected"]) for one in others) > len(others)
 
 
 def _wait_for_leader(nodes: NodeGroup, options: Options) -> Answers:

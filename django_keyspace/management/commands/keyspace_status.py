@@ -180,11 +180,18 @@ def _findings(alias: str, options: Options, checked: list[Target], failed: list[
     except (KeyspaceError, CommandError) as error:
         yield Verdict(Health.WARNING, f"The alias {alias!r} cannot be read: {error}")
     else:
-        if evictable:
+        if evictable.found:
             yield Verdict(
                 Health.WARNING,
-                f"The durable alias {alias!r} has {counted(evictable, 'evictable record')}, which clear() or a full "
+                f"The durable alias {alias!r} has {counted(evictable.estimate, 'evictable record')}, which clear() or a full "
                 f"store would delete. Run manage.py keyspace_make_durable --alias {alias}.",
+            )
+        elif evictable.estimate:
+            yield Verdict(
+                Health.OK,
+                f"The durable alias {alias!r} was scanned in part, and may have "
+                f"{counted(evictable.estimate, 'evictable record')}. That is expected if it has tagged values. "
+                f"Otherwise, run manage.py keyspace_make_durable --alias {alias} once.",
             )
         if counts.unknown:
             yield Verdict(Health.WARNING, f"{counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}")
