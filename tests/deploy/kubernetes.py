@@ -10,16 +10,22 @@ import ast
 import contextlib
 import os
 import re
+import shlex
+import shutil
 import socket
+import ssl
 import subprocess
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from urllib.request import ProxyHandler, build_opener
+from typing import Any
+from urllib.request import ProxyHandler, Request, build_opener
 
 import yaml
 from django.conf import settings
@@ -33,7 +39,21 @@ from tests.doc_pages import blocks, read
 from tests.waiting import WAIT_S, await_condition
 
 NAME_SERVER = "10.0.0.254"
-BLOCKS = [block.text for block in blocks(read("docs/cluster.md"))]
+PAGE = read("docs/cluster.md")
+BLOCKS = [block.text for block in blocks(PAGE)]
+TOKEN = "a-token-for-the-metrics"
+
+
+def block_with(words: str) -> str:
+    (text,) = (text for text in BLOCKS if words in text)
+    return text
+
+
+def require_restricted(pod: dict[str, Any]) -> None:
+    """Check the settings that the Pod Security Standard "restricted" demands."""
+    context, (container,) = pod["securityContext"], pod["containers"]
+    assert context["runAsNonRoot"] and context["runAsUser"] and context["seccompProfile"] == {"type": "RuntimeDefault"}
+    assert container["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
 def serve_names(server: socket.socket, addresses: dict[str, str]) -> None:
@@ -53,18 +73,21 @@ def serve_names(server: socket.socket, addresses: dict[str, str]) -> None:
 
 class StatefulSet:
     def __init__(self, folder: Path) -> None:
-        service, pods, budget = yaml.safe_load_all(next(text for text in BLOCKS if "kind: StatefulSet" in text))
+        service, pods, budget = yaml.safe_load_all(block_with("kind: StatefulSet"))
         spec, labels = pods["spec"], pods["spec"]["template"]["metadata"]["labels"]
         assert spec["podManagementPolicy"] == "Parallel" and service["spec"]["publishNotReadyAddresses"]
         assert service["spec"]["selector"] == budget["spec"]["selector"]["matchLabels"] == labels
         assert service["metadata"]["name"] == spec["serviceName"]
+        require_restricted(spec["template"]["spec"])
         (self._container,) = spec["template"]["spec"]["containers"]
         names = [f"{pods['metadata']['name']}-{number}" for number in range(spec["replicas"])]
         self.hosts = {pod: f"{pod}.{spec['serviceName']}" for pod in names}
         self._folder, self._network = folder, Namespaces()
         self._addresses: dict[str, str] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        Certificates(folder).issue("node", " ".join(self.hosts.values()))
+        self._volumes = {pod: folder / f"data-{pod}" for pod in names}
+        self._certificates = Certificates(folder)
+        self.issue_certificate()
         (folder / "keyspace.secret").write_text(os.urandom(16).hex())
         (folder / "keyspace.secret").chmod(0o444)
         (folder / "resolv.conf").write_text(f"nameserver {NAME_SERVER}\nsearch .\noptions timeout:15\n")
@@ -75,25 +98,48 @@ class StatefulSet:
         server.bind((NAME_SERVER, 53))
         threading.Thread(target=serve_names, args=(server, self._addresses), daemon=True).start()
 
+    def issue_certificate(self) -> str:
+        cert, _ = self._certificates.issue("node", " ".join(self.hosts.values()))
+        return Path(cert).read_text()
+
+    def serves(self, certificate: str) -> bool:
+        time.sleep(0.2)
+        return all(ssl.get_server_certificate((host, 7080)) == certificate for host in self.hosts.values())
+
+    def switch_to_join(self) -> None:
+        others = [word for word in self._container["args"] if not word.startswith("--peer")]
+        self._container["args"] = others + re.findall("`(--join=.*?)`", PAGE)
+
     def start(self, *pods: str) -> None:
-        """Start pods, and wait for their probes."""
+        self._create(*pods)
+        self.await_probes(*pods)
+
+    def _create(self, *pods: str) -> None:
+        secrets = {one["name"]: TOKEN for one in self._container["env"] if "secretKeyRef" in one["valueFrom"]}
         for pod in pods:
+            if (self._volumes[pod] / "deleted").exists():
+                shutil.rmtree(self._volumes[pod])
             self._addresses[self.hosts[pod]], _, _ = self._network.add(pod).partition(":")
-            volumes = {"data": self._folder / pod, "credentials": self._folder}
+            volumes = {"data": self._volumes[pod], "credentials": self._folder}
             _, *words = (word.replace("$(POD)", pod) for word in self._container["command"] + self._container["args"])
             for mount in self._container["volumeMounts"]:
                 words = [word.replace(f"={mount['mountPath']}/", f"={volumes[mount['name']]}/") for word in words]
             command = [*self._network.within(pod), sys.executable, *words, "--attended"]
             with (self._folder / "log").open("a") as log:
                 self._processes[pod] = subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=log
+                    command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=log, env=os.environ | secrets
                 )
-        await_condition(lambda: all(self._passes(pod, probe) for pod in pods for probe in ("liveness", "readiness")))
 
-    def _passes(self, pod: str, probe: str) -> bool:
+    def await_probes(self, *pods: str) -> None:
+        await_condition(lambda: all(self.passes(pod, probe) for pod in pods for probe in ("liveness", "readiness")))
+
+    def passes(self, pod: str, probe: str) -> bool:
+        return self.answers(pod, **self._container[f"{probe}Probe"]["httpGet"])
+
+    def answers(self, pod: str, path: str, port: int = 7081, **headers: str) -> bool:
         assert self._processes[pod].poll() is None, f"{pod} has exited"
-        url = "http://{}:{port}{path}".format(self.hosts[pod], **self._container[f"{probe}Probe"]["httpGet"])
-        with contextlib.suppress(OSError), build_opener(ProxyHandler({})).open(url, timeout=WAIT_S):
+        request = Request(f"http://{self.hosts[pod]}:{port}{path}", headers=headers)
+        with contextlib.suppress(OSError), build_opener(ProxyHandler({})).open(request, timeout=WAIT_S):
             return True
         time.sleep(0.1)
         return False
@@ -112,10 +158,51 @@ class StatefulSet:
         with self._processes.pop(pod) as process:
             process.kill()
 
+    def follow(self, words: str) -> None:
+        """Run the manual's block of commands that has these words."""
+        _, *commands = re.split("(?m)^kubectl ", block_with(words).replace("\\\n", ""))
+        for command in commands:
+            self._kubectl(shlex.split(command))
+
+    def _kubectl(self, words: list[str]) -> None:
+        match words:
+            case "scale", "statefulset", "keyspace", "--replicas=0":
+                self.stop(*self._processes)
+            case "scale", "statefulset", "keyspace", "--replicas=3":
+                self._create(*self.hosts)
+            case "wait", condition, name, *_:
+                if condition == "--for=condition=Ready" and (pod := name.removeprefix("pod/")) in self.hosts:
+                    self.await_probes(pod)
+            case "apply", "-f", "recover.yaml":
+                helper = yaml.safe_load(block_with("kind: Pod\n"))
+                require_restricted(helper["spec"])
+                (volume,) = helper["spec"]["volumes"]
+                self._volumes[helper["metadata"]["name"]] = self._folder / volume["persistentVolumeClaim"]["claimName"]
+            case "delete", "pvc", *claims, _:
+                for claim in claims:
+                    (self._folder / claim / "deleted").touch()  # a claim lasts as long as its pod
+            case "delete", "pod", pod if pod in self.hosts:
+                self.stop(pod)
+                self._create(pod)
+            case "delete", "pod", pod:
+                del self._volumes[pod]
+            case "exec", pod, "--", *command:
+                paths = {"python": sys.executable, "/data": self._volumes[pod], "/etc/keyspace": self._folder}
+                command = [re.sub("|".join(paths), lambda found: str(paths[found[0]]), word) for word in command]
+                environment = {name: value for name, value in os.environ.items() if name in ("PATH", "PYTHONPATH")}
+                subprocess.run(command, env=environment, check=True, timeout=2 * WAIT_S)
+            case _:
+                raise AssertionError(f"kubectl {words} is not imitated")
+
     def close(self) -> None:
         for pod in list(self._processes):
             self.lose(pod)
         self._network.close()
+
+
+def count_a_view(alias: dict[str, Any]) -> int:
+    settings.configure(SECRET_KEY="k" * 50)
+    return KeyspaceCache(alias["LOCATION"], alias).incr("views")
 
 
 def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
@@ -130,6 +217,7 @@ def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
     cache = KeyspaceCache(alias["LOCATION"], alias)
 
     def steps(reload: Callable[[], None]) -> Iterator[None]:
+        pods.switch_to_join()
         for pod in reversed(pods.hosts):
             pods.stop(pod)
             pods.start(pod)
@@ -137,6 +225,14 @@ def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
         pods.lose(leader := await_condition(lambda: cache.members()["leader"]))
         yield
         pods.start(leader)
+        yield
+        renewed = pods.issue_certificate()
+        pods.follow("delete pvc data-keyspace-2")
+        await_condition(lambda: pods.answers("keyspace-2", "/readyz"))
+        assert not pods.passes("keyspace-2", "readiness"), "the budget would let a voter go"
+        pods.follow("promote keyspace-2")
+        pods.await_probes("keyspace-2")
+        await_condition(lambda: pods.serves(renewed), what="the old certificate is still served")
         yield
 
     pods.start(*pods.hosts)
@@ -146,6 +242,15 @@ def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
     pods.stop(*pods.hosts)
     pods.start(*pods.hosts)
     assert cache.incr("views") == report.pages + 1
+    assert pods.answers("keyspace-0", "/metrics", Authorization=f"Bearer {TOKEN}")
+    pods.stop("keyspace-2")
+    views = cache.incr("views")  # both remaining pods have this write
+    pods.lose("keyspace-1")
+    pods.follow("--replicas=0")
+    pods.follow("--replicas=3")
+    pods.await_probes(*pods.hosts)
+    with ProcessPoolExecutor(1, get_context("spawn")) as restarted_site:
+        assert restarted_site.submit(count_a_view, alias).result() == views + 1
     trouble = re.search(r".*\n.*(did not close in time|Traceback)(.*\n){1,30}", (folder / "log").read_text())
     assert not trouble, trouble[0]
 
