@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 
-from django_keyspace.backend import alias
+from django_keyspace.backend import alias, bypass
 from django_keyspace.client import local_replica, remote
 from django_keyspace.scripting.threads import threads as script_threads
 from django_keyspace.store import registry
@@ -20,7 +20,12 @@ def our_threads(ignored: set[threading.Thread]) -> list[str]:
 
 
 def drop_pending_deletes() -> None:
-    """Drop the deletes that an outage has left. Their thread would retry them on a port that another test may get."""
+    """Drop the deletes that an outage has left, and end its probes. They would go to a port that another test may get."""
+    for bypassing in list(bypass._engines.values()):
+        if bypassing._probers:
+            bypassing._failed = lambda *failure: None
+            bypassing._available = bypass._COMMIT
+    bypass._engines.clear()
     for thread in threading.enumerate():
         if thread.name == "keyspace-deletes":
             for reference in getattr(thread, "_args", ()):

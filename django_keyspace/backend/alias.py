@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from django_keyspace.backend.bypass import bypass_of
 from django_keyspace.backend.conf import REQUEST, Config, make_config
 from django_keyspace.backend.fallbacks import OutageLog
 from django_keyspace.backend.pending_deletes import InvalidatingEngine
@@ -43,7 +44,7 @@ class AliasState:
             engine, and remembers the keys of failed writes.
         last_status: status of the last call, per thread and task.
         last_read: where the last read with a level was answered, per thread and task.
-        safe_engine: the engine with safe reads, whatever the ``consistency`` option says.
+        safe_engine: the engine with safe reads, whatever the ``consistency`` option says. It is never bypassed.
         replica: the node on this host whose store the alias reads: see the option of this name.
         revalidate_from_s: when to try conditional reads again, after an older node has refused one.
         scripts: the Lua sources from ``load_script``, by name.
@@ -83,8 +84,12 @@ def build_engine(config: Config, note: Callable[[ReadNote], Any]) -> Stack:
     remote = None if isinstance(base, EmbeddedEngine) else base
     beside = _beside_replica(remote, config) if remote else None
     safe = beside or base
-    leveled = _with_level(safe, beside, config, note) if remote else safe
-    pending = InvalidatingEngine(leveled, config, remote)
+    bypass = bypass_of(base, config)
+    if beside and bypass:
+        beside = beside.over(bypass)
+    lower = beside or bypass or base
+    leveled = _with_level(lower, beside, config, note) if remote else lower
+    pending = InvalidatingEngine(leveled, config, remote, bypass)
     top = pending if config.on_error == "miss" else leveled
     return Stack(base, beside.replica if beside else None, safe, pending, top)
 

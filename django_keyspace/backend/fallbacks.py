@@ -76,6 +76,12 @@ MISS_ANSWERS: Final[dict[str, Callable[[tuple[Any, ...], KeyspaceError], Any]]] 
 """The fallback result of each operation while the store is unreachable. Operations that are not listed raise."""
 
 
+def unlogged(error: KeyspaceError) -> KeyspaceError:
+    """Mark an error whose cause has been logged, so that :class:`OutageLog` only counts it. Returns the error."""
+    vars(error)["_is_unlogged"] = True
+    return error
+
+
 class OutageLog:
     """Counts the errors that were turned into misses, and logs each kind at most every thirty seconds."""
 
@@ -87,5 +93,7 @@ class OutageLog:
     def note(self, name: str, error: KeyspaceError) -> None:
         """Count an error, and perhaps log it."""
         number = self.counts[error.code] = next(self._counters[error.code])
+        if hasattr(error, "_is_unlogged"):
+            return
         message = f"{name} answers as if the store were empty ({error.code}, {number} so far): {error}"
         self._log.log(logging.ERROR, (error.code,), message)

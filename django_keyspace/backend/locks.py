@@ -17,6 +17,7 @@ from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from django_keyspace.backend.bypass import never_bypassed
 from django_keyspace.backend.effects import Sleep
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.twins import twins
@@ -127,6 +128,14 @@ class BaseLock(Lease):
         self.name = name
         self._lock_key = key
         self._held = _HeldByThread() if thread_local else _Held()
+
+    def _send_operation(self, *call: Any) -> Any:
+        with never_bypassed():
+            return super()._send_operation(*call)
+
+    async def _asend_operation(self, *call: Any) -> Any:
+        with never_bypassed():
+            return await super()._asend_operation(*call)
 
     @property
     def _full(self) -> bytes:

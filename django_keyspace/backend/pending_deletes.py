@@ -23,6 +23,7 @@ from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
+from django_keyspace.backend.bypass import BypassEngine, never_bypassed
 from django_keyspace.backend.conf import Config
 from django_keyspace.backend.effects import EffectRunner, Sleep
 from django_keyspace.backend.planner import latest_records
@@ -33,10 +34,11 @@ from django_keyspace.exceptions import (
     LocalError,
     NoConnection,
     NotSupported,
+    StorageError,
     UnknownOperation,
     UnknownOutcome,
 )
-from django_keyspace.operations import BY_KEY, DATA_READS, OPERATIONS, WRITES, Call, named_keys, ops, safe_read
+from django_keyspace.operations import BY_KEY, CHANGES, DATA_READS, OPERATIONS, WRITES, Call, named_keys, ops, safe_read
 from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
@@ -168,13 +170,16 @@ class InvalidatingEngine(EffectRunner):
     reads_inline = False
     _thrown = (BaseException,)  # a cancelled call releases its claim
 
-    def __init__(self, engine: Engine, config: Config, remote: RemoteEngine | None) -> None:
+    def __init__(
+        self, engine: Engine, config: Config, remote: RemoteEngine | None, bypass: BypassEngine | None
+    ) -> None:
         self.engine = engine
         self.write = self.execute
         self.close = engine.close
         self._send_operation, self._asend_operation = engine.execute, engine.aexecute
         self._config = config
         self._remote = remote
+        self._bypass = bypass
         # An entry with another failure was added again while it was being sent.
         self._tags: dict[bytes, _Failure] = {}
         self._keys: dict[bytes, _Failure] = {}
@@ -292,9 +297,19 @@ class InvalidatingEngine(EffectRunner):
             _, level, _, _, call = call
         is_read = call[0] in _READS
         # Some reads work while writes fail. During an outage, all other calls end here, before any key is looked up.
-        if not self._is_backlog_long and (not is_read or (self._config.is_remote and level == "safe")):
-            yield from self._flush(0, is_limited=True)
+        needs_leader = self._config.is_remote and level == "safe"
+        if self._bypass and self._bypass.is_active:
+            if call[0] in CHANGES or (needs_leader and self._config.replica is None):
+                yield from self._bypass.admit(call)
+        elif not self._is_backlog_long and (not is_read or needs_leader):
+            try:
+                yield from self._flush(0, is_limited=True)
+            except StorageError:
+                if not is_read:
+                    raise
         if self._affects(call):
+            if self._bypass:
+                yield from self._bypass.admit(("delete_many", self._config.database, []))
             if not (is_read and self._is_backlog_long):
                 yield from self._flush(_PATIENCE_S, is_limited=is_read)
             if self._affects(call):
@@ -415,7 +430,8 @@ def _retry(reference: ref[InvalidatingEngine]) -> None:
         if engine._remote is not None:  # other processes may reconnect long before the breaker would let this one try
             engine._remote.allow_probe()
         with contextlib.suppress(KeyspaceError):
-            engine._run(engine._flush(_PATIENCE_S))
+            with never_bypassed():
+                engine._run(engine._flush(_PATIENCE_S))
             engine._repeat_invalidations()
             engine._run(engine._release_leases())
         del engine

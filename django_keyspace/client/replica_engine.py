@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from time import time_ns
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from django_keyspace.client.consistency import LeveledEngine, ReadNote, current_session, note_seen, process, seen_index
-from django_keyspace.client.embedded import takes_long
+from django_keyspace.client.embedded import Engine, takes_long
 from django_keyspace.client.local_replica import Replica
-from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import KeyspaceError, LocalError
 from django_keyspace.operations import OPERATIONS, Call, check_call
 from django_keyspace.store import clock
@@ -29,6 +29,14 @@ _Answer = tuple[Any, int, int, str]
 _ELSEWHERE: Final = object()
 
 
+class NetworkEngine(Engine, Protocol):
+    """An engine that sends its calls to nodes."""
+
+    @property
+    def cluster(self) -> Cluster | None:
+        """The topology of the cluster; None for a single node."""
+
+
 class LocalReplicaEngine:
     """An engine that answers reads from the store of a node on this host where it can.
 
@@ -39,12 +47,16 @@ class LocalReplicaEngine:
 
     reads_inline = False
 
-    def __init__(self, engine: RemoteEngine, replica: Replica) -> None:
+    def __init__(self, engine: NetworkEngine, replica: Replica) -> None:
         self.engine = engine
         self.replica = replica
         self.write = engine.execute
         self.read = _safe_reader(engine, replica, engine.execute)
         self._read_here = _safe_reader(engine, replica, _not_local)
+
+    def over(self, engine: NetworkEngine) -> LocalReplicaEngine:
+        """Return an engine that reads the same replica, but sends all other calls to ``engine``."""
+        return LocalReplicaEngine(engine, self.replica)
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises :class:`KeyspaceError` only."""
@@ -149,7 +161,7 @@ def _not_local(name: str, *arguments: Any) -> Any:
     return _ELSEWHERE
 
 
-def _may_read_locally(level: str, engine: RemoteEngine, replica: Replica) -> bool:
+def _may_read_locally(level: str, engine: NetworkEngine, replica: Replica) -> bool:
     """Return True if a local copy may answer reads of this level."""
     if level in LOCAL_LEVELS:
         return True
@@ -157,7 +169,7 @@ def _may_read_locally(level: str, engine: RemoteEngine, replica: Replica) -> boo
     return engine.cluster is None if copy is None else copy.is_standalone
 
 
-def _safe_reader(engine: RemoteEngine, replica: Replica, elsewhere: Callable[..., Any]) -> Callable[..., Any]:
+def _safe_reader(engine: NetworkEngine, replica: Replica, elsewhere: Callable[..., Any]) -> Callable[..., Any]:
     """Fast path for ``LocalCopy.read_now``, inlined like ``KeyspaceCache.get`` because a page calls it often.
 
     Arguments:

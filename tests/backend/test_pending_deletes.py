@@ -154,7 +154,7 @@ def failing_writes(cache: KeyspaceCache) -> Iterator[None]:
         raise LockTimeout("The writer is frozen.")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cache._alias_state.pending.engine, "write", fail)
+        patch.setattr(cache._alias_state.pending.engine.engine, "write", fail)
         yield
 
 
@@ -212,8 +212,10 @@ def test_no_call_overtakes_inflight_deletes(store_folder: Path, monkeypatch: pyt
     cache = folder_cache(store_folder)
     cache.set_many({"a": "old", "b": "old"})
     engine, started, finish = cache._alias_state.pending, threading.Event(), threading.Event()
-    write = engine.engine.write
-    monkeypatch.setattr(engine.engine, "write", lambda *call: started.set() or (finish.wait(60) and write(*call)))
+    write = engine.engine.engine.write
+    monkeypatch.setattr(
+        engine.engine.engine, "write", lambda *call: started.set() or (finish.wait(60) and write(*call))
+    )
     engine.remember(("delete", 0, b":1:a"))
     with ThreadPoolExecutor(1) as pool:
         sending = pool.submit(cache.get, "a")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import redis
 
+from django_keyspace.backend.bypass import never_bypassed
 from django_keyspace.backend.django_redis.client import EncodedItem
 from django_keyspace.backend.django_redis.errors import as_redis_error
 from django_keyspace.backend.django_redis.eviction_warning import warn_if_write
@@ -248,9 +249,11 @@ class InProcessConnection(redis.Connection):
             result = ScriptRunner(state.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
             own_writes.note()
             return result
-        if state.config.consistency == "safe" or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
-            return state.engine.execute(*call)
-        return state.engine.execute(*safe_read(call))[0]
+        is_safe = state.config.consistency == "safe"
+        with never_bypassed():  # on_error does not apply to this client, and other packages build locks on it
+            if is_safe or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
+                return state.engine.execute(*call)
+            return state.engine.execute(*safe_read(call))[0]
 
 
 def _now_ms() -> int:

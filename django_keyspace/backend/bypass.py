@@ -1,0 +1,247 @@
+"""``on_error="miss"``: after a call has timed out, further calls fail at once until a thread finds that the store is back.
+
+The thread probes with a dirty read, a safe read and a write. Each answer lets that kind of call through again.
+
+There is no lock, because a signal handler or the garbage collector may use the cache at any line.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakValueDictionary, ref
+
+from django_keyspace._platform import steady_s
+from django_keyspace._platform.process_id import process_id
+from django_keyspace._platform.threads import DaemonThread
+from django_keyspace.backend.conf import Config
+from django_keyspace.backend.effects import EffectRunner, Sleep
+from django_keyspace.backend.fallbacks import unlogged
+from django_keyspace.backend.waiting_steps import pauses_s
+from django_keyspace.client.embedded import EmbeddedEngine
+from django_keyspace.client.work_time import work_s
+from django_keyspace.exceptions import (
+    DeadlineExceeded,
+    KeyspaceError,
+    LockTimeout,
+    NoConnection,
+    NoLeader,
+    TransportError,
+    UnknownOutcome,
+)
+from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.tag_records import UNCOUNTED_KEY
+
+if TYPE_CHECKING:
+    from django_keyspace.client.remote import RemoteEngine
+    from django_keyspace.client.topology import Cluster
+
+logger = logging.getLogger("django_keyspace.backend")
+
+# What a call needs of the store. A store that meets one need also meets the lower ones.
+_NOTHING, _ANY_NODE, _LEADER, _COMMIT = range(4)
+
+GRACE_S: Final = 0.5
+"""Calls wait this long for the first probes, so that those that would work do not miss."""
+_SLOW_S: Final = 1.0
+"""A call that fails after this long, or after half of its timeout, counts as timed out."""
+_PROBE_INTERVAL_S: Final = 0.25
+_UNANSWERED: Final = (TransportError, UnknownOutcome, LockTimeout)
+_HEALTH_CHECKS: Final = ("status", "members")
+
+_is_exempt: ContextVar[bool] = ContextVar("django_keyspace_never_bypassed", default=False)
+
+
+@contextmanager
+def never_bypassed() -> Iterator[None]:
+    """Send the calls of a block to the store even during an outage."""
+    token = _is_exempt.set(True)
+    try:
+        yield
+    finally:
+        _is_exempt.reset(token)
+
+
+class BypassEngine(EffectRunner):
+    """Wraps the engine of nodes or of a folder, and skips the calls that would only wait for their timeout."""
+
+    reads_inline = False
+
+    def __init__(self, engine: EmbeddedEngine | RemoteEngine, config: Config) -> None:
+        self.engine = engine
+        self._remote = None if isinstance(engine, EmbeddedEngine) else engine
+        self.close = engine.close
+        self._config = config
+        self._timeout_s = config.timeout_ms / 1000
+        self._available = _COMMIT  # the highest need that the store meets
+        self._lagging: set[tuple[str, int | None]] = set()  # levels and staleness limits that only a leader can meet
+        self._error_class: type[KeyspaceError] = DeadlineExceeded
+        self._reason = ""
+        self._grace_until_s = 0.0
+        # By process, because a forked child needs its own thread.
+        self._probers: dict[int, DaemonThread] = {}
+        self._logged: dict[int, object] = {}
+        self.read: Callable[..., Any] = self.execute if self._remote else engine.read  # a folder's reads never wait
+        self.write = self.execute
+
+    @property
+    def cluster(self) -> Cluster | None:
+        """See :attr:`RemoteEngine.cluster`."""
+        return self._remote.cluster if self._remote else None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether writes are skipped. Reads may be skipped too."""
+        return self._available < _COMMIT
+
+    def execute(self, name: str, *arguments: Any) -> Any:
+        """Run an operation. Raises KeyspaceError."""
+        if self._available < _COMMIT:
+            self._run(self.admit((name, *arguments)))
+        began_s = steady_s()
+        try:
+            answer = self.engine.execute(name, *arguments)
+        except _UNANSWERED as error:
+            self._failed((name, *arguments), error, steady_s() - began_s)
+            raise
+        if self._available < _COMMIT:
+            self._answered((name, *arguments))
+        return answer
+
+    async def aexecute(self, name: str, *arguments: Any) -> Any:
+        """Async version of :meth:`execute`."""
+        if self._available < _COMMIT:
+            await self._arun(self.admit((name, *arguments)))
+        began_s = steady_s()
+        try:
+            answer = await self.engine.aexecute(name, *arguments)
+        except _UNANSWERED as error:
+            self._failed((name, *arguments), error, steady_s() - began_s)
+            raise
+        if self._available < _COMMIT:
+            self._answered((name, *arguments))
+        return answer
+
+    def admit(self, call: Call) -> Steps[None]:
+        """Raise KeyspaceError if a call is to be skipped."""
+        if call[0] in _HEALTH_CHECKS or _is_exempt.get():
+            return
+        need, pauses = _LEADER if _freshness(call) in self._lagging else _need(call), pauses_s()
+        while need > self._available and self._start_prober():
+            if steady_s() >= self._grace_until_s:
+                raise self._skip()
+            yield Sleep(next(pauses))
+
+    def _skip(self) -> KeyspaceError:
+        """Return the error of a skipped call, and log the first of an outage."""
+        message, mark = f"The cache at {self._config.location} is bypassed until the store answers again.", object()
+        if self._logged.setdefault(process_id(), mark) is mark:
+            logger.error("%s Last error: %s", message, self._reason)
+        return unlogged(self._error_class(f"{message} This call was not sent. An earlier call failed: {self._reason}"))
+
+    def _failed(self, call: Call, error: KeyspaceError, took_s: float) -> None:
+        if took_s < min(self._timeout_s / 2, _SLOW_S):
+            return
+        need = _need(call)
+        if freshness := _freshness(call):
+            self._lagging.add(freshness)
+            need = _LEADER
+        self._reason = str(error)
+        is_general = isinstance(error, LockTimeout | NoConnection | NoLeader)
+        self._error_class = type(error) if is_general else DeadlineExceeded
+        if self.is_active:
+            self._available = min(self._available, need - 1)
+        elif process_id() in self._probers or not self._is_large(call):  # after one large call, the probes decide
+            self._begin_grace()
+            self._available = _NOTHING if self._remote else _LEADER
+        self._start_prober()
+
+    def _is_large(self, call: Call) -> bool:
+        """Return whether a call may time out on a healthy node. In a folder, only the wait for the lock times out."""
+        return bool(self._remote) and (call[0] in RUNS or may_take_long(call) or work_s(call) > self._timeout_s / 10)
+
+    def _answered(self, call: Call) -> None:
+        if call[0] not in RUNS:  # a script may have written nothing
+            self._available = max(self._available, _need(call))
+        if not self.is_active:
+            self._lagging.clear()
+            if self._logged.pop(process_id(), None):
+                logger.warning("The cache at %s is back.", self._config.location)
+
+    def _begin_grace(self) -> None:
+        self._grace_until_s = steady_s() + min(GRACE_S, self._timeout_s)
+
+    def _start_prober(self) -> bool:
+        """Start this process's thread unless it is running. Returns False if that is impossible."""
+        pid = process_id()
+        if pid not in self._probers:
+            self._begin_grace()
+            thread = DaemonThread(target=_keep_probing, args=(ref(self), self._probers), name="keyspace-probe")
+            try:
+                if self._probers.setdefault(pid, thread) is thread:
+                    thread.start()
+            except BaseException as error:
+                self._probers.pop(pid, None)
+                if isinstance(error, RuntimeError):  # no more threads, or the process is ending
+                    return False
+                raise
+        return True
+
+    def _probe(self) -> None:
+        """Try each kind of call, up to the first that gets no answer. The key never has a record."""
+        read = ("get_many", self._config.database, [UNCOUNTED_KEY])
+        if self._remote:
+            self._remote.allow_probe()
+        for call in (("at", "dirty", 0, None, read), read, ("delete", self._config.database, UNCOUNTED_KEY)):
+            try:
+                self.execute(*call)
+            except _UNANSWERED:
+                return
+            except KeyspaceError:  # such as a full disk or a wrong secret, which callers should see
+                self._answered(call)
+
+
+def _keep_probing(reference: ref[BypassEngine], probers: dict[int, DaemonThread]) -> None:
+    """Probe until the store is back, or until the engine is no longer used."""
+    try:
+        while (engine := reference()) is not None:
+            next_s = steady_s() + _PROBE_INTERVAL_S
+            with never_bypassed():
+                engine._probe()
+            if not engine.is_active:
+                return
+            del engine
+            time.sleep(max(next_s - steady_s(), 0))
+    finally:
+        probers.pop(process_id(), None)
+
+
+def _need(call: Call) -> int:
+    match call:
+        case ("at", "dirty" | "session", *_) | ("members",):
+            return _ANY_NODE
+    return _COMMIT if call[0] in CHANGES else _LEADER
+
+
+def _freshness(call: Call) -> tuple[str, int | None] | None:
+    """Return the level and staleness limit of a read that waits for the leader if the other nodes lag; otherwise None."""
+    match call:
+        case "at", ("dirty" | "session") as level, _, limit_ms, _ if level == "session" or limit_ms is not None:
+            return level, limit_ms
+    return None
+
+
+_engines: WeakValueDictionary[tuple[object, int], BypassEngine] = WeakValueDictionary()
+
+
+def bypass_of(engine: EmbeddedEngine | RemoteEngine, config: Config) -> BypassEngine | None:
+    """Return the engine that aliases with the same store and timeout share; None if an alias waits in every call."""
+    if config.on_error != "miss" or config.leader_timeout_ms is not None:
+        return None
+    store = engine.store if isinstance(engine, EmbeddedEngine) else engine
+    return _engines.setdefault((store, config.timeout_ms), BypassEngine(engine, config))
