@@ -30,6 +30,7 @@ from django_keyspace.exceptions import (
     LockTimeout,
     NoConnection,
     NoLeader,
+    TooStale,
     TransportError,
     UnknownOutcome,
 )
@@ -82,7 +83,7 @@ class BypassEngine(EffectRunner):
         self._lagging: set[tuple[str, int | None]] = set()  # levels and staleness limits that only a leader can meet
         self._error_class: type[KeyspaceError] = DeadlineExceeded
         self._reason = ""
-        self._grace_until_s = 0.0
+        self._probing_since_s = 0.0
         # By process, because a forked child needs its own thread.
         self._probers: dict[int, DaemonThread] = {}
         self._logged: dict[int, object] = {}
@@ -107,7 +108,7 @@ class BypassEngine(EffectRunner):
         try:
             answer = self.engine.execute(name, *arguments)
         except _UNANSWERED as error:
-            self._failed((name, *arguments), error, steady_s() - began_s)
+            self._failed((name, *arguments), error, began_s)
             raise
         if self._available < _COMMIT:
             self._answered((name, *arguments))
@@ -121,7 +122,7 @@ class BypassEngine(EffectRunner):
         try:
             answer = await self.engine.aexecute(name, *arguments)
         except _UNANSWERED as error:
-            self._failed((name, *arguments), error, steady_s() - began_s)
+            self._failed((name, *arguments), error, began_s)
             raise
         if self._available < _COMMIT:
             self._answered((name, *arguments))
@@ -133,7 +134,7 @@ class BypassEngine(EffectRunner):
             return
         need, pauses = _LEADER if _freshness(call) in self._lagging else _need(call), pauses_s()
         while need > self._available and self._start_prober():
-            if steady_s() >= self._grace_until_s:
+            if steady_s() - self._probing_since_s >= min(GRACE_S, self._timeout_s):
                 raise self._skip()
             yield Sleep(next(pauses))
 
@@ -144,11 +145,14 @@ class BypassEngine(EffectRunner):
             logger.error("%s Last error: %s", message, self._reason)
         return unlogged(self._error_class(f"{message} This call was not sent. An earlier call failed: {self._reason}"))
 
-    def _failed(self, call: Call, error: KeyspaceError, took_s: float) -> None:
-        if took_s < min(self._timeout_s / 2, _SLOW_S):
+    def _failed(self, call: Call, error: KeyspaceError, began_s: float) -> None:
+        if steady_s() - began_s < min(self._timeout_s / 2, _SLOW_S):
+            return
+        if self.is_active and began_s < self._probing_since_s:  # the probes have newer information
             return
         need = _need(call)
-        if freshness := _freshness(call):
+        has_nodes = self.is_active or isinstance(error, TooStale) or (isinstance(error, NoLeader) and error.reached)
+        if has_nodes and (freshness := _freshness(call)):
             self._lagging.add(freshness)
             need = _LEADER
         self._reason = str(error)
@@ -157,7 +161,7 @@ class BypassEngine(EffectRunner):
         if self.is_active:
             self._available = min(self._available, need - 1)
         elif process_id() in self._probers or not self._is_large(call):  # after one large call, the probes decide
-            self._begin_grace()
+            self._probing_since_s = steady_s()
             self._available = _NOTHING if self._remote else _LEADER
         self._start_prober()
 
@@ -173,14 +177,11 @@ class BypassEngine(EffectRunner):
             if self._logged.pop(process_id(), None):
                 logger.warning("The cache at %s is back.", self._config.location)
 
-    def _begin_grace(self) -> None:
-        self._grace_until_s = steady_s() + min(GRACE_S, self._timeout_s)
-
     def _start_prober(self) -> bool:
         """Start this process's thread unless it is running. Returns False if that is impossible."""
         pid = process_id()
         if pid not in self._probers:
-            self._begin_grace()
+            self._probing_since_s = steady_s()
             thread = DaemonThread(target=_keep_probing, args=(ref(self), self._probers), name="keyspace-probe")
             try:
                 if self._probers.setdefault(pid, thread) is thread:

@@ -17,7 +17,7 @@ import pytest
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, bypass
 from django_keyspace.client import remote
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, LockTimeout, NoSpace
+from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, LockTimeout, NoSpace, TooStale
 from django_keyspace.operations import CHANGES, Call
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.files.folder import LOCK_FILE
@@ -154,16 +154,26 @@ def test_an_oversized_call_leaves_the_cache_on(node: RunningNode, network: Netwo
 
 
 @pytest.mark.parametrize("options", [{"consistency": "session"}, {"consistency": "dirty", "max_staleness_ms": 100}])
-def test_reads_that_the_remaining_nodes_are_too_old_for_wait_once(
-    node: RunningNode, network: Network, options: dict[str, Any]
+@pytest.mark.parametrize(("error_class", "waits"), [(TooStale, 1), (DeadlineExceeded, 2)])
+def test_reads_stop_waiting_if_the_remaining_nodes_lag(
+    node: RunningNode, network: Network, options: dict[str, Any], error_class: type[KeyspaceError], waits: int
 ) -> None:
     cache, dirty = cache_of(node.location, **options), cache_of(node.location, consistency="dirty")
     cache.set("menu", "tea")
-    network.hangs = lambda call: call[:4] != ("at", "dirty", 0, None)
+    network.hangs, network.error_class = lambda call: call[:4] != ("at", "dirty", 0, None), error_class
     for _ in range(3):
         assert cache.get("menu") is None
         await_condition(lambda: dirty.get("menu"))
-    assert len(network.waits) == 1
+    assert len(network.waits) == waits
+
+
+def test_session_reads_resume_before_there_is_a_leader(node: RunningNode, network: Network) -> None:
+    cache = cache_of(node.location, consistency="session")
+    cache.set("menu", "tea")
+    network.cut()
+    assert cache.get("menu") is None
+    network.hangs = lambda call: call[0] != "at"
+    await_condition(lambda: cache.get("menu"))
 
 
 @posix
