@@ -135,8 +135,8 @@ class EmbeddedEngine:
             finally:
                 own_writes.note()
         if takes_long(name, arguments, self.store):
-            return await asyncio.to_thread(self.store.read, name, *arguments)
-        return self.store.read(name, *arguments)
+            return await asyncio.to_thread(self.execute, name, *arguments)
+        return self.execute(name, *arguments)
 
     def close(self) -> None:
         """Sync and close the store in this process."""

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from pathlib import Path
 
+import pytest
+
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.client import embedded
 from django_keyspace.store.stats.slow_calls import SLOW_FILE, describe, note_in_folder, read_folder
 
 VALUE = (1, 0, b"secret")
@@ -40,3 +45,10 @@ def test_file_stays_small_and_any_content_is_tolerated(tmp_path: Path) -> None:
     assert len(read_folder(str(tmp_path))) > 300
     note_in_folder(str(tmp_path / "missing"), [("get", 0, b"k")], 1)
     assert read_folder(str(tmp_path / "missing")) == []
+
+
+@pytest.mark.parametrize("count", [2, 1_000], ids=["inline", "in a thread"])
+def test_async_reads_are_recorded(count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(embedded, "SLOW_S", 0)
+    asyncio.run(KeyspaceCache(str(tmp_path), {}).aget_many([str(number) for number in range(count)]))
+    assert [call["keys_in_all"] for call in read_folder(str(tmp_path)) if call["operation"] == "get_many"] == [count]
