@@ -60,9 +60,7 @@ class BlockingSingleNode(BlockingPool):
                     self._return_or_close(connection)
                     raise
                 else:
-                    if connection.usable:
-                        connection.used_at_s = now_s
-                        self._idle.append(connection)
+                    self._put_back(connection)
                     if extra is not None:
                         extra.take(answer)
                     status, result = answer[1], answer[2]
