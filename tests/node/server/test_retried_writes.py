@@ -54,3 +54,9 @@ def test_a_waiting_retry_is_redirected_when_leadership_ends(cluster, send) -> No
     first, retry = (send(APPEND, again=again) for again in (False, True))
     cluster.until(lambda: retry)
     assert list(map(type, first + retry)) == [LeadershipLost, NotLeader]
+
+
+def test_a_large_retry_is_applied_if_its_first_attempt_never_arrived(cluster, send) -> None:
+    retry = send(APPEND, again=True)
+    cluster.until(lambda: retry)
+    assert retry == [len(VALUE)] and cluster.leader().get(b"k") == VALUE

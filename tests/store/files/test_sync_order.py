@@ -134,6 +134,21 @@ def test_a_salvaged_store(store: Store, trace: Trace, tmp_path: Path) -> None:
     assert trace.after("rename to saved") == ["sync ."]
 
 
+@pytest.mark.parametrize("is_restore", [False, True], ids=["salvage", "restore"])
+def test_a_store_that_moves_into_an_empty_folder(is_restore: bool, store: Store, trace: Trace, tmp_path: Path) -> None:
+    store.shutdown()
+    (new := tmp_path / "new").mkdir()
+    if is_restore:
+        assert run("keyspace_backup", "--location", store.path, "--to", tmp_path / "backup").code == 0
+        assert run("keyspace_restore", tmp_path / "backup", "--data", new).code == 0
+    else:
+        assert run("keyspace_salvage", store.path, "--to", new).code == 0
+    # The trace cannot see LMDB's own sync of the data file.
+    calls = [call.replace("unsynced to new/data", "rename to new/data") for call in trace.calls]
+    at = calls.index("rename to new/data.mdb")
+    assert calls[at - 2 : at + 2] == ["rename to new/keyspace.json", "sync new", "rename to new/data.mdb", "sync new"]
+
+
 @pytest.mark.parametrize("has_link", [False, True])
 def test_a_dump_and_the_copy_of_the_earlier_one(has_link: bool, trace: Trace, tmp_path: Path, settings: Any) -> None:
     def dump() -> list[str]:
