@@ -116,6 +116,18 @@ def test_terminal_is_redrawn(with_rich: bool, monkeypatch: pytest.MonkeyPatch) -
         assert all(text in out for text in ("the title", "leader", "exit -9", "500"))
 
 
+@pytest.mark.parametrize(("columns", "lines"), [(80, 24), (40, 24), (80, 5)])
+def test_a_redraw_erases_every_row_that_it_drew(columns: int, lines: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "rich.live", None)
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setenv("LINES", str(lines))
+    answers = answers_of(status("n1", leader=None), "n2", "n3")
+    first, _, second = show(Terminal(), (10, answers), (11, answers)).partition("\x1b[")
+    rows = first.splitlines()
+    assert max(map(len, rows)) <= columns and len(rows) < lines
+    assert second.startswith(f"{len(rows)}A")
+
+
 def test_terminal_shows_why_there_is_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "rich.live", None)
     out = show(Terminal(), (10, answers_of(status("n1", leader=None), "n2", "n3")))

@@ -91,8 +91,7 @@ class Command(KeyspaceCommand):
             self._watch(cluster, quiet=options["json"], no_color=options["no_color"])
 
     def _watch(self, cluster: LocalCluster, *, quiet: bool, no_color: bool) -> None:
-        title = f"{cluster.location}   Ctrl-C stops all nodes"
-        with LiveTable(self.stdout, title, no_color=no_color) as table:
+        with LiveTable(self.stdout, cluster.location, no_color=no_color) as table:
             while True:
                 if not quiet:
                     processes = {

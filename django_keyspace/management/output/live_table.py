@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib
+import shutil
+import textwrap
 from collections.abc import Mapping
 from contextlib import ExitStack
 from time import monotonic
@@ -99,9 +101,12 @@ class LiveTable:
         ]
 
     def _redraw(self, lines: list[str]) -> None:
+        # The cursor moves up by rows of the screen, and cannot return to a row that has scrolled away.
+        screen = shutil.get_terminal_size()
+        rows = [row for line in lines for row in textwrap.wrap(line, screen.columns) or [""]][: screen.lines - 1]
         back = f"\x1b[{self._height}A\x1b[J" if self._height else ""
-        self._stream.write(back + "\n".join(lines))
-        self._height = len(lines)
+        self._stream.write(back + "".join(f"{row}\n" for row in rows))
+        self._height = len(rows)
         self._stream.flush()
 
     def _print_changes(
