@@ -67,8 +67,12 @@ CRAMPED = {"store": {"kept_bytes": 900, "limit_bytes": 1000, "max_bytes": 2000}}
     ("found", "code", "words"),
     [
         ([leader(member("n2"), member("n3")), status("n2"), status("n3")], 0, "3 of 3 voters"),
-        ([leader(member("n2"), member("n3", **LOST)), status("n2"), "n3"], 1, "without n3; one more loss stops writes"),
-        ([leader(member("n2"), member("n3", **STOPPED)), status("n2"), "n3"], 1, "without n3"),
+        (
+            [leader(member("n2"), member("n3", **LOST)), status("n2"), "n3"],
+            1,
+            "2 of 3 voters; one more loss stops writes",
+        ),
+        ([leader(member("n2"), member("n3", **STOPPED)), status("n2"), "n3"], 1, "WARNING: n3 is down. n1 leads"),
         ([leader(member("n2"), member("n3")), status("n2"), status("n3", is_full=True)], 1, "disk of n3 is full"),
         (
             [leader(member("n2"), member("n3")), status("n2", is_full=True), status("n3", is_full=True)],
@@ -83,7 +87,11 @@ CRAMPED = {"store": {"kept_bytes": 900, "limit_bytes": 1000, "max_bytes": 2000}}
         ),  # this host does not reach them, the leader does
         ([leader(member("n2")), status("n2")], 1, "one more loss"),
         ([leader()], 0, "1 of 1 voter"),
-        ([leader(member("n2"), member("n3"), member("n4"), member("n5", **LOST)), "n5"], 0, "4 of 5 voters without n5"),
+        (
+            [leader(member("n2"), member("n3"), member("n4"), member("n5", **LOST)), "n5"],
+            0,
+            "n5 is down. n1 leads in term 3; 4 of 5 voters",
+        ),
         ([leader(member("n2"), member("n3"), member("n4", "learner", **LOST))], 0, "3 of 3 voters"),
         ([leader(member("n2", **LOST), member("n3", **LOST)), "n2", "n3"], 2, "writes need 2"),
         ([status("n2", leader=None), status("n3", leader=None), "n1"], 2, "No node leads"),

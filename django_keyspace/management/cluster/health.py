@@ -118,7 +118,8 @@ def _availability(answers: Answers) -> Verdict:
     there, needed = len(voters) - len(lost), len(voters) // 2 + 1
     lag = _lag(answers)
     sentence = f"{leader.name} leads in term {leader.facts['term']}; {there} of {counted(len(voters), 'voter')}"
-    sentence += f" without {', '.join(lost)}" if lost else ""
+    if down := [voter["name"] for voter in voters if not _takes_part(voter)]:
+        sentence = f"{', '.join(down)} {'is' if len(down) == 1 else 'are'} down. {sentence}"
     disks = about_full_disks(answers.statuses) + about_headroom(answers.store)
     if there < needed:
         return Verdict(Health.CRITICAL, " ".join([f"{sentence}; writes need {needed}.", *disks]))
