@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlsplit
+
 from django.conf import settings
 
 
 def shown_location() -> str:
     """Return the location of the store for people to read: a folder, or one or several nodes."""
     location = settings.CACHES["default"]["LOCATION"]
-    # The cache writes a cluster as a list of its nodes when it is first used.
-    return ", ".join(location) if isinstance(location, list) else str(location)
+    if not isinstance(location, list):
+        return str(location)
+    # The cache writes a cluster as a list of its nodes when it is first used. Only the first is a URL.
+    first = urlsplit(location[0])
+    return first._replace(netloc=",".join([first.netloc, *location[1:]])).geturl()
 
 
 def node_count() -> int:

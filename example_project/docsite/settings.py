@@ -19,6 +19,7 @@ Environment variables:
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 from docsite.secret import secret_key
@@ -65,9 +66,9 @@ SWITCH = os.environ.get("DEMO_SWITCH")
 CACHES = {
     "default": {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
-        "LOCATION": NODE_URL or str(CACHE_DIR),
         # On a node, each alias needs its own database. Here the cache leaves database 0 to the records.
-        "OPTIONS": {"timeout_ms": TIMEOUT_MS} | ({"database": 1} if NODE_URL and NODE_URL.endswith("/0") else {}),
+        "LOCATION": re.sub("/0$", "/1", NODE_URL) if NODE_URL else str(CACHE_DIR),
+        "OPTIONS": {"timeout_ms": TIMEOUT_MS},
     },
     "records": {
         "BACKEND": "django_keyspace.backend.DurableCache",

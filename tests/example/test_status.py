@@ -248,4 +248,4 @@ def test_the_location_is_shown_as_one_line(site, location, nodes):
 
     site.CACHES = {"default": {**site.CACHES["default"], "LOCATION": location}}
     assert node_count() == nodes
-    assert "[" not in shown_location()
+    assert shown_location() == (location if nodes < 2 else "keyspace://127.0.0.1:7080,127.0.0.1:7081/0")
