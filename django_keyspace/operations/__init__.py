@@ -157,11 +157,14 @@ _RANGE = (
 
 
 _PARTS: Final = Bounds("parts", "parts", "parts")
+_NEW_DATA: Final = ("value", "expansion")
 _SMALL: Final = Bounds("nothing", "nothing", "summary")
 
 
-def _read(name: str, parameters: Iterable[Any], bounds: Bounds, summary: str, *, of_node: bool = False) -> Operation:
-    return Operation(name, tuple(parameters), False, "none", summary, bounds, of_node)
+def _read(
+    name: str, parameters: Iterable[Any], bounds: Bounds, summary: str, *, of_node: bool = False, since: int = 1
+) -> Operation:
+    return Operation(name, tuple(parameters), False, "none", summary, bounds, of_node, since=since)
 
 
 def _write(
@@ -171,9 +174,13 @@ def _write(
     record_deadline: RecordDeadline,
     summary: str,
     overlay: Overlay = "keep",
+    *,
+    since: int = 1,
 ) -> Operation:
-    grows = name in _CREATED_KEYS or name in BLOCKS or overlay == "set"
-    return Operation(name, tuple(parameters), True, record_deadline, summary, bounds, False, grows, overlay)
+    grows = bounds.stores in _NEW_DATA or name in _CREATED_KEYS or name in BLOCKS or overlay == "set"
+    return Operation(
+        name, tuple(parameters), True, record_deadline, summary, bounds, False, grows, overlay, since=since
+    )
 
 
 def _control(name: str, parameters: Iterable[Any], summary: str) -> Operation:
@@ -249,14 +256,12 @@ def _created_by_cas(call: Call) -> list[bytes]:
 _CREATED_KEYS: Final[dict[str, Callable[[Call], list[bytes]]]] = {
     "set": lambda call: [] if presence_of(call) == "present" else [call[2]],
     "set_tagged": lambda call: [] if presence_of(call) == "present" else [call[2]],
-    "set_many": lambda call: [key for key, _ in call[2]],
     "incr": _created_by_incr,
     "incr_float": _created_by_incr,
-    "append": lambda call: [call[2]],
     "collection_write": collections.created_keys,
     "cas": _created_by_cas,
 }
-"""The operations that create records, and so count for ``max_bytes`` and ``MAX_ENTRIES``."""
+"""The writes whose arguments decide which keys they create. Any other that stores new data may create all of its keys."""
 BLOCKS: Final = frozenset({"batch", "atomic"})
 """The operations whose last argument is a list of operations."""
 
@@ -296,7 +301,9 @@ def named_keys(call: Call) -> list[bytes] | None:
 def created_keys(call: Call) -> list[bytes]:
     """Return the keys under which a single operation creates a record if there is none."""
     keys_of = _CREATED_KEYS.get(call[0])
-    return [] if keys_of is None else keys_of(call)
+    if keys_of is not None:
+        return keys_of(call)
+    return (named_keys(call) or []) if call[0] in _STORE_NEW_DATA else []
 
 
 _OPERATIONS: Sequence[Operation] = (
@@ -393,19 +400,17 @@ _OPERATIONS: Sequence[Operation] = (
         "set",
         "Store a value always, only if the key is absent, or only if it is present. True if it was stored.",
     ),
-    Operation(
+    _write(
         "set_tagged",
-        (
+        [
             *(_DATABASE, _KEY, _VALUE, _EXPIRE, ("presence", arguments.check_presence)),
             ("start", arguments.check_prefix),
             ("tag_record", arguments.check_prefix),
-        ),
-        writes=True,
-        record_deadline="set",
-        summary="Like set, for a tagged value without its digest. Missing tags get the payload tag_record. The value is stored "
+        ],
+        Bounds("records", "value", "summary"),
+        "set",
+        "Like set, for a tagged value without its digest. Missing tags get the payload tag_record. The value is stored "
         "as outdated if a tag was invalidated since start, a position in the invalidation log; empty for now.",
-        bounds=Bounds("records", "value", "summary"),
-        grows=True,
         since=3,
     ),
     _write(
@@ -521,23 +526,19 @@ _OPERATIONS: Sequence[Operation] = (
         "Remove the expiries of all keys in the database. Their number.",
         overlay="drop",
     ),
-    Operation(
+    _read(
         "collection_read",
-        (_DATABASE, *_COMMAND),
-        writes=False,
-        record_deadline="none",
-        summary="Run a command of ``collections.py`` that reads. Its reply.",
-        bounds=Bounds("parts", "nothing", "parts"),
+        [_DATABASE, *_COMMAND],
+        Bounds("parts", "nothing", "parts"),
+        "Run a command of ``collections.py`` that reads. Its reply.",
         since=2,
     ),
-    Operation(
+    _write(
         "collection_write",
-        (_DATABASE, *_COMMAND, ("flags", arguments.check_flags), _KEPT_EXPIRE),
-        writes=True,
-        record_deadline="keep",
-        summary="Run a command of ``collections.py`` that writes. Its reply.",
-        bounds=_PARTS,
-        grows=True,
+        [_DATABASE, *_COMMAND, ("flags", arguments.check_flags), _KEPT_EXPIRE],
+        _PARTS,
+        "keep",
+        "Run a command of ``collections.py`` that writes. Its reply.",
         since=2,
     ),
     _write(
@@ -650,6 +651,7 @@ _OF_ONE_KEY: Final = frozenset(
     name for name, row in OPERATIONS.items() if row.takes("key") and not row.takes("new_key")
 )
 _SCANS: Final = frozenset(name for name, row in OPERATIONS.items() if row.bounds.reads in ("slice", "database"))
+_STORE_NEW_DATA: Final = frozenset(name for name, row in OPERATIONS.items() if row.bounds.stores in _NEW_DATA)
 _EXPANSIONS: Final = frozenset(name for name, row in OPERATIONS.items() if row.bounds.stores == "expansion")
 _SHORT_BLOCK: Final = 128
 

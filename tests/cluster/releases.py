@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import django_keyspace
+from django_keyspace.node.state.entries import ENTRY_VERSION
 
 OURS = Path(django_keyspace.__file__).resolve().parents[1]
 """The folder of this release."""
@@ -29,20 +30,20 @@ WRITES: Final[dict[str, Callable[..., Any]]] = {
     "double": double,
 """
 
+NEXT_VERSION = ENTRY_VERSION + 1
 NEXT = (
     Change("__init__.py", f'__version__ = "{django_keyspace.__version__}"\n', '__version__ = "99.1"\n'),
     Change("protocol/frames.py", "PROTOCOL_VERSION: Final = 1\n", "PROTOCOL_VERSION: Final = 2\n"),
     Change("node/cluster/handshake.py", "PEER_VERSION: Final = 1\n", "PEER_VERSION: Final = 2\n"),
-    Change("node/state/entries.py", "ENTRY_VERSION: Final = 4\n", "ENTRY_VERSION: Final = 5\n"),
     Change(
         "operations/__init__.py",
         "_OPERATIONS: Sequence[Operation] = (\n",
         "_OPERATIONS: Sequence[Operation] = (\n"
-        '    Operation("double", (_DATABASE, _KEY), True, "keep", "Double an integer.", _SMALL, since=5),\n',
+        f'    _write("double", [_DATABASE, _KEY], _SMALL, "keep", "Double an integer.", since={NEXT_VERSION}),\n',
     ),
     Change("store/apply.py", "\nWRITES: Final[dict[str, Callable[..., Any]]] = {\n", _DOUBLE),
 )
-"""The next release: it speaks what this one speaks and more, and its operation ``double`` needs entries of version 5."""
+"""The next release: it speaks what this one speaks and more, and its operation ``double`` needs a new entry version."""
 LATER = (
     *NEXT,
     Change("protocol/frames.py", "PROTOCOL_VERSION_OLDEST: Final = 1\n", "PROTOCOL_VERSION_OLDEST: Final = 2\n"),

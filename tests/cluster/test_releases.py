@@ -11,6 +11,7 @@ import pytest
 from django_keyspace import __version__
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import KeyspaceError, NotSupported, ProtocolError, TransportError, UnknownOperation
+from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import make_security
 from django_keyspace.testing import NodeDidNotStart, RunningCluster, running_cluster
@@ -19,7 +20,7 @@ from tests.cluster.upgrading import END_S, await_caught_up, digests, hand_over, 
 
 from .conftest import SECRET
 from .helpers import await_log, await_true, do, value
-from .releases import LATER, NEXT, OURS, make_release
+from .releases import LATER, NEXT, NEXT_VERSION, OURS, make_release
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.node, pytest.mark.timeout(300)]
 
@@ -71,14 +72,15 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
 
         # Mixed: all go on, under a leader of either release, and nothing is written that a member cannot read.
         restart(cluster, first, next_release)
-        await_true(lambda: versions(cluster, first) == {leader: 4, second: 4, first: 5}, "they have not met")
+        mixed = {leader: ENTRY_VERSION, second: ENTRY_VERSION, first: NEXT_VERSION}
+        await_true(lambda: versions(cluster, first) == mixed, "they have not met")
         assert {cluster.ask(name, "node_status")["release"] for name in cluster.nodes} == {__version__, "99.1"}
         await_refusal(cluster, first, double, f": {min(leader, second)}, {max(leader, second)}. Nothing")
         restart(cluster, leader, next_release)
         await_refusal(cluster, first, double, f": {second}. Nothing")
         await_refusal(cluster, first, ("atomic", (), (("delete", 0, b"number"), double)), "Finish the upgrade")
         assert do(cluster, "exists", 0, b"number")
-        assert "entries of version 5" not in "".join(node.errors() for node in cluster.nodes.values())
+        assert f"entries of version {NEXT_VERSION}" not in "".join(node.errors() for node in cluster.nodes.values())
 
         # A downgrade is still possible.
         restart(cluster, leader, OURS)
@@ -87,7 +89,9 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
         # The last one is upgraded.
         restart(cluster, second, next_release)
         assert do_new(cluster, *double) in (6, 12)  # a client that loses its leader retries
-        await_log(cluster, cluster.leader().node_id, "writes entries of version 5, which all members support")
+        await_log(
+            cluster, cluster.leader().node_id, f"writes entries of version {NEXT_VERSION}, which all members support"
+        )
 
         # A downgraded node cannot read the new entries.
         leader = cluster.leader().node_id
@@ -97,10 +101,9 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
         with contextlib.suppress(NodeDidNotStart):
             old.start()
         assert old.wait(END_S) == 1
-        assert (
-            "has version 5, but this release supports 1, 2, 3, 4. The leader runs a newer release. Upgrade this node."
-            in old.errors()
-        )
+        supported = ", ".join(map(str, range(1, NEXT_VERSION)))
+        assert f"has version {NEXT_VERSION}, but this release supports {supported}." in old.errors()
+        assert "The leader runs a newer release. Upgrade this node." in old.errors()
         do(cluster, "set", 0, b"others", value("go on"), None, "always")
         old.root = next_release
         old.start()

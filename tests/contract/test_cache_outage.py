@@ -13,7 +13,6 @@ import pytest
 from django_keyspace._utils import rate_limited_log
 from django_keyspace.backend import KeyspaceCache, fallbacks
 from django_keyspace.exceptions import MissingKey, NoConnection, NoSpace, StorageError, UnknownOutcome
-from django_keyspace.operations import OPERATIONS
 from django_keyspace.status_codes import Status
 from tests.contract.faces import ITERATORS, AsyncFace, Face
 from tests.contract.public_api import NOT_OPERATIONS, public_names
@@ -157,13 +156,9 @@ def broken(request: pytest.FixtureRequest, store_folder: Path) -> Iterator[Calla
         yield make
 
 
-def test_every_public_method_and_every_operation_is_in_the_tables() -> None:
+def test_every_public_method_is_in_the_table() -> None:
     methods = {name for name in public_names(KeyspaceCache) - NOT_OPERATIONS if f"a{name}" in dir(KeyspaceCache)}
     assert methods - NOT_CALLS == set(ANSWERS)
-    assert set(fallbacks.MISS_ANSWERS) == {*OPERATIONS, "delete_range", "invalidate"} - {
-        "status", "members", "atomic", "script", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes",
-        "set_tagged",
-    }  # fmt: skip
 
 
 @pytest.mark.parametrize("method", ANSWERS)

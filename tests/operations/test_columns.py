@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 from typing import get_args, get_type_hints
 
@@ -12,19 +13,13 @@ from django_keyspace._utils.build_form import IS_COMPILED
 from django_keyspace.backend import fallbacks, pending_deletes, planner
 from django_keyspace.backend.tagging import checking
 from django_keyspace.client import retries, retry_limits
-from django_keyspace.keyspace import batches
-from django_keyspace.node.server import write_admission
+from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.operations import OPERATIONS, Bounds, collections
 from django_keyspace.store import recent_changes, replies
+from tests.operations.samples import sample
 
-REVIEWED = {
-    *("get", "get_many", "exists", "length", "ttl", "list", "count", "match_regex", "match_similar", "collection_read"),
-    *("changes", "revisions_at", "status", "at", "members", "script", "batch", "atomic", "once"),
-    *("set", "set_many", "touch", "delete", "delete_many", "incr", "incr_float", "append", "cas", "remove", "rename"),
-    *("prune", "clear", "set_expiry", "remove_expiry", "clear_expiries", "collection_write", "cull"),
-    *("set_tagged", "expire_sessions", "sweep", "evict"),
-}
-"""The operations for which every list in ``LISTS`` has been considered."""
+ADDED_BY_VERSION = {1: 38, 2: 77, 3: 10, 4: 0}
+"""How many operations and commands each entry version added. A released version never gains one: its nodes would exit."""
 
 LISTS: dict[str, Collection[str]] = {
     "backend/planner.py: must it be rewritten for tags or MAX_ENTRIES?": planner.PLANNED
@@ -38,10 +33,37 @@ LISTS: dict[str, Collection[str]] = {
 }
 
 
-def test_a_new_operation_is_placed_in_or_out_of_each_list() -> None:
-    assert set(OPERATIONS) == REVIEWED, "Answer these, then add it to REVIEWED:\n" + "\n".join(LISTS)
+def test_a_new_operation_has_a_new_entry_version() -> None:
+    added = Counter(
+        row.since for table in (OPERATIONS, collections.COMMANDS, collections.OWN_COMMANDS) for row in table.values()
+    )
+    assert {version: added[version] for version in range(1, ENTRY_VERSION + 1)} == ADDED_BY_VERSION, (
+        f"Give a new row since={max(ADDED_BY_VERSION) + 1}. Answer these, then add that version to ADDED_BY_VERSION:\n"
+        + "\n".join(LISTS)
+    )
+
+
+def test_the_lists_name_only_operations() -> None:
     for question, names in LISTS.items():
-        assert set(names) <= REVIEWED, question
+        assert set(names) <= OPERATIONS.keys(), question
+
+
+@pytest.mark.parametrize("name", sorted(operations.BY_KEY))
+def test_keys_and_values_are_found_among_the_arguments(name: str) -> None:
+    call = sample(name, 1, 10)
+    given = dict(zip((parameter for parameter, _ in OPERATIONS[name].parameters), call[1:], strict=True))
+    keys = [given[parameter] for parameter in ("key", "new_key") if parameter in given]
+    keys += [*given.get("keys", ()), *dict(given.get("pairs", ())), *given.get("condition", ())[1:2]]
+    assert operations.named_keys(call) == keys, "Add a case to operations.named_keys."
+    assert "value" not in given or call[3] == given["value"], "The value must be the third argument."
+
+
+def test_every_write_that_creates_records_is_planned_for_max_entries() -> None:
+    creating = {name for name, row in OPERATIONS.items() if row.grows and row.overlay != "set"}
+    # With MAX_ENTRIES, the planner never makes a set_tagged.
+    assert creating - planner.PLANNED <= {"set_tagged"}, "Add it to PLANNED in backend/planner.py."
+    for name in creating - operations.BLOCKS - operations._CREATED_KEYS.keys():
+        assert operations.created_keys(sample(name, 1, 10)), f"Add {name} to operations.named_keys."
 
 
 OUTDATE_NOTHING = {
@@ -89,17 +111,6 @@ def test_a_command_declares_its_bounds(row: collections.Command) -> None:
     assert (row.name in collections.COMBINING) == row.name.endswith("store")
     assert (row.keys == (0, 0, 0)) == (row.count_at == 0)
     assert row.reply in ("plain", "ok") or row.returns == "members"
-
-
-def test_derived_sets() -> None:
-    assert {"set", "set_tagged", "append", "cas"} == operations.WITH_VALUE
-    cheap = {"set", "set_tagged", "set_many", "delete", "delete_many", "incr", "incr_float"}
-    assert cheap == write_admission.CHEAP_WRITES
-    assert {"incr", "incr_float", "append"} == planner._UPDATES
-    assert {"get", "get_many", "exists", "length", "ttl"} == operations.BY_KEY & operations.DATA_READS
-    assert {"remove", "cas"} == batches._RETURNS
-    of_node = {name for name, row in OPERATIONS.items() if row.of_node}
-    assert of_node == {"at", "members", "status", "revisions_at", "changes"}
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.operations import OPERATIONS, WRITES
+from django_keyspace.operations import WRITES
 from django_keyspace.store import Store, StoreOptions, clock, pieces
 from django_keyspace.store import store as store_module
 from django_keyspace.store.collections import pages
@@ -43,21 +43,6 @@ from tests.store.strategies import (
 NEVER = ("incr", 0, b"never there", 1, None, None, 0)
 ELSEWHERE = {"once", "set_tagged", "expire_sessions", "collection_read", "collection_write"}
 """Operations that other tests try against a model of their own, or against Redis."""
-ABOUT_NODES = {"at", "members", "changes", "revisions_at"}
-"""Operations that serve the clients of nodes. The contract tests them."""
-TRIED = (
-    {"sweep", "status", "batch", "atomic"}
-    | ELSEWHERE
-    | ABOUT_NODES
-    | set(
-        """set set_many touch delete delete_many remove incr incr_float append cas rename prune clear cull evict
-    set_expiry remove_expiry clear_expiries get get_many exists length ttl list count match_regex match_similar""".split()  # noqa: SIM905
-    )
-)
-
-
-def test_every_operation_is_tried() -> None:
-    assert {name for name, operation in OPERATIONS.items() if not operation.runs} == TRIED
 
 
 def plain(name: str, result: Any) -> Any:

@@ -20,8 +20,13 @@ from django_keyspace.node.raft import COMMANDS, BrokenInvariant, Entry
 from django_keyspace.operations import BLOCKS, OPERATIONS, Call, collections, unwrap
 from django_keyspace.protocol.arriving import LONG_BYTES, ArrivingBody
 from django_keyspace.protocol.large_frames import packed_parts
+from django_keyspace.store.pieces import PIECES_SINCE
 
-ENTRY_VERSION: Final = 4
+ENTRY_VERSION: Final[int] = max(
+    PIECES_SINCE,
+    *(operation.since for operation in OPERATIONS.values()),
+    *(command.since for command in (collections.COMMANDS | collections.OWN_COMMANDS).values()),
+)
 """The newest version that this release writes and reads. Release 0.3.0 added version 2, 0.4.0 version 3, and 0.6.0 version 4."""
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
