@@ -23,6 +23,7 @@ SAMPLE = (
     "tests/node/raft/test_rules_reads.py",
     "tests/node/raft/test_rules_signs.py",
     "tests/node/test_development_node.py::test_the_printed_settings_work_and_the_data_survives_a_restart",
+    "tests/node/test_flags.py",
     "tests/sim/test_sim.py::test_seeds[0]",
 )
 """Tests of nodes and clusters that run despite their folder or markers. They must pass on a busy machine with only Python."""
