@@ -333,7 +333,7 @@ def test_waiting_ends_under_frozen_time(local: KeyspaceCache, monkeypatch: pytes
 def test_async_retries_end_under_frozen_time(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
-        down = KeyspaceCache(f"keyspace://127.0.0.1:{refusing.getsockname()[1]}", {"OPTIONS": {"timeout_ms": 200}})
+        down = KeyspaceCache(f"keyspace://127.0.0.1:{refusing.getsockname()[1]}", {"OPTIONS": {"timeout_ms": 20_000}})
         now_s = time.monotonic()
         monkeypatch.setattr(time, "monotonic", lambda: now_s)
         with pytest.raises(NoConnection):

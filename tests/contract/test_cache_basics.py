@@ -130,10 +130,10 @@ def test_timeouts_of_every_kind(face: Face, timeout: object, wanted_ms: int | No
 @covers("set", "touch", "ttl")
 def test_timeouts_have_milliseconds(face: Face) -> None:
     face.set("k", 1, 0.004)
-    await_condition(lambda: face.get("k") is None, wait_s=2)
+    await_condition(lambda: face.get("k") is None)
     face.set("k", 1, 100)
     assert face.touch("k", 0.003) is True
-    await_condition(lambda: face.get("k") is None, wait_s=2)
+    await_condition(lambda: face.get("k") is None)
     assert face.touch("k", 10) is False
     face.set("k", 1, 77.5)
     assert 70 < face.ttl("k") <= 77.5

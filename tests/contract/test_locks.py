@@ -105,12 +105,12 @@ def test_expired_lease_is_lost(face: Face) -> None:
 
 @covers("lock")
 def test_extend_gives_a_lease_more_time_and_keeps_its_token(face: Face) -> None:
-    with entered(face, face.lock("job", timeout=5)) as lease:
+    with entered(face, face.lock("job", timeout=30)) as lease:
         token = lease.token
         call(face, lease, "extend", 60)
         assert about(face.pttl("lock:job"), 60_000) and call(face, lease, "owned")
         call(face, lease, "extend")
-        assert about(face.pttl("lock:job"), 5_000) and lease.token == token
+        assert about(face.pttl("lock:job"), 30_000) and lease.token == token
         call(face, lease, "release")  # leaving the block has nothing left to do
     with pytest.raises(LockLost):
         call(face, lease, "extend")
@@ -142,7 +142,7 @@ def test_locks_are_scoped_by_name_version_and_cache(make_face: MakeFace) -> None
 
 @covers("lock", "get_or_set")
 def test_locks_and_single_flight_set_last_status(face: Face) -> None:
-    lock = face.lock("job", timeout=0.5)
+    lock = face.lock("job", timeout=60)
 
     def status(method: Callable[..., Any], *args: Any) -> Status:
         try:

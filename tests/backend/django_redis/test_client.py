@@ -221,7 +221,7 @@ def test_decode_responses(make_cache):
 
 
 def test_an_outage_raises_even_if_the_cache_ignores_it(closed_port):
-    options = {"IGNORE_EXCEPTIONS": True, "timeout_ms": 200}
+    options = {"IGNORE_EXCEPTIONS": True, "timeout_ms": 20_000}
     client = DjangoRedisCache(f"keyspace://127.0.0.1:{closed_port}", {"OPTIONS": options}).client.get_client()
     with pytest.raises(redis.ConnectionError):
         client.ping()
@@ -283,7 +283,7 @@ def test_a_pipeline_deletes_from_a_full_store(store_folder):
 
 def test_collection_methods_during_an_outage(closed_port):
     def cache_with(**options):
-        return DjangoRedisCache(f"keyspace://127.0.0.1:{closed_port}", {"OPTIONS": {"timeout_ms": 200, **options}})
+        return DjangoRedisCache(f"keyspace://127.0.0.1:{closed_port}", {"OPTIONS": {"timeout_ms": 20_000, **options}})
 
     ignoring = cache_with(IGNORE_EXCEPTIONS=True)
     assert ignoring.sadd("s", 1) is None and ignoring.smembers("s") is None

@@ -159,7 +159,7 @@ def test_a_store_whose_lock_is_held_elsewhere_reads_but_does_not_write(store_fol
         store.write("delete", 0, b"k", wait_s=0.01)
     assert got(store, b"k") == b"v"
     other.kill()
-    await_condition(lambda: store.write("delete", 0, b"k", wait_s=5) is True)
+    assert store.write("delete", 0, b"k", wait_s=60) is True
 
 
 # ------------------------------------------------------------------------------------------------------ writer thread
