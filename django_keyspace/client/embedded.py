@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from django_keyspace.client import own_writes
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long, unwrap
-from django_keyspace.store import Store, StoreOptions, open_store
+from django_keyspace.store import BaseStore, Store, StoreOptions, open_store
 from django_keyspace.store.costs import is_short_read
 from django_keyspace.store.retention.clearing import clear_evictable
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
@@ -170,7 +170,7 @@ class EmbeddedEngine:
             _resolve(group, [error] * len(group))
 
 
-def takes_long(name: str, arguments: Sequence[Any], store: Store | None) -> bool:
+def takes_long(name: str, arguments: Sequence[Any], store: BaseStore | None) -> bool:
     """Return True if a read may block an event loop for too long. With a store, the sizes of its collections count."""
     if name == "get":
         return False  # Fast path

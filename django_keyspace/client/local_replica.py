@@ -244,7 +244,7 @@ def _store_of(facts: Mapping[str, Any]) -> ReadOnlyStore:
     try:
         store = open_store(facts["store"], options, ReadOnlyStore)
     except ConfigurationError:
-        other = open_store(facts["store"])
+        other = open_store(facts["store"], None, ReadOnlyStore)
         if isinstance(other, ReadOnlyStore):  # another alias opened it before the node restarted
             other.end(f"The node of {other.path} was started again, with other options.")
             forget_store(other)
@@ -265,7 +265,7 @@ class Replica:
 
     Attributes:
         copy: its open store; None while there is none that can be used.
-        read_cache: see ``Store.use_read_cache``.
+        read_cache: see ``BaseStore.use_read_cache``.
         reads: how many reads were answered here.
         fallbacks: how many eligible reads went over the network instead.
         last_error: the reason for the latest fallback; None while local reads work.

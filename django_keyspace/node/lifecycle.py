@@ -27,7 +27,7 @@ from django_keyspace.node.server.server import Server, tls_of
 from django_keyspace.node.server.shared_uses import SharedUses
 from django_keyspace.node.single_to_cluster import Conversion
 from django_keyspace.node.state.staleness_publisher import FORGET_MS, standalone_publisher
-from django_keyspace.store import Store
+from django_keyspace.store import Store, WritableStore
 
 
 class Node(ABC):
@@ -57,7 +57,7 @@ class Node(ABC):
         """Start the background work, and return a server that does not listen yet."""
 
     @abstractmethod
-    def current_store(self) -> Store:
+    def current_store(self) -> WritableStore:
         """Return the store. A member replaces its store when it installs a snapshot."""
 
     @abstractmethod
@@ -123,7 +123,7 @@ class StandaloneNode(Node):
             self._publisher.start()
         return server
 
-    def current_store(self) -> Store:
+    def current_store(self) -> WritableStore:
         return self._store
 
     def facts(self) -> list[tuple[str, str]]:
@@ -166,7 +166,7 @@ class MemberNode(Node):
         self._uses.start()
         return server
 
-    def current_store(self) -> Store:
+    def current_store(self) -> WritableStore:
         return self.member.machine.store
 
     def facts(self) -> list[tuple[str, str]]:

@@ -8,7 +8,7 @@ and replicated.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import lmdb
 
@@ -21,6 +21,7 @@ from django_keyspace.exceptions import (
     ScriptLimit,
     ScriptSyntaxError,
     ScriptTimeout,
+    StorageError,
     UnknownScript,
 )
 from django_keyspace.operations import Call, WriteId, check_call, unwrap_once, wrap_once, write_id_of
@@ -31,10 +32,11 @@ from django_keyspace.scripting.sources import Source
 from django_keyspace.scripting.stash import StashView, stash_of
 from django_keyspace.scripting.values import decode, encode
 from django_keyspace.scripting.worker import LUA51
+from django_keyspace.store.base import BaseStore, Snapshot
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites, Orderer, WriteMany
 from django_keyspace.store.deduplication import kept_answer
 from django_keyspace.store.errors import explain
-from django_keyspace.store.store import Snapshot, Store
+from django_keyspace.store.store import Store
 
 TIME_MS_DEFAULT: Final = 2000
 RESULT_BYTES_MAX: Final = 8 * 2**20
@@ -49,12 +51,27 @@ class _SnapshotLost(Exception):
     """The snapshot had to be released, so the script must run again on a new one."""
 
 
+class _RefusingOrderer:
+    """Refuses the writes of a script that runs on a member's store without its log."""
+
+    def __init__(self, path: str) -> None:
+        self._message = f"The store {path} is written by the log alone. Nothing was changed."
+
+    def write_many(self, calls: Sequence[Call]) -> NoReturn:
+        """Raise StorageError."""
+        raise StorageError(self._message)
+
+    def exclusive(self, wait_s: float) -> NoReturn:
+        """Raise StorageError."""
+        raise StorageError(self._message)
+
+
 class ScriptRunner:
     """Runs the scripts of one store.
 
     Arguments:
         store: the store that scripts read.
-        orderer: commits their writes; the store itself if it is embedded.
+        orderer: commits their writes; by default the store itself, if it orders its own. Otherwise they are refused.
         sources: Lua that is loaded for every call, before the call's own sources.
         workers: the processes that run Lua.
         hosts: the database classes of libraries that need methods of their own, by library.
@@ -62,7 +79,7 @@ class ScriptRunner:
 
     def __init__(
         self,
-        store: Store,
+        store: BaseStore,
         orderer: Orderer | None = None,
         sources: Sequence[Source] = (),
         workers: WorkerPool = pool,
@@ -70,7 +87,7 @@ class ScriptRunner:
         hosts: Mapping[str, type[OriginalsDatabase]] | None = None,
     ) -> None:
         self._store = store
-        self._orderer: Orderer = orderer or store
+        self._orderer: Orderer = orderer or (store if isinstance(store, Store) else _RefusingOrderer(store.path))
         self._sources = list(sources)
         self._workers = workers
         self._hosts = hosts or {}
@@ -158,7 +175,7 @@ class ScriptRunner:
             except (ScriptFailed, ScriptSyntaxError, UnknownScript):
                 is_idle = True
                 raise
-            except lmdb.BadTxnError:  # see Store._recover: a new transaction will succeed
+            except lmdb.BadTxnError:  # see BaseStore._recover: a new transaction will succeed
                 continue
             except lmdb.Error as error:
                 raise explain(error, self._store.path) from error

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from django_keyspace.exceptions import ScriptLimit
 
 if TYPE_CHECKING:
-    from django_keyspace.store.store import Store
+    from django_keyspace.store.base import BaseStore
 
 STASH_BYTES_MAX: Final = 64 * 2**20
 _RECORD_BYTES: Final = 200
@@ -113,9 +113,9 @@ def size_of(key: bytes, data: bytes) -> int:
     return len(key) + len(data) + _RECORD_BYTES
 
 
-_stashes: Final[WeakKeyDictionary[Store, Stash]] = WeakKeyDictionary()
+_stashes: Final[WeakKeyDictionary[BaseStore, Stash]] = WeakKeyDictionary()
 
 
-def stash_of(store: Store) -> Stash:
+def stash_of(store: BaseStore) -> Stash:
     """Return the stash that belongs to a store in this process."""
     return _stashes.setdefault(store, Stash())

@@ -2,8 +2,19 @@
 
 from __future__ import annotations
 
+from django_keyspace.store.base import BaseStore
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.registry import forget_store, open_store, shutdown_all
 from django_keyspace.store.store import Store
+from django_keyspace.store.writable import WritableStore
 
-__all__ = ["Counters", "Store", "StoreOptions", "forget_store", "open_store", "shutdown_all"]
+__all__ = [
+    "BaseStore",
+    "Counters",
+    "Store",
+    "StoreOptions",
+    "WritableStore",
+    "forget_store",
+    "open_store",
+    "shutdown_all",
+]

@@ -1,6 +1,6 @@
 """The LMDB environment of one store in one process: files, handles, meta record, sizes.
 
-This module and ``store/store.py`` follow LMDB's rules (docs/internals/store.md has reasons and measurements): never use
+This module and the store classes follow LMDB's rules (docs/internals/store.md has reasons and measurements): never use
 writemap; use a large sparse map that rarely grows; open only files that this package created; detect a truncated file
 before mapping it; provide many reader slots, and clear stale ones when the store is opened.
 

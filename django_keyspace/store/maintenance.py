@@ -10,7 +10,6 @@ missed, and continues a recovery.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +20,9 @@ from django_keyspace.store.concurrency.long_readers import ReaderWatch
 from django_keyspace.store.stats.fill_history import History
 
 if TYPE_CHECKING:
+    from django_keyspace.store.replicated import ReplicatedStore
     from django_keyspace.store.store import Store
+    from django_keyspace.store.writable import WritableStore
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -38,54 +39,97 @@ _SLICE_PAUSE_S: Final = 0.003
 SESSIONS_AT_A_TIME: Final = 500
 
 
-class Maintenance(BackgroundThread):
-    """The upkeep of one store in one process.
+class BaseMaintenance(BackgroundThread):
+    """The upkeep that every writable store needs: watches readers, touches the files, and records the fill.
 
     Arguments:
         store: the store to maintain.
 
     Attributes:
         is_running: whether the thread is running; every write checks this.
-        write_back: called in each tick, for a store that is never synced while it runs.
         readers: the watcher of long-lived read transactions.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: WritableStore) -> None:
         super().__init__("keyspace-maintenance")
         self._store = store
-        self.write_back: Callable[[], None] = lambda: None
-        self._seen_commits = self._seen_revision = 0
-        self._is_clean = True
-        self._is_recovering = False
-        self._progress: bytes | None = None
-        self._has_failed = self._must_write_anew = False
-        self._idle_ticks = self._ticks = 0
+        self._ticks = 0
+        self._is_behind = False  # whether the next round starts without a pause
         self.readers = ReaderWatch(store.path)
         self._history = History(store)
-        self._lost_pages = LostPages()
         self._next_reader_check = monotonic() + _READER_CHECK_S
-        self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
         self._next_touch = monotonic()
 
     def work(self) -> None:
         """Do the upkeep once a second."""
         while not self.is_stopping:
-            self.sleep(0 if self._is_recovering else TICK_S)
+            self.sleep(0 if self._is_behind else TICK_S)
             if self.is_stopping or not self._store.is_open:  # a tick would open the store again
                 return
-            self._is_recovering = False
+            self._is_behind = False
             try:
-                if self._store.counters.commits:
-                    self.tick()
-                elif not self._store.reopen_if_replaced():
-                    self._store.take_checkpoint(only_abandoned=True)
-                self._continue_recovery()
+                self._run_round()
             except KeyspaceError as error:
                 logger.warning("Upkeep of %s: %s", self._store.path, error)
             except Exception:
                 logger.exception("Upkeep of %s failed.", self._store.path)
             if not self._store.is_open:
                 return  # the next write starts the thread again
+
+    def _run_round(self) -> None:
+        self.tick()
+
+    def is_needed(self) -> bool:
+        """Return True if the store was opened again while the thread was ending."""
+        return not self.is_stopping and self._store.is_open
+
+    def tick(self) -> None:
+        """Do one second's upkeep."""
+        store = self._store
+        if monotonic() >= self._next_touch:
+            self._next_touch = monotonic() + _TOUCH_S
+            store.folder.touch()
+        if monotonic() >= self._next_reader_check:
+            self._next_reader_check = monotonic() + _READER_CHECK_S
+            store.check_readers()
+        self._ticks += 1
+        if self._ticks % _READER_CHECK_TICKS == 0:
+            self.readers.check(*store.reader_table(), monotonic(), is_copying=bool(store.handle.copies))
+        self._history.note_if_due()
+
+
+class ReplicatedMaintenance(BaseMaintenance):
+    """The upkeep of a member's store. It changes no records, because only the log may."""
+
+    _store: ReplicatedStore
+
+    def tick(self) -> None:
+        """Do one second's upkeep."""
+        self._store.write_back()
+        super().tick()
+
+
+class Maintenance(BaseMaintenance):
+    """The upkeep of a store that orders its own writes: also syncs, sweeps, and continues a recovery."""
+
+    _store: Store
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store)
+        self._seen_commits = self._seen_revision = 0
+        self._is_clean = True
+        self._progress: bytes | None = None
+        self._has_failed = self._must_write_anew = False
+        self._idle_ticks = 0
+        self._lost_pages = LostPages()
+        self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
+
+    def _run_round(self) -> None:
+        if self._store.counters.commits:
+            self.tick()
+        elif not self._store.reopen_if_replaced():
+            self._store.take_checkpoint(only_abandoned=True)
+        self._continue_recovery()
 
     def _continue_recovery(self) -> None:
         """Delete dropped records until the next tick, unless another process is doing that."""
@@ -99,37 +143,22 @@ class Maintenance(BackgroundThread):
             self._progress = store.recover_slice()
             if self.sleep(max((monotonic() - began_s) / 2, _SLICE_PAUSE_S)):
                 break  # a checkpoint is due, which the tick takes without the writer lock
-        self._is_recovering = True
-
-    def is_needed(self) -> bool:
-        """Return True if the store was opened again while the thread was ending."""
-        return not self.is_stopping and self._store.is_open
+        self._is_behind = True
 
     def tick(self) -> None:
-        """Do one second's upkeep. In a replicated store, only the log may change records."""
+        """Do one second's upkeep."""
         store = self._store
-        if not store.options.replicated:
-            if store.reopen_if_replaced():
-                return
-            store.count_if_watched()  # otherwise a process that only writes would never check the folder
-            store.fit_to_disk()
-            self._keep_durable()
-            self._sweep()
-            self._free_lost_pages()
-            if monotonic() >= self._next_sessions_check:
-                self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
-                self.expire_sessions()
-        self.write_back()
-        if monotonic() >= self._next_touch:
-            self._next_touch = monotonic() + _TOUCH_S
-            store.folder.touch()
-        if monotonic() >= self._next_reader_check:
-            self._next_reader_check = monotonic() + _READER_CHECK_S
-            store.check_readers()
-        self._ticks += 1
-        if self._ticks % _READER_CHECK_TICKS == 0:
-            self.readers.check(*store.reader_table(), monotonic(), is_copying=bool(store.handle.copies))
-        self._history.note_if_due()
+        if store.reopen_if_replaced():
+            return
+        store.count_if_watched()  # otherwise a process that only writes would never check the folder
+        store.fit_to_disk()
+        self._keep_durable()
+        self._sweep()
+        self._free_lost_pages()
+        if monotonic() >= self._next_sessions_check:
+            self._next_sessions_check = monotonic() + _SESSIONS_CHECK_S
+            self.expire_sessions()
+        super().tick()
 
     def _keep_durable(self) -> None:
         """Sync if that protects something, and mark the store clean once no process is writing to it."""

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from threading import get_ident
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import lmdb
 
 from django_keyspace._platform.process_id import process_id
 from django_keyspace.exceptions import StorageError, TooStale
 from django_keyspace.operations import DATA_READS, Call
+from django_keyspace.store.base import REFRESH_INTERVAL_MS, BaseStore
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.environment import META_KEY, META_RETIRED, Environment, unpack_meta
-from django_keyspace.store.errors import DAMAGE, explain
+from django_keyspace.store.errors import explain
 from django_keyspace.store.queries import READS, carry_out
-from django_keyspace.store.store import REFRESH_INTERVAL_MS, Store
 
 
 def _batch(txn: Any, store: Environment, now_ms: int, calls: Sequence[Call]) -> Any:
@@ -31,7 +31,7 @@ READABLE_HERE: Final = DATA_READS | {"batch"}
 """Operations whose result does not depend on the process that runs them."""
 
 
-class ReadOnlyStore(Store):
+class ReadOnlyStore(BaseStore):
     """A store that another process owns. Get one from ``registry.open_store`` with this class as ``make``."""
 
     _ended = ""  # why the store must not be reopened
@@ -39,6 +39,7 @@ class ReadOnlyStore(Store):
     def _reset(self) -> None:
         super()._reset()
         self._seen = (-1, 0, 0)  # an LMDB transaction id, with the store's index and log clock at that point
+        self._next_refresh_ms = 0  # when a read next reports this process's reads to the node
 
     def read_at(self, min_index: int, now_ms: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
         """Run a read operation.
@@ -145,17 +146,7 @@ class ReadOnlyStore(Store):
         except lmdb.Error as error:
             raise explain(error, self.path) from error
 
-    def reopen_if_replaced(self) -> bool:
-        """Return False: the node decides which store is current."""
-        return False
-
     def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
-        if isinstance(error, DAMAGE):
-            raise explain(error, self.path) from error  # only the node may repair or replace the file
         if isinstance(error, lmdb.BadValsizeError):
             raise ValueError(f"Invalid key: {error}") from error
         super()._recover(error, lock)
-
-    def _write_calls(self, calls: Sequence[Call], wait_s: float, held: WriterLock | None = None) -> NoReturn:
-        """Refuse: only its node writes to the store."""
-        raise StorageError(f"The store {self.path} is read-only here; only its node writes to it. Nothing was changed.")

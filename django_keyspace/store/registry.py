@@ -11,10 +11,11 @@ import os
 import threading
 import warnings
 from collections.abc import Callable
-from typing import Final
+from typing import Final, overload
 
 from django_keyspace._platform import open_files_limit, register_at_fork
 from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.store.base import BaseStore
 from django_keyspace.store.options import StoreOptions
 from django_keyspace.store.store import Store
 
@@ -25,16 +26,22 @@ _FILES_PER_STORE: Final = 16
 A store takes six and a thread, so a low ``ulimit -n`` allows fewer stores.
 """
 
-_stores: dict[str, Store] = {}
+_stores: dict[str, BaseStore] = {}
 _lock = threading.RLock()
 _quiet: dict[str, bool] = {}
 
 
+@overload
+def open_store(path: str | os.PathLike[str], options: StoreOptions | None = None) -> Store: ...
+@overload
+def open_store(
+    path: str | os.PathLike[str], options: StoreOptions | None, make: Callable[[str, StoreOptions], BaseStore]
+) -> BaseStore: ...
 def open_store(
     path: str | os.PathLike[str],
     options: StoreOptions | None = None,
-    make: Callable[[str, StoreOptions], Store] = Store,
-) -> Store:
+    make: Callable[[str, StoreOptions], BaseStore] = Store,
+) -> BaseStore:
     """Return the process's store for a folder. Its files are not opened until its first operation.
 
     Arguments:
@@ -44,7 +51,7 @@ def open_store(
     Returns:
         Always the same object for the same folder.
     Raises:
-        ConfigurationError: the folder is already used with other options in this process.
+        ConfigurationError: the folder is already used with other options in this process, or as a node's store.
     """
     real_path = os.path.realpath(os.fspath(path))
     with _lock:
@@ -58,10 +65,12 @@ def open_store(
                 f"Two aliases use the folder {real_path} with different options: {store.options} and {options}. "
                 "Give them the same durability, databases, max_bytes, map_bytes and value_bytes_max."
             )
+    if make is Store and not isinstance(store, Store):
+        raise ConfigurationError(f"The store {real_path} belongs to a running node. Use the node's address instead.")
     return store
 
 
-def forget_store(store: Store) -> None:
+def forget_store(store: BaseStore) -> None:
     """Shut a store down and remove it from the registry, so that its folder can be opened with other options."""
     with _lock:
         store.shutdown()

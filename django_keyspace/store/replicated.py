@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Sequence
 from itertools import count
 from random import Random
-from typing import Any, Final, NoReturn, Protocol
+from typing import Any, Final, Protocol
 
 import lmdb
 
@@ -28,18 +28,18 @@ from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.costs import has_large_range
 from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
-from django_keyspace.store.errors import DAMAGE, OUT_OF_FILES, explain
+from django_keyspace.store.errors import OUT_OF_FILES
 from django_keyspace.store.files import pacing
 from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.large_entries import Failures, PartialCommits, is_too_large
-from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS
+from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS, ReplicatedMaintenance
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.queries import READS
 from django_keyspace.store.replies import drop_excess, size_of
 from django_keyspace.store.retention import expiry
 from django_keyspace.store.retention.capacity import grows, written_keys
 from django_keyspace.store.retention.eviction import Address
-from django_keyspace.store.store import Store
+from django_keyspace.store.writable import WritableStore
 from django_keyspace.store.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")
@@ -82,7 +82,7 @@ def _outcome(context: WriteContext, call: Call) -> Any:
         return error
 
 
-class ReplicatedStore(Store):
+class ReplicatedStore(WritableStore):
     """The store of a replicated node. Get one from ``registry.open_store`` with this class as ``make``.
 
     Arguments:
@@ -124,7 +124,7 @@ class ReplicatedStore(Store):
         self._has_pieces = False
         self._sessions_due_ms = 0
         self._lost_pages = LostPages()
-        self._maintenance.write_back = self._write_back
+        self._maintenance = ReplicatedMaintenance(self)
 
     @property
     def applied_index(self) -> int:
@@ -231,7 +231,7 @@ class ReplicatedStore(Store):
             deduplication.flush(context)
         return results
 
-    def _write_back(self) -> None:
+    def write_back(self) -> None:
         """Keep dirty pages from piling up. The kernel would write them in one burst, which delays the journal's syncs."""
         if self.dirtied_bytes - self._written_back_bytes < pacing.STEP_BYTES:
             return
@@ -393,7 +393,6 @@ class ReplicatedStore(Store):
             clean: whether to sync it, so that it is trusted after the next boot.
         """
         self._ended = why
-        self._writer.stop()
         self._maintenance.stop()
         if clean and self._environment is not None:
             self.mark_clean()
@@ -416,13 +415,7 @@ class ReplicatedStore(Store):
             self._has_pieces = pieces.has_any(txn, environment)
         return environment
 
-    def reopen_if_replaced(self) -> bool:
-        """Return False: a store is tied to a log position, so no other file can replace it."""
-        return False
-
     def _recover(self, error: lmdb.Error, lock: WriterLock | None = None) -> None:
-        if isinstance(error, DAMAGE):
-            raise explain(error, self.path) from error
         try:
             super()._recover(error, lock)
         except NoSpace:
@@ -431,6 +424,3 @@ class ReplicatedStore(Store):
             if not isinstance(error, lmdb.MapFullError | lmdb.MapResizedError):
                 raise
             logger.warning("%s The next attempt follows.", trouble)  # a long-running reader must not stop the node
-
-    def _transact(self, environment: Environment, calls: Sequence[Call]) -> NoReturn:
-        raise StorageError(f"The store {self.path} is written by the log alone. Nothing was changed.")

@@ -21,11 +21,11 @@ from django_keyspace.client import replica_engine
 from django_keyspace.client.consistency import ReadNote, session
 from django_keyspace.client.local_replica import STALE_MS, LocalCopy, Replica, is_on_this_host
 from django_keyspace.client.replica_engine import LocalReplicaEngine, leveled
-from django_keyspace.exceptions import KeyspaceError, NoConnection, StorageError, TooStale
+from django_keyspace.exceptions import ConfigurationError, KeyspaceError, NoConnection, StorageError, TooStale
 from django_keyspace.node.state.staleness_publisher import share
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.security import NO_SECURITY
-from django_keyspace.store import clock, registry
+from django_keyspace.store import clock, open_store, registry
 from django_keyspace.store.files.staleness_record import (
     ENDED,
     FRESHNESS_FILE,
@@ -429,8 +429,9 @@ def test_replica_writes_nothing_to_the_nodes_folder(site: Site) -> None:
     before = files()
     copy = site.open()
     assert site.got(b"a") == b"v"
-    with pytest.raises(StorageError, match="only its node writes"):
-        copy.store.write("delete", 0, b"a")
+    with pytest.raises(ConfigurationError, match="belongs to a running node"):
+        open_store(copy.store.path)
+    assert not hasattr(copy.store, "write")
     site.replica.close()
     assert files() == before
 

@@ -17,8 +17,7 @@ from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import StoreOptions, clock, deduplication, pieces
-from django_keyspace.store import store as store_module
+from django_keyspace.store import StoreOptions, clock, deduplication, pieces, writable
 from tests.sim.clients import use_time_of
 from tests.sim.profiles import Plan
 from tests.sim.world import Violated, World
@@ -77,7 +76,7 @@ def patched(world: World, plan: Plan) -> Iterator[None]:
     with (
         patch.object(clock, "wall_ms", no_clock(clock.wall_ms)),
         patch.object(clock, "boot_ms", no_clock(clock.boot_ms)),
-        patch.object(store_module, "StoreCopy", PlainCopy),
+        patch.object(writable, "StoreCopy", PlainCopy),
         patch.object(deduplication, "EXPIRY_MS", plan.session_ms),
         patch.object(pieces, "WHOLE_BYTES_MAX", 500),
         patch.object(bulk_writes, "BULK_BYTES", plan.bulk_bytes),

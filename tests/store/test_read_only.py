@@ -57,7 +57,7 @@ def write_ahead(folder: Path, ahead_ms: int) -> None:
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path / "store"
-    forget_store(open_store(tmp_path / "store"))
+    forget_store(visited(tmp_path / "store"))
 
 
 def visited(folder: Path) -> ReadOnlyStore:

@@ -25,6 +25,7 @@ from django_keyspace.exceptions import (
     UnknownOutcome,
 )
 from django_keyspace.operations import MODELS_BASE
+from django_keyspace.scripting import ScriptRunner, script_call
 from django_keyspace.store import Store, StoreOptions, clock, deduplication, replicated
 from django_keyspace.store import handle as handle_module
 from django_keyspace.store.apply import apply
@@ -329,11 +330,18 @@ def test_a_map_that_the_disk_has_no_room_for_is_an_error(make: Make, monkeypatch
 
 def test_only_the_log_writes(make: Make) -> None:
     store = make()
-    with pytest.raises(StorageError, match="written by the log alone"):
-        store.write(*set_call(b"a"))
-    assert store.applied_index == 0
+    assert not any(hasattr(store, name) for name in ("write", "write_many", "submit", "exclusive"))
     with pytest.raises(StorageError, match="replicated"):
         ReplicatedStore(store.path, StoreOptions(durability="commit"))
+
+
+def test_a_script_cannot_write_without_the_log(make: Make) -> None:
+    pytest.importorskip("lupa")
+    store = make()
+    runner = ScriptRunner(store, sources=[("f.lua", "function f() db:set('a', 'v') end")])
+    with pytest.raises(StorageError, match="written by the log alone"):
+        runner.run(script_call(0, "f"))
+    assert not store.read("exists", 0, b"a")
 
 
 # --- Nothing happens by itself
@@ -351,7 +359,7 @@ def test_rule_30_due_upkeep_is_reported_but_not_run(make: Make) -> None:
     assert store.due(ended_ms) == [("sweep", 500), ("expire_sessions", [session_id()])]
     assert store.due(ended_ms) == [("sweep", 500), ("expire_sessions", [session_id()])], "until it is done"
     store.now_ms = lambda: ended_ms
-    Maintenance(store).tick()
+    store._maintenance.tick()
     assert store.digest() == before
     assert write(store, *store.due(ended_ms), log_ms=ended_ms) == [(1, False), 1]
     assert store.due(ended_ms + 1) == []
@@ -359,7 +367,7 @@ def test_rule_30_due_upkeep_is_reported_but_not_run(make: Make) -> None:
 
 
 def test_an_embedded_store_does_sweep_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the test above would look like if the option did nothing."""
+    """The counterpart of the test above: here the same tick deletes the record."""
     store = Store(str(tmp_path / "store"), options(replicated=False))
     store.write(*set_call(b"a", expire=1_000))
     later_ms = clock.boot_ms() + 100_000
@@ -583,7 +591,6 @@ def test_deleted_file_is_not_recreated_under_a_node(make: Make) -> None:
     store = make()
     write(store, set_call(b"a"))
     Path(store.path, "data.mdb").unlink()
-    assert store.reopen_if_replaced() is False
     assert write(store, set_call(b"b")) == [True]
     assert store.read("exists", 0, b"a") is True
 

@@ -49,7 +49,7 @@ from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import BLOCKS, Call, created_keys, unwrap_once
-from django_keyspace.store import Store, StoreOptions
+from django_keyspace.store import StoreOptions, WritableStore
 from django_keyspace.store.environment import count_databases
 from django_keyspace.store.files.folder import boot_id
 from django_keyspace.store.tag_records import RESERVED_PREFIX
@@ -95,7 +95,7 @@ class Findings:
         ]
 
 
-def _has_tags(store: Store, database: int) -> bool:
+def _has_tags(store: WritableStore, database: int) -> bool:
     return bool(store.read("list", database, RESERVED_PREFIX, b"", False, True, 1, False)[0])
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError, Overloaded, StorageError
 from django_keyspace.operations import Call
-from django_keyspace.store import Store
+from django_keyspace.store import WritableStore
 from django_keyspace.store.files.backup import StoreCopy
 
 PIECE_BYTES: Final = 1024 * 1024
@@ -27,7 +27,7 @@ CRC_BYTES: Final = 4
 Answer = Callable[[Any], None]
 
 
-def copy_store(store: Store) -> StoreCopy:
+def copy_store(store: WritableStore) -> StoreCopy:
     """Open a consistent copy of a store. Its ``facts`` describe the source.
 
     Arguments:
@@ -92,7 +92,7 @@ class Copies:
         current: returns the current store.
     """
 
-    def __init__(self, current: Callable[[], Store]) -> None:
+    def __init__(self, current: Callable[[], WritableStore]) -> None:
         self._current = current
         self._copies: dict[int, _Copy] = {}
         self._numbers = itertools.count(1)

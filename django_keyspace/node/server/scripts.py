@@ -24,7 +24,7 @@ from django_keyspace.node.write_queue import GROUP_BYTES_MAX, Done
 from django_keyspace.operations import Call, expands, is_retry, may_take_long, unwrap_once
 from django_keyspace.scripting import ScriptRunner, Source, read_sources, script_call
 from django_keyspace.scripting.threads import ScriptThreads, threads
-from django_keyspace.store import Store
+from django_keyspace.store import WritableStore
 from django_keyspace.store.costs import Estimate
 from django_keyspace.store.retention.capacity import incoming_bytes
 from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries
@@ -58,12 +58,12 @@ class ScriptService:
 
     def __init__(
         self,
-        store: Store,
+        store: WritableStore,
         log: ReplicatedLog,
         loop: asyncio.AbstractEventLoop,
         sources: Sequence[Source] = (),
         pool: ScriptThreads = threads,
-        current: Callable[[], Store] | None = None,
+        current: Callable[[], WritableStore] | None = None,
     ) -> None:
         self._loop = loop
         self._log = log
@@ -139,7 +139,7 @@ class ScriptService:
             logger.exception("Unexpected error while running a script")
             return error
 
-    def _clear(self, call: Call, store: Store, orderer: _LogOrderer) -> Any:
+    def _clear(self, call: Call, store: WritableStore, orderer: _LogOrderer) -> Any:
         """Delete evictable records in slices, so that other writes can interleave, then propose the ``clear`` itself."""
         deleted = None
         _, database, everything = unwrap_once(call)
@@ -150,7 +150,7 @@ class ScriptService:
             answer = delete_evictable(store, orderer, database, CLEAR_WAIT_S, always=True)
         return answer if isinstance(answer, Exception) else answer + (deleted or 0)
 
-    def _clear_expiries(self, call: Call, store: Store, orderer: _LogOrderer) -> Any:
+    def _clear_expiries(self, call: Call, store: WritableStore, orderer: _LogOrderer) -> Any:
         """Propose ``clear_expiries``. If that would rewrite too much at once, remove the expiries in slices first."""
         removed = 0
         estimate = Estimate(store.options.reply_bytes_max)
@@ -183,7 +183,7 @@ class ScriptService:
             self._loop.call_soon_threadsafe(done, [future.result()])
 
 
-def load_sources(store: Store, paths: Sequence[str]) -> list[Source]:
+def load_sources(store: WritableStore, paths: Sequence[str]) -> list[Source]:
     """Read the node's own scripts, and run them once to check them.
 
     Arguments:

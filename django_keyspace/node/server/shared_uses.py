@@ -15,7 +15,7 @@ from django_keyspace.exceptions import KeyspaceError, UnknownOperation
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.server.leader_forwarding import Forwarder
 from django_keyspace.operations import Call
-from django_keyspace.store import Store
+from django_keyspace.store import WritableStore
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.retention.access_frequency import Usage
 
@@ -39,7 +39,7 @@ class SharedUses:
     def __init__(
         self,
         runtime: LogDriver,
-        store: Callable[[], Store],
+        store: Callable[[], WritableStore],
         forwarder: Forwarder,
         interval_s: float = INTERVAL_S,
     ) -> None:

@@ -22,7 +22,7 @@ from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.exceptions import KeyspaceError
 
 if TYPE_CHECKING:
-    from django_keyspace.store.store import Store
+    from django_keyspace.store.writable import WritableStore
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -38,15 +38,15 @@ class ExitGuard:
     """
 
     def __init__(self) -> None:
-        self.stores: set[Store] = set()
+        self.stores: set[WritableStore] = set()
         self._pid = os.getpid()
 
-    def watch(self, store: Store) -> None:
+    def watch(self, store: WritableStore) -> None:
         """Take a checkpoint of a store when the process ends, unless :meth:`forget` comes first."""
         _wrap_exits()
         self._own_stores().add(store)
 
-    def forget(self, store: Store) -> None:
+    def forget(self, store: WritableStore) -> None:
         """Stop watching a store."""
         self._own_stores().discard(store)
 
@@ -69,7 +69,7 @@ class ExitGuard:
             except KeyspaceError as error:
                 logger.error("The last writes to %s may not survive a power cut: %s", store.path, error)
 
-    def _own_stores(self) -> set[Store]:
+    def _own_stores(self) -> set[WritableStore]:
         if self._pid != os.getpid():  # a forked child leaves its parent's writes to the parent
             self.stores, self._pid = set(), os.getpid()
         return self.stores

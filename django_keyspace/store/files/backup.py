@@ -19,7 +19,7 @@ from django_keyspace.exceptions import KeyspaceError, StorageError
 from django_keyspace.store.errors import explain
 
 if TYPE_CHECKING:
-    from django_keyspace.store.store import Store
+    from django_keyspace.store.writable import WritableStore
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -41,7 +41,7 @@ class StoreCopy:
             Discard the bytes read so far.
     """
 
-    def __init__(self, store: Store, read: Callable[[Any], Any] = lambda transaction: None) -> None:
+    def __init__(self, store: WritableStore, read: Callable[[Any], Any] = lambda transaction: None) -> None:
         self.facts: Any = None
         self._store = store
         self._read = read
@@ -53,9 +53,7 @@ class StoreCopy:
         self._thread = DaemonThread(target=self._run, name="keyspace-copy")
 
     def __enter__(self) -> StoreCopy:
-        self._store._opened()
-        while self._store.recovery_progress():  # the copy must not hold dropped records
-            self._store.recover_slice()
+        self._store.prepare_copy()
         self._store.handle.copies.add(self)
         self._thread.start()
         self.facts = self._begun.get()

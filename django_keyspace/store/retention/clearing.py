@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace
 from django_keyspace.operations.partial_writes import PartialWrite
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from django_keyspace.store.concurrency.exclusive_writes import Orderer
     from django_keyspace.store.environment import Environment
     from django_keyspace.store.store import Store
+    from django_keyspace.store.writable import WritableStore
 
 SLICE_RECORDS: Final = 1000
 """Deleting this many records takes a few milliseconds, during which other writers wait."""
@@ -58,7 +59,7 @@ def clear_evictable(store: Store, database: int, wait_s: float) -> int:
 
 
 def delete_evictable(
-    store: Store, orderer: Orderer, database: int, wait_s: float, *, always: bool = False
+    store: WritableStore, orderer: Orderer, database: int, wait_s: float, *, always: bool = False
 ) -> int | None:
     """Delete a database's evictable records in slices, if it has many of them and also non-evictable ones.
 
@@ -95,7 +96,7 @@ def delete_evictable(
             key = next_key
 
 
-def remove_expiries(store: Store, orderer: Orderer, database: int) -> int:
+def remove_expiries(store: WritableStore, orderer: Orderer, database: int) -> int:
     """Remove the expiries of a database's keys in slices, each of which rewrites few values. Returns their number."""
     start = b""
 
@@ -125,7 +126,7 @@ def _needs_slices(txn: Any, environment: Environment, database: int) -> bool:
 
 
 def _delete_slice(
-    store: Store, orderer: Orderer, database: int, key: bytes, wait_s: float, most: int
+    store: WritableStore, orderer: Orderer, database: int, key: bytes, wait_s: float, most: int
 ) -> tuple[int, bytes | None]:
     """Delete the evictable records of the next slice.
 
@@ -133,7 +134,7 @@ def _delete_slice(
     """
     with orderer.exclusive(wait_s) as write_many:
         found, next_key = _evictable_from(store, database, key, most, SLICE_RECORDS)
-        if orderer is store and ((lock := store.handle.lock) is None or lock.overtaken):
+        if cast("object", orderer) is store and ((lock := store.handle.lock) is None or lock.overtaken):
             return 0, key  # a signal handler has written, so read the slice again
         if found:
             (answer,) = write_many([("delete_many", database, found)])
@@ -143,7 +144,7 @@ def _delete_slice(
 
 
 def _evictable_from(
-    store: Store, database: int, key: bytes, keys_max: int, records_max: int
+    store: WritableStore, database: int, key: bytes, keys_max: int, records_max: int
 ) -> tuple[list[bytes], bytes | None]:
     """Return the keys of evictable records, including expired ones, and the key to continue at or None at the end."""
 

@@ -17,8 +17,8 @@ from django_keyspace.store.record import FLAGS_AT, Flag
 from django_keyspace.store.retention.clearing import SLICE_RECORDS
 
 if TYPE_CHECKING:
+    from django_keyspace.store.base import BaseStore
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.store import Store
 
 _LARGE_BYTES: Final = 4 * 2**20
 
@@ -29,7 +29,7 @@ def is_large_prune(database: int, prefix: bytes, txn: Any, environment: Environm
     return sum(map(size_of, paged)) >= _LARGE_BYTES
 
 
-def read_ahead_prune(store: Store, database: int, prefix: bytes, until_s: float) -> None:
+def read_ahead_prune(store: BaseStore, database: int, prefix: bytes, until_s: float) -> None:
     """Read the pieces and pages of the records with a prefix from the disk, in short transactions, until a deadline."""
 
     def read_slice(start: bytes, txn: Any, environment: Environment) -> bytes | None:

@@ -16,7 +16,7 @@ from django_keyspace._platform import replace_file
 from django_keyspace.store.files.file_ownership import create_file
 
 if TYPE_CHECKING:
-    from django_keyspace.store.store import Store
+    from django_keyspace.store.writable import WritableStore
 
 HISTORY_FILE: Final = "keyspace.history"
 INTERVAL_S: Final = 60.0
@@ -32,7 +32,7 @@ class History:
         store: an open store.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: WritableStore) -> None:
         self._store = store
         self._next_s = monotonic()
 

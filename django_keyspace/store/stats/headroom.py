@@ -20,7 +20,7 @@ from django_keyspace.store.retention.eviction import seek_at_random
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.store import Store
+    from django_keyspace.store.writable import WritableStore
 
 _PLACES: Final = 64
 _RECORDS_PER_PLACE: Final = 8
@@ -43,7 +43,7 @@ class _Size(NamedTuple):
     deadlines: float
 
 
-def headroom(store: Store) -> dict[str, int]:
+def headroom(store: WritableStore) -> dict[str, int]:
     """Return ``kept_bytes``, which eviction cannot free, and ``limit_bytes``, above which the store refuses writes."""
     return {"kept_bytes": store.read_transaction("headroom", _kept_bytes), "limit_bytes": store.capacity_bytes()}
 

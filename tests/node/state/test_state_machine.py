@@ -24,7 +24,7 @@ from django_keyspace.node.replication import served_member
 from django_keyspace.node.state.entries import LoggedCalls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import Store, StoreOptions, forget_store, open_store, registry
+from django_keyspace.store import StoreOptions, WritableStore, forget_store, open_store, registry
 from django_keyspace.store.files import compaction, pacing
 from django_keyspace.store.files.folder import DATA_FILE, boot_id
 from tests.node.journal.helpers import MEMBERS
@@ -136,13 +136,13 @@ def test_store_is_never_opened_after_a_power_cut(host: Host, monkeypatch: pytest
     machine.close(clean=False)
     Path(host.disk().path("store-1/data.mdb")).write_bytes(b"rubbish" * 10_000)
     opened: list[str] = []
-    open_environment = Store._open_environment
+    open_environment = WritableStore._open_environment
 
-    def note(self: Store) -> Any:
+    def note(self: WritableStore) -> Any:
         opened.append(Path(self.path).name)
         return open_environment(self)
 
-    monkeypatch.setattr(Store, "_open_environment", note)
+    monkeypatch.setattr(WritableStore, "_open_environment", note)
     again = host.open(boot="boot-2")
     again.install(snapshots, snapshot)
     assert has(again, b"a") and again.applied_index == snapshot.last_index
@@ -370,7 +370,7 @@ def test_reads_continue_while_stores_are_replaced(host: Host) -> None:
 
 READER = """
 import sys
-from django_keyspace.store import StoreOptions, open_store
+from django_keyspace.store import WritableStore, StoreOptions, open_store
 from django_keyspace.store.environment import META_RETIRED
 store = open_store(sys.argv[1], StoreOptions(durability="none", databases=2, map_bytes=2**26))
 with store.snapshot() as snapshot:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from django_keyspace.exceptions import KeyspaceError, Overloaded, StorageError
 from django_keyspace.node.server.interfaces import Client, Service
 from django_keyspace.operations import Call
-from django_keyspace.store import Store
+from django_keyspace.store import WritableStore
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.call_counts import Counts, IsMissing, count_call, is_missing_in, report
 from django_keyspace.store.stats.size_by_prefix import survey
@@ -33,7 +33,7 @@ class Reports:
         current: returns the current store.
     """
 
-    def __init__(self, service: Service, current: Callable[[], Store]) -> None:
+    def __init__(self, service: Service, current: Callable[[], WritableStore]) -> None:
         self._service = service
         self._current = current
         self._is_watching = False

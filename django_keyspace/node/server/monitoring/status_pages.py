@@ -20,14 +20,14 @@ from django_keyspace.node.server.monitoring.metrics import Metrics, process_figu
 from django_keyspace.node.server.monitoring.reports import Reports
 from django_keyspace.node.server.server import Server
 from django_keyspace.node.tls import ServerTls
-from django_keyspace.store import Store
+from django_keyspace.store import WritableStore
 from django_keyspace.store.files.file_ownership import ignore_os_errors
 from django_keyspace.store.stats.headroom import headroom
 
 _LAG_INTERVAL_S: Final = 0.5
 
 
-def pages_of(server: Server, current: Callable[[], Store], cluster: ServedMember | None = None) -> Pages:
+def pages_of(server: Server, current: Callable[[], WritableStore], cluster: ServedMember | None = None) -> Pages:
     """Return the pages of a node.
 
     Arguments:
@@ -106,7 +106,7 @@ def _is_learner(cluster: dict[str, Any] | None) -> bool:
     return all(member["role"] == LEARNER for member in cluster["members"] if member["id"] == cluster["member_id"])
 
 
-def _created_ms(data: str, store: Store) -> int:
+def _created_ms(data: str, store: WritableStore) -> int:
     """Return when the node began to hold data. Snapshots replace a member's store, so its identity counts instead."""
     with ignore_os_errors():
         return store.folder.state.created_ms or int(os.path.getmtime(os.path.join(data, IDENTITY_FILE)) * 1000)
@@ -119,7 +119,7 @@ def certificate_figures(tls: ServerTls | None) -> dict[str, float]:
     return {} if ends_in_s is None else {"certificate_expiry_timestamp_seconds": round(time_ns() / 1e9 + ends_in_s)}
 
 
-def reader_slots(store: Store) -> int:
+def reader_slots(store: WritableStore) -> int:
     """Return the number of slots in use in LMDB's reader table."""
     lines = store.reader_table()[0].splitlines()
     return sum(line.split()[:1] != [] and line.split()[0].isdigit() for line in lines)
