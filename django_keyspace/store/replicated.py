@@ -403,10 +403,10 @@ class ReplicatedStore(WritableStore):
         if not self._ended:
             super().shutdown()
 
-    def _opened(self) -> Environment:
-        if self._ended and self._environment is None:
+    def _open_files(self) -> tuple[Environment, WriterLock | None]:
+        if self._ended:  # its folder may be gone, and opening would create an empty store
             raise StorageError(self._ended)
-        return super()._opened()
+        return super()._open_files()
 
     def _open_environment(self) -> Environment:
         environment = super()._open_environment()

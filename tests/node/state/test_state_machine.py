@@ -368,6 +368,21 @@ def test_reads_continue_while_stores_are_replaced(host: Host) -> None:
     assert host.disk().list() == ["generation.json", "snapshots", "store-11"]
 
 
+def test_a_read_does_not_reopen_a_store_that_has_just_been_replaced(host: Host) -> None:
+    machine, snapshots = host.begun(), SnapshotStore(host.disk())
+    write(machine, set_call(b"a"))
+    snapshot, handle = take_snapshot(machine, snapshots), machine.store.handle
+
+    def open_late() -> Any:
+        del handle.open
+        machine.install(snapshots, snapshot)
+        return handle.open()
+
+    handle.open = open_late
+    assert has(machine, b"a")
+    assert host.disk().list() == ["generation.json", "snapshots", "store-2"]
+
+
 READER = """
 import sys
 from django_keyspace.store import WritableStore, StoreOptions, open_store
