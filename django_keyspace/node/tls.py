@@ -123,8 +123,6 @@ class ServerTls:
 
     def _read(self, password: str | None = None) -> _Contexts:
         contents = self._contents()
-        files = dict.fromkeys(filter(None, (self._cert, self._ca, self._peer_ca)))
-        validities = [(path, validity) for path in files for validity in validity_of(path)]
         accepting = _context(ssl.PROTOCOL_TLS_SERVER)
         if self._ca is not None:
             _trust(accepting, self._ca)
@@ -146,6 +144,8 @@ class ServerTls:
                 accepting.verify_mode = ssl.CERT_OPTIONAL
         for context in filter(None, (accepting, dialling)):
             self._show(context, password)
+        files = dict.fromkeys(filter(None, (self._cert, self._ca, self._peer_ca)))
+        validities = [(path, validity) for path in files for validity in validity_of(path)]
         return _Contexts(accepting, dialling, contents, validities)
 
     def _show(self, context: ssl.SSLContext, password: str | None) -> None:
@@ -193,7 +193,7 @@ def check_key(path: str | None) -> None:
 
 def _content(path: str) -> bytes | None:
     try:
-        return Path(path).read_bytes()
+        return Path(path).read_bytes() if Path(path).is_file() else None  # a pipe can be read only once
     except OSError:
         return None
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import ssl
+import subprocess
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -130,6 +131,16 @@ async def test_changed_certificates_do_not_reload_the_secret(tmp_path: Path, mon
     write_pair(files, -1, 90)
     assert await until(lambda: taken) == [OLD]
     renewal.stop()
+
+
+@pytest.mark.skipif(not Path("/dev/fd").exists(), reason="pipes have no paths")
+@pytest.mark.parametrize("name", ["cert", "key"])
+def test_a_file_can_come_from_a_shells_process_substitution(name: str, tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    with subprocess.Popen(["cat", getattr(files, name)], stdout=subprocess.PIPE) as source:
+        setattr(files, name, f"/dev/fd/{source.stdout.fileno()}")
+        tls = ServerTls(files.cert, files.key, None)
+        assert not any(tls.reload_if_changed() for _ in range(3))
 
 
 def test_nodes_and_clients_use_the_same_verify_flags(tmp_path: Path) -> None:
