@@ -53,6 +53,7 @@ class LoopConnection(asyncio.Protocol):
         self.loop = loop
         self.usable = True
         self.opened_s = steady_s()
+        self.is_late = False  # a read has waited for its term in vain, and nothing has arrived since
         self._raw_socket = raw_socket
         self._timeout_ms = timeout_ms
         self._replace = replace
@@ -89,7 +90,7 @@ class LoopConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Hand each received reply to the call that waits for it."""
         waiting = self._waiting
-        self._has_heard = True
+        self._has_heard, self.is_late = True, False
         try:
             for answer in self.link.receive(data):
                 request_id = answer[0]

@@ -117,7 +117,10 @@ class LoopConnections:
 
         loop = asyncio.get_running_loop()
         if loop not in self._connecting:
-            self._begin(loop).add_done_callback(done)
+            task = self._begin(loop)
+            task.add_done_callback(done)
+            # The program knows nothing of this task, so closing the loop without cancelling it is no mistake to log.
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
 
     async def _connection(self, loop: asyncio.AbstractEventLoop, deadline_at_s: float) -> LoopConnection:
         """Return the loop's connection. If there is none, one task opens it and the others wait."""
@@ -175,7 +178,9 @@ class LoopConnections:
     def _discard_dead_loops(self) -> None:
         """Close the connections of loops that were closed without shutting down their asynchronous generators."""
         for loop in [loop for loop in list(self._connecting) if loop.is_closed()]:
-            self._connecting.pop(loop, None)
+            if (task := self._connecting.pop(loop, None)) and (connecting := task.get_coro()):
+                with contextlib.suppress(RuntimeError):  # its clean-up may call the closed loop
+                    connecting.close()
         for loop, connection in list(self._connections.items()):
             if loop.is_closed():
                 connection.discard()

@@ -144,7 +144,7 @@ class BlockingCluster(_Driver[BlockingPool]):
             if not _succeeded(outcome):
                 return outcome
             now_s = steady_s()
-            until_s = now_s + wait_s(now_s - began_s)
+            until_s = now_s + wait_s(took_s := now_s - began_s)
             for witness in witnesses:
                 if (connection := asked.pop(0)) is None:
                     self._connect(witness, ask.endpoint)
@@ -155,7 +155,7 @@ class BlockingCluster(_Driver[BlockingPool]):
         finally:
             for connection in filter(None, asked):
                 connection.close()
-        return outcome if self.witnesses.accepts(claim.reply, replies, now_s) else self._ask(ask)
+        return outcome if self.witnesses.accepts(claim.reply, replies, now_s, took_s) else self._ask(ask)
 
 
 class LoopCluster(_Driver[LoopConnections]):
@@ -192,7 +192,7 @@ class LoopCluster(_Driver[LoopConnections]):
         if not _succeeded(outcome):
             return outcome
         now_s = steady_s()
-        until_s = now_s + wait_s(now_s - began_s)
+        until_s = now_s + wait_s(took_s := now_s - began_s)
         for witness, question in zip(witnesses, questions, strict=True):
             if question is None:
                 to_leader = self._node(ask.endpoint).current()
@@ -202,15 +202,17 @@ class LoopCluster(_Driver[LoopConnections]):
             if not question.done():
                 await timers.wait(question, until_s - now_s)
             answer = question.result() if question.done() else None
+            if answer is None and (connection := self._node(witness.endpoint).current()):
+                connection.is_late = True
             before_s, now_s = now_s, steady_s()
             replies.append((witness, answer[2] if _succeeded(answer) else None, now_s - before_s))
-        return outcome if self.witnesses.accepts(claim.reply, replies, now_s) else await self._ask(ask)
+        return outcome if self.witnesses.accepts(claim.reply, replies, now_s, took_s) else await self._ask(ask)
 
     def _ask_term(self, witness: Witness, until_s: float) -> asyncio.Future[Answer | Failure] | None:
         connection = self._node(witness.endpoint).current()
         if connection is None:
             return None
-        if not connection.link.knows(CLAIM_EXTRA):
+        if connection.is_late or not connection.link.knows(CLAIM_EXTRA):
             witness.failed(steady_s())
             return None
         return connection.ask_term(until_s)

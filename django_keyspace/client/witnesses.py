@@ -20,6 +20,8 @@ WAIT_S_MOST: Final = 0.1
 ASIDE_S_LEAST: Final = 0.25
 ASIDE_S_MOST: Final = 8.0
 """A witness that has failed is not asked for a while. The time doubles with each further failure."""
+_JITTER_S: Final = 0.0005
+_SLOW_REPLIES_MAX: Final = 3
 _HALF_LIFE_S: Final = 3.0
 """How fast a measured delay is forgotten, so that a follower that was slow gets another chance."""
 
@@ -36,16 +38,21 @@ class Witness:
         self.endpoint = endpoint
         self.aside_until_s = self._delay_s = self._measured_s = 0.0
         self._aside_s = ASIDE_S_LEAST
+        self._slow_replies = 0
 
     def delay_s(self, now_s: float) -> float:
         """Return about how long reads have had to wait for it after the leader's answer."""
         weight: float = 0.5 ** (abs(now_s - self._measured_s) / _HALF_LIFE_S)
         return self._delay_s * weight
 
-    def helped(self, delay_s: float, now_s: float) -> None:
-        """Record a useful reply."""
+    def helped(self, delay_s: float, now_s: float, leader_took_s: float) -> None:
+        """Record a useful reply. A follower that keeps doubling the time of reads is no faster than the leader's round."""
         self._delay_s, self._measured_s = (3 * self.delay_s(now_s) + delay_s) / 4, now_s
-        self._aside_s = ASIDE_S_LEAST
+        self._slow_replies = self._slow_replies + 1 if delay_s > leader_took_s + _JITTER_S else 0
+        if self._slow_replies >= _SLOW_REPLIES_MAX:
+            self.failed(now_s)
+        elif not self._slow_replies:
+            self._aside_s = max(self._aside_s / 2, ASIDE_S_LEAST)
 
     def failed(self, now_s: float) -> None:
         """Record that it was unreachable, too slow, or no voter in the leader's term."""
@@ -86,14 +93,14 @@ class Witnesses:
         usable.sort(key=lambda witness: witness.delay_s(now_s))
         return usable[:needed] if len(usable) >= needed else ()
 
-    def accepts(self, claim: Any, replies: Sequence[Reply], now_s: float) -> bool:
+    def accepts(self, claim: Any, replies: Sequence[Reply], now_s: float, leader_took_s: float) -> bool:
         """Return whether the leader's answer may be used, and rate the witnesses. An answer without a claim has had its round."""
         useless = []
         for witness, report, delay_s in replies:
             if report is None or (claim is not None and supporter(claim, report) is None):
                 useless.append(witness)
             else:
-                witness.helped(delay_s, now_s)
+                witness.helped(delay_s, now_s, leader_took_s)
         is_accepted = claim is None or is_confirmed(claim, [report for _, report, _ in replies])
         if not is_accepted and not useless:  # the cluster has grown, or two addresses lead to one node
             self._cluster.learn_at_s = now_s

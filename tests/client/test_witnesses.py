@@ -42,20 +42,30 @@ def test_a_slow_follower_is_rarely_asked() -> None:
     for tenth in range(600):
         (witness,) = choose(witnesses, tenth / 10)
         asked += (name := witness.endpoint.host)
-        assert witnesses.accepts(CLAIM, [(witness, ("c1", 7, name), 0.008 if name == "b" else 0.0001)], tenth / 10)
+        assert witnesses.accepts(
+            CLAIM, [(witness, ("c1", 7, name), 0.008 if name == "b" else 0.0001)], tenth / 10, 0.01
+        )
     assert 1 < asked.count("b") < 10
+
+
+def test_the_round_is_preferred_to_followers_that_take_twice_as_long_as_the_leader() -> None:
+    witnesses, asked = witnesses_of("abc"), 0
+    for tenth in range(600):
+        for witness in choose(witnesses, tenth / 10):
+            asked += witnesses.accepts(CLAIM, [(witness, ("c1", 7, witness.endpoint.host), 0.006)], tenth / 10, 0.001)
+    assert 10 < asked < 40
 
 
 def test_failed_followers_are_left_alone_for_a_while() -> None:
     witnesses = witnesses_of("abc")
     for report in (None, ("c1", 8, "c")):
         (witness,) = choose(witnesses)
-        assert not witnesses.accepts(CLAIM, [(witness, report, 0)], 0)
+        assert not witnesses.accepts(CLAIM, [(witness, report, 0)], 0, 0)
     assert not choose(witnesses) and choose(witnesses, ASIDE_S_MOST)
 
 
 def test_the_members_are_fetched_again_when_the_cluster_has_grown() -> None:
     witnesses = witnesses_of("abc")
     (witness,) = choose(witnesses)
-    assert not witnesses.accepts(("c1", 7, "a", tuple("abcde")), [(witness, ("c1", 7, "b"), 0)], 1)
+    assert not witnesses.accepts(("c1", 7, "a", tuple("abcde")), [(witness, ("c1", 7, "b"), 0)], 1, 0)
     assert witnesses._cluster.learn_at_s <= 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import signal
 import subprocess
@@ -16,7 +17,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.client import witnesses
+from django_keyspace.client import cluster_calls, witnesses
 from django_keyspace.client.async_connection import LoopConnection
 from django_keyspace.node import process as node_process
 from django_keyspace.testing import RunningCluster, running_cluster
@@ -107,6 +108,21 @@ def test_five_voters_with_tls_through_a_failover(tmp_path: Path, runner: Any) ->
         cluster.leader().kill()
         for site in sites:
             site.warm_up()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_a_loop_that_is_closed_while_it_connects_logs_nothing(
+    cluster: RunningCluster, runner: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster_calls, "_BRIEF_LOOP_S", -1)
+    site = Site(cluster, "async", runner)
+    for _ in range(5):
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            loop.run_until_complete(site.cache.aget("k"))
+    del loop
+    site.engine.close()
+    gc.collect()
+    assert "destroyed" not in caplog.text
 
 
 def test_tasks_share_a_question_only_until_it_is_sent(cluster: RunningCluster, runner: Any) -> None:
