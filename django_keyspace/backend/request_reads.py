@@ -13,7 +13,8 @@ These count as they are when the read begins. A read that lacks a confirmation w
 sent too early, one of the waiting reads sends the next, with the keys of all of them.
 
 A request's write takes the position along, and its reply lists the changes. That confirms the records like a fetch, and includes
-the write, which therefore does not count as the last write for this alias.
+the write, which therefore does not count as the last write for this alias. Inside a database transaction, the next read still
+asks, since the request may have locked a row after the write.
 
 With the ``request_check`` option, a request's fetches trust the leader's lease in place of a majority.
 
@@ -153,7 +154,8 @@ class RequestEngine:
                 return (yield from self._steps(read)), self._copy.position, 0, self._copy.node
             case ("status", *_) if self._hits or self._misses:
                 yield from self._fetch([], self._needed_ns(()))  # reports them
-            case (name, *_) if name in WRITES and self._lists_left > 0 and running_requests.current() is not None:
+            case (name, *_) if name in WRITES and self._lists_left > 0 and (request := running_requests.current()):
+                request.has_listed = True
                 return (yield from self._listing_write(call))
         return (yield from self._bypass(call))
 
@@ -202,6 +204,10 @@ class RequestEngine:
         request = running_requests.current()
         if request is None:
             return _NEVER_NS
+        if request.has_listed:
+            request.has_listed = False
+            if running_requests.may_hold_row_locks():
+                note_now(request.fresh_from)
         if missed := request.missed:
             for key in keys:
                 if (found := missed.get((self, key))) is not None:

@@ -25,6 +25,7 @@ from django.contrib.sessions.backends import cache as cache_sessions
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
+from django.db import transaction
 from django.http import HttpResponse
 from django.test import RequestFactory
 from django.urls import path
@@ -162,6 +163,18 @@ def test_the_next_read_asks_if_a_writes_reply_has_no_list(address: str) -> None:
         write()
         trips.clear()
         assert (cache.get("k"), trips) == ("new", ["at"])
+
+
+@pytest.mark.django_db
+def test_the_read_after_a_write_asks_inside_a_transaction_which_may_have_locked_a_row(address: str) -> None:
+    (cache, trips), other = connect(address), OtherProcess(address)
+    other.set("stock", 2)
+    cache.get("stock")
+    cache.incr("throttle", default=0)
+    other.set("stock", 1)
+    trips.clear()
+    with transaction.atomic():
+        assert (cache.get("stock"), cache.get("stock"), trips) == (1, 1, ["at"])
 
 
 LOOKS = {
