@@ -50,7 +50,7 @@ BORROWED = {
     "list_keyvalues dirty_list_key_values dirty_list_keyvalues dirty_count",
     "kt": "exists get_bulk set_bulk remove_bulk replace seize incr_double match_prefix match_regex match_similar report size",
 }
-"""The cache's methods for ported code, by library."""
+"""The cache's methods from other libraries, by library."""
 
 SAME_IN_DJANGO_REDIS = {"add", "get", "get_many", "has_key", "incr_version", "decr_version", *METHOD_NAMES}
 """Methods that ``DjangoRedisCache`` overrides only for what its page says of all methods, such as the argument ``client``."""
@@ -227,14 +227,14 @@ def cache_page() -> Iterator[Part]:
     yield Entry("backend.DurableCache", DurableCache)
     yield "## Names from other libraries"
     yield (
-        "These methods keep the names that they have in other libraries. Each entry names the nearest method above.\n"
+        "These methods keep the names that they have in other libraries.\n"
         "[Keyspace and Kyoto operations on the cache](../keyspace-and-kyoto.md) shows when to use them."
     )
     for library, names in BORROWED.items():
         yield f"### From {library}"
         for method in members_of(CACHE, KeyspaceCache, names.split()):
             if method.value in recommended:
-                method.text = f"Another name for the same method. Prefer :meth:`{recommended[method.value]}`."
+                method.text = f"Same as :meth:`{recommended[method.value]}`."
             yield method
 
 

@@ -157,9 +157,8 @@ def test_fixtures_are_listed() -> None:
 def test_methods_come_in_three_tiers() -> None:
     django = api_reference.RECOMMENDED["Django's methods"].split()
     assert [name for name in RECOMMENDED + BORROWED if hasattr(BaseCache, name)] == django
-    for name in BORROWED:
-        (preferred,) = re.findall(r"Prefer \[`(\w+)`", described(f"backend.KeyspaceCache.{name}"))
-        assert preferred in RECOMMENDED
+    assert "Same as [`pop`](#pop)." in described("backend.KeyspaceCache.seize")
+    assert [name for name in BORROWED if "Prefer" in described(f"backend.KeyspaceCache.{name}")] == []
 
 
 def test_twins_take_the_same_arguments() -> None:

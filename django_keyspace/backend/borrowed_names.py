@@ -1,6 +1,6 @@
 """``BorrowedNames``: the cache's methods for code that was written for django-redis, Scalien Keyspace or kt.
 
-Each docstring names the method that new code should prefer.
+They keep the names that they have in those libraries.
 """
 
 from __future__ import annotations
@@ -51,42 +51,39 @@ class BorrowedNames(KeyMethods, Steppable):
     # ------------------------------------------------------------------------------------------- names from django-redis
 
     def _expire_key(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
-        """Set a key's timeout. Returns True if the key exists. Prefer :meth:`touch`."""
+        """Set a key's timeout. Returns True if the key exists."""
         return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
 
     expire, aexpire = twins(_expire_key)
 
     def _pexpire(self, key: Any, timeout: int | timedelta | None, version: Any = None) -> Steps[bool]:
-        """Set the timeout of a key, in milliseconds. Returns True if the key exists. Prefer :meth:`touch`."""
+        """Set the timeout of a key, in milliseconds. Returns True if the key exists."""
         return (yield from ops.touch(self._database, self._key(key, version), self._expire(duration_ms(timeout))))
 
     pexpire, apexpire = twins(_pexpire)
 
     def _persist(self, key: Any, version: Any = None) -> Steps[bool]:
-        """Remove a key's timeout. Returns True if the key exists. Prefer :meth:`touch`."""
+        """Remove a key's timeout. Returns True if the key exists."""
         return (yield from ops.touch(self._database, self._key(key, version), self._expire(None)))
 
     persist, apersist = twins(_persist)
 
     def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists.
-
-        Prefer :meth:`expire_at`.
-        """
+        """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists."""
         moment = when / 1000 if type(when) is int else when
         return (yield from ops.touch(self._database, self._key(key, version), self._deadline(moment)))
 
     pexpire_at, apexpire_at = twins(_pexpire_at)
 
     def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Return the whole milliseconds left: None without expiry, 0 for a missing key. Prefer :meth:`ttl`."""
+        """Return the whole milliseconds left: None without expiry, 0 for a missing key."""
         left_ms = yield from ops.ttl(self._database, self._key(key, version))
         return 0 if left_ms is None else None if left_ms < 0 else left_ms
 
     pttl, apttl = twins(_pttl)
 
     def keys(self, pattern: str = "*", version: Any = None) -> list[str]:
-        """Return the keys that match a glob pattern, in byte order. Prefer :meth:`iter_keys`."""
+        """Return the keys that match a glob pattern, in byte order."""
         return list(self.iter_keys(pattern, version))
 
     async def akeys(self, pattern: str = "*", version: Any = None) -> list[str]:
@@ -100,7 +97,7 @@ class BorrowedNames(KeyMethods, Steppable):
     ) -> Steps[Any]:
         """Store ``value`` if the key holds ``test``, atomically. Returns the new value if it was stored, otherwise None.
 
-        Prefer :meth:`cas`, if the new value may be None, which deletes the key.
+        A ``value`` of None deletes the key, so the result is None either way. :meth:`cas` tells the two cases apart.
         """
         return value if (yield from self._cas(key, test, value, timeout, version)) else None
 
@@ -109,7 +106,7 @@ class BorrowedNames(KeyMethods, Steppable):
     def _set_expiry(self, key: Any, timeout: Timeout, version: Any = None) -> Steps[bool]:
         """Set an expiry on the key itself, not on its current value. Returns True.
 
-        Prefer :meth:`touch`, if only the current value should expire.
+        To expire only the current value, use :meth:`touch`.
 
         The expiry also applies to any value that is stored under the key later. It stays when the value is overwritten, deleted,
         evicted or renamed. If the value has a timeout too, the earlier of the two counts.
@@ -125,19 +122,13 @@ class BorrowedNames(KeyMethods, Steppable):
     set_expiry, aset_expiry = twins(_set_expiry)
 
     def _remove_expiry(self, key: Any, version: Any = None) -> Steps[int]:
-        """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0.
-
-        Prefer :meth:`touch` to ``set_expiry``; it does not remove such an expiry.
-        """
+        """Undo :meth:`set_expiry`; the value keeps its own timeout. Returns 1 if there was an expiry, otherwise 0."""
         return (yield from ops.remove_expiry(self._database, self._key(key, version)))
 
     remove_expiry, aremove_expiry = twins(_remove_expiry)
 
     def _clear_expiries(self) -> Steps[int]:
-        """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number.
-
-        Prefer :meth:`touch` to ``set_expiry``; it does not remove such an expiry.
-        """
+        """Undo :meth:`set_expiry` for all keys of the database, with all prefixes and versions. Returns their number."""
         return (yield from ops.clear_expiries(self._database))
 
     clear_expiries, aclear_expiries = twins(_clear_expiries)
@@ -168,8 +159,6 @@ class BorrowedNames(KeyMethods, Steppable):
     ) -> Steps[Any]:
         """Like ``get``, but any node may answer, so the value may be stale.
 
-        Prefer :meth:`get`, if you need the latest value.
-
         Arguments:
             max_staleness_ms: the maximum age of the answer; None for no limit.
         Raises:
@@ -190,7 +179,7 @@ class BorrowedNames(KeyMethods, Steppable):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[list[str]]:
-        """List keys, which may be stale. Prefer :meth:`list_keys`, if you need the latest state."""
+        """Like :meth:`list_keys`, but may be stale."""
         steps = self._list_keys(prefix, start_key, count, skip, forward, version)
         return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
@@ -207,7 +196,7 @@ class BorrowedNames(KeyMethods, Steppable):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[dict[str, Any]]:
-        """List keys and values, which may be stale. Prefer :meth:`list_key_values`, if you need the latest state."""
+        """Like :meth:`list_key_values`, but may be stale."""
         steps = self._list_key_values(prefix, start_key, count, skip, forward, version)
         return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
@@ -225,7 +214,7 @@ class BorrowedNames(KeyMethods, Steppable):
         *,
         max_staleness_ms: int | None = None,
     ) -> Steps[int]:
-        """Count keys; the number may be stale. Prefer :meth:`count`, if you need the latest state."""
+        """Like :meth:`count`, but may be stale."""
         steps = self._count(prefix, start_key, count, skip, forward, version)
         return (yield from self._with_dirty_reads(steps, max_staleness_ms))
 
@@ -234,29 +223,26 @@ class BorrowedNames(KeyMethods, Steppable):
     # ------------------------------------------------------------------------------------------- names from kt
 
     def _set_bulk(self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[int]:
-        """Store many values atomically. Returns their number. Prefer :meth:`set_many`."""
+        """Store many values atomically. Returns their number."""
         return len(data) - len((yield from self._set_many(data, timeout, version)))
 
     set_bulk, aset_bulk = twins(_set_bulk)
 
     def _remove_bulk(self, keys: Iterable[Any], version: Any = None) -> Steps[int]:
-        """Delete many keys atomically. Returns how many existed. Prefer :meth:`delete_many`."""
+        """Delete many keys atomically. Returns how many existed."""
         full = list(self._keys(keys, version))
         return (yield from ops.delete_many(self._database, full)) if full else 0
 
     remove_bulk, aremove_bulk = twins(_remove_bulk)
 
     def _replace(self, key: Any, value: Any, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[bool]:
-        """Store a value if the key exists. Returns True if it was stored. Prefer :meth:`set` with ``xx``."""
+        """Store a value if the key exists. Returns True if it was stored."""
         return (yield from self._set(key, value, timeout, version, xx=True))
 
     replace, areplace = twins(_replace)
 
     def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
-        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all if that is None or negative.
-
-        Prefer :meth:`list_keys`.
-        """
+        """Return the keys with a prefix, in byte order: at most ``max_keys``, or all if that is None or negative."""
         limit = checked_limit(max_keys)
         if limit == 0:
             self._prefix_key(prefix, version)
@@ -267,8 +253,6 @@ class BorrowedNames(KeyMethods, Steppable):
 
     def _match_regex(self, pattern: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
         """Return the keys in which a regular expression matches, in byte order.
-
-        Prefer :meth:`iter_keys`, if a pattern is enough.
 
         Arguments:
             pattern: in RE2's syntax (<https://github.com/google/re2/wiki/Syntax>), which matches in linear time and has no
@@ -292,8 +276,6 @@ class BorrowedNames(KeyMethods, Steppable):
     ) -> Steps[list[str]]:
         """Return the keys within an edit distance of ``origin``, the nearest first, then in byte order.
 
-        Prefer :meth:`iter_keys`, if a pattern is enough.
-
         Arguments:
             distance: how many insertions, deletions and substitutions of a character there may be; None means 1.
             max_keys: the most keys to return; None for all.
@@ -312,10 +294,7 @@ class BorrowedNames(KeyMethods, Steppable):
     match_similar, amatch_similar = twins(_match_similar)
 
     def _report(self) -> Steps[dict[str, Any]]:
-        """Return ``status`` and platform statistics as one flat dict, with a ``db_N`` for each database.
-
-        Prefer :meth:`status`.
-        """
+        """Return ``status`` and platform statistics as one flat dict, with a ``db_N`` for each database."""
         status = yield from self._status()
         flat: dict[str, Any] = {
             "version": django_keyspace.__version__,
@@ -338,7 +317,7 @@ class BorrowedNames(KeyMethods, Steppable):
     report, areport = twins(_report)
 
     def _size(self) -> Steps[int]:
-        """Return the size of the store's data in bytes, for all databases together. Prefer :meth:`status`."""
+        """Return the size of the store's data in bytes, for all databases together."""
         return (yield from ops.status())["used_bytes"]
 
     size, asize = twins(_size)

@@ -80,7 +80,7 @@ class Memoized(Protocol[P, R_co]):
         """Return the cache key for these arguments."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Forget the result for these arguments, and those for equal members of choices. Returns True if there was one."""
+        """Forget the result for these arguments. Returns True if there was one."""
 
     async def ainvalidate(self, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Async version of :meth:`invalidate`."""
