@@ -119,8 +119,6 @@ def test_blocks_run(name: str, store_folder: Path, loop: asyncio.AbstractEventLo
         for block in blocks(read(name)):
             if block.language != "python" or block.left_out:
                 continue
-            if IS_WINDOWS and '"x" * 2000' in block.text:  # a long key, which the page says that Windows refuses
-                continue
             try:
                 with contextlib.redirect_stdout(io.StringIO()):
                     compared += run_block(block.text, namespace, loop)
