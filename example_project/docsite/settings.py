@@ -67,7 +67,8 @@ CACHES = {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": NODE_URL or str(CACHE_DIR),
         # On a node, each alias needs its own database. Here the cache leaves database 0 to the records.
-        "OPTIONS": {"timeout_ms": TIMEOUT_MS} | ({"database": 1} if NODE_URL and NODE_URL.endswith("/0") else {}),
+        "OPTIONS": {"timeout_ms": TIMEOUT_MS, "consistency": "request"}
+        | ({"database": 1} if NODE_URL and NODE_URL.endswith("/0") else {}),
     },
     "records": {
         "BACKEND": "django_keyspace.backend.DurableCache",
