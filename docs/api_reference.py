@@ -459,8 +459,9 @@ def kind_of(value: Any) -> str:
 def signature_of(function: Any, *, is_method: bool) -> str:
     """Return the arguments and result as the source has them. Annotations that tell a caller nothing are left out."""
 
-    def annotation(written: Any) -> Any:
-        is_left_out = written in ("Any", "object", "Version", inspect.Signature.empty)
+    def annotation(parameter: inspect.Parameter) -> Any:
+        written, shown_by_default = parameter.annotation, type(parameter.default).__name__
+        is_left_out = written in ("Any", "object", "Version", shown_by_default, inspect.Signature.empty)
         return inspect.Signature.empty if is_left_out else Verbatim(written)
 
     def default(value: Any) -> Any:
@@ -472,7 +473,7 @@ def signature_of(function: Any, *, is_method: bool) -> str:
 
     signature = inspect.signature(function)
     parameters = [
-        parameter.replace(annotation=annotation(parameter.annotation), default=default(parameter.default))
+        parameter.replace(annotation=annotation(parameter), default=default(parameter.default))
         for parameter in list(signature.parameters.values())[is_method:]
     ]
     result = signature.return_annotation
