@@ -481,9 +481,8 @@ def signature_of(function: Any, *, is_method: bool) -> str:
         # contextmanager keeps the annotation of the generator that it wraps.
         if function.__code__.co_filename.endswith("contextlib.py"):
             result = result.replace("Iterator[", "ContextManager[")
-    return str(
-        inspect.Signature(parameters, return_annotation=result if result is signature.empty else Verbatim(result))
-    )
+    shown = signature.empty if result in ("Any", signature.empty) else Verbatim(result)
+    return str(inspect.Signature(parameters, return_annotation=shown))
 
 
 def heading_of(item: Entry) -> str:
