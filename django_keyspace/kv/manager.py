@@ -78,7 +78,7 @@ class BaseManager(_Base[T]):
 
     @classmethod
     def from_queryset(cls, queryset_class: type[QuerySet[Any]], class_name: str | None = None) -> type[Self]:
-        """Return a manager class that has the methods of a query set.
+        """Return a manager class that has the methods of a QuerySet.
 
         Arguments:
             queryset_class: its public methods are copied, unless they have ``queryset_only = True``. Private ones are
@@ -101,7 +101,7 @@ class BaseManager(_Base[T]):
         return type(name, (cls,), {"_queryset_class": queryset_class, **methods})
 
     def get_queryset(self) -> QuerySet[T]:
-        """Return a new query set, from which every query of this manager starts. Override it to filter out objects.
+        """Return a new QuerySet, from which every query of this manager starts. Override it to filter out objects.
 
         Example:
             class ActiveManager(kv.Manager):

@@ -47,7 +47,7 @@ class WriteMethods(ReadMethods):
 class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     """The objects of a model that meet some conditions, in some order.
 
-    A query set reads when it is iterated over, pickled, or passed to ``len()`` or ``bool()``, and keeps the results. Each method
+    A QuerySet reads when it is iterated over, pickled, or passed to ``len()`` or ``bool()``, and keeps the results. Each method
     that uses the store has an async twin, such as ``aget``.
 
     Arguments:
@@ -152,7 +152,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self._with(self._query.replace(columns=None, shape="object"))
 
     def all(self) -> Self:
-        """Return a copy of the query set, which reads the objects again.
+        """Return a copy of the QuerySet, which reads the objects again.
 
         Example:
             [visit.user for visit in Visit.objects.all()]  # -> ['ada', 'bob', 'eve']
@@ -160,7 +160,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self._with(self._query)
 
     def none(self) -> Self:
-        """Return a query set without objects.
+        """Return a QuerySet without objects.
 
         Example:
             list(Visit.objects.none())  # -> []
@@ -733,7 +733,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     bulk_create, abulk_create = model_twins(_bulk_create, alters_data=True)
 
     def _bulk_update(self, objs: Iterable[T], fields: Collection[str], batch_size: int | None = None) -> Steps[int]:
-        """Store some fields of many objects. Returns how many of them exist and match this query set.
+        """Store some fields of many objects. Returns how many of them exist and match this QuerySet.
 
         Example:
             visits = list(Visit.objects.filter(city="London"))
