@@ -50,7 +50,7 @@ BORROWED = {
     "list_keyvalues dirty_list_key_values dirty_list_keyvalues dirty_count",
     "kt": "exists get_bulk set_bulk remove_bulk replace seize incr_double match_prefix match_regex match_similar report size",
 }
-"""The cache's methods for ported code, by library."""
+"""The cache's methods from other libraries, by library."""
 
 SAME_IN_DJANGO_REDIS = {"add", "get", "get_many", "has_key", "incr_version", "decr_version", *METHOD_NAMES}
 """Methods that ``DjangoRedisCache`` overrides only for what its page says of all methods, such as the argument ``client``."""
@@ -227,14 +227,14 @@ def cache_page() -> Iterator[Part]:
     yield Entry("backend.DurableCache", DurableCache)
     yield "## Names from other libraries"
     yield (
-        "These methods keep the names that they have in other libraries. Each entry names the nearest method above.\n"
+        "These methods keep the names that they have in other libraries.\n"
         "[Keyspace and Kyoto operations on the cache](../keyspace-and-kyoto.md) shows when to use them."
     )
     for library, names in BORROWED.items():
         yield f"### From {library}"
         for method in members_of(CACHE, KeyspaceCache, names.split()):
             if method.value in recommended:
-                method.text = f"Another name for the same method. Prefer :meth:`{recommended[method.value]}`."
+                method.text = f"Same as :meth:`{recommended[method.value]}`."
             yield method
 
 
@@ -459,8 +459,9 @@ def kind_of(value: Any) -> str:
 def signature_of(function: Any, *, is_method: bool) -> str:
     """Return the arguments and result as the source has them. Annotations that tell a caller nothing are left out."""
 
-    def annotation(written: Any) -> Any:
-        is_left_out = written in ("Any", "object", "Version", inspect.Signature.empty)
+    def annotation(parameter: inspect.Parameter) -> Any:
+        written, shown_by_default = parameter.annotation, type(parameter.default).__name__
+        is_left_out = written in ("Any", "object", "Version", shown_by_default, inspect.Signature.empty)
         return inspect.Signature.empty if is_left_out else Verbatim(written)
 
     def default(value: Any) -> Any:
@@ -472,7 +473,7 @@ def signature_of(function: Any, *, is_method: bool) -> str:
 
     signature = inspect.signature(function)
     parameters = [
-        parameter.replace(annotation=annotation(parameter.annotation), default=default(parameter.default))
+        parameter.replace(annotation=annotation(parameter), default=default(parameter.default))
         for parameter in list(signature.parameters.values())[is_method:]
     ]
     result = signature.return_annotation
@@ -480,9 +481,8 @@ def signature_of(function: Any, *, is_method: bool) -> str:
         # contextmanager keeps the annotation of the generator that it wraps.
         if function.__code__.co_filename.endswith("contextlib.py"):
             result = result.replace("Iterator[", "ContextManager[")
-    return str(
-        inspect.Signature(parameters, return_annotation=result if result is signature.empty else Verbatim(result))
-    )
+    shown = signature.empty if result in ("Any", signature.empty) else Verbatim(result)
+    return str(inspect.Signature(parameters, return_annotation=shown))
 
 
 def heading_of(item: Entry) -> str:
