@@ -28,9 +28,11 @@ def test_a_flag_changes_the_configuration(row: Flag, tmp_path: Path, monkeypatch
     for name in SAMPLES["FILE"]:
         Path(name).touch(0o600)
         Path(name).write_text(f"the-{name}-secret-of-this-test")
+    values = row.choices or SAMPLES.get(row.metavar)
+    assert values, f"Add two values for the placeholder {row.metavar} to SAMPLES."
     add_arguments(parser := argparse.ArgumentParser())
     one, other, *_ = (
         config_from(vars(parser.parse_args(["--id", "n1", "--data", "data", row.flag, value])), environment={})
-        for value in row.choices or SAMPLES[row.metavar]
+        for value in values
     )
     assert one != other, "Pass the flag's value to NodeConfig in config_from."
