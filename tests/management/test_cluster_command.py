@@ -128,6 +128,14 @@ def test_a_redraw_erases_every_row_that_it_drew(columns: int, lines: int, monkey
     assert second.startswith(f"{len(rows)}A")
 
 
+def test_rich_shows_whole_process_ids_in_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "80")
+    with LiveTable(OutputWrapper(terminal := Terminal()), "the title") as picture:
+        picture.show(busy(0, 0, uptime_ms=754_000), {"n1": "1234567"})
+    assert "1234567" in terminal.getvalue() and "…" not in terminal.getvalue()
+
+
 def test_terminal_shows_why_there_is_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "rich.live", None)
     out = show(Terminal(), (10, answers_of(status("n1", leader=None), "n2", "n3")))

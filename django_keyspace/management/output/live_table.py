@@ -142,7 +142,8 @@ def _rich_live(stack: ExitStack, stream: OutputWrapper, no_color: bool) -> Any:
 
 def _rich_table(title: str, rows: list[list[str]], reasons: list[str]) -> Any:
     tables = importlib.import_module("rich.table")
-    found = tables.Table(title=title, caption="\n".join(reasons) or None)
+    # With borders, rich cuts off the process ids in 80 columns, and the settings above the table scroll away sooner.
+    found = tables.Table(title=title, caption="\n".join(reasons) or None, box=None, pad_edge=False)
     for head in HEADS:
         found.add_column(head, justify="left" if head in ("node", "role") else "right", no_wrap=True)
     styles = {"leader": "bold green", "down": "bold red"}
