@@ -48,6 +48,7 @@ def ids() -> list[str | None]:
         (entry("keyspace://127.0.0.1:2"), False),
         (entry(NODE, "other"), False),
         (entry(NODE, consistency="dirty"), False),
+        (entry(NODE, consistency="safe"), False),
     ],
 )
 def test_aliases_with_the_same_keys_are_warned(settings: Any, other: dict[str, Any], is_warned: bool) -> None:
@@ -122,6 +123,7 @@ def test_printed_commands_copy_each_alias_to_its_database(settings: Any, tmp_pat
         ([entry("/a"), entry("/a", "other"), entry("/b")], [0, 0, 1]),
         ([entry("/a"), entry(NODE), entry(f"{NODE}/3")], [1, 0, 3]),
         ([entry(NODE), entry(NODE, evictable=False)], [1, 0]),
+        ([entry("/a"), entry("/a", consistency="safe")], [0, 0]),
     ],
 )
 def test_printed_locations_keep_aliases_apart_and_stay_the_same(

@@ -38,7 +38,7 @@ def overwrite_each_other(first: str, second: str, configs: Mapping[str, Config])
     if one.evictable != other.evictable:
         return True
     # A folder is named twice on purpose, but an address is copied from alias to alias.
-    return one.is_remote and (one.consistency, one.replica) == (other.consistency, other.replica)
+    return one.is_remote and _read_settings(first, one) == _read_settings(second, other)
 
 
 def location_lines(location: str, configs: Mapping[str, Config]) -> list[str]:
@@ -114,3 +114,8 @@ def _places(config: Config) -> set[object]:
 def _key_settings(alias: str) -> tuple[Any, ...]:
     entry = settings.CACHES[alias]
     return entry.get("KEY_PREFIX", ""), entry.get("VERSION", 1), entry.get("KEY_FUNCTION")
+
+
+def _read_settings(alias: str, config: Config) -> tuple[Any, ...]:
+    # An explicit "safe" marks a second way to read, even while the other alias has that level by default.
+    return config.consistency, config.replica, "consistency" in native_options(settings.CACHES[alias])
