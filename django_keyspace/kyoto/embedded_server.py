@@ -53,7 +53,7 @@ _FLAGS_WITH_VALUE: Final = frozenset(
 def free_port(host: str) -> int:
     """Return a random free port from 16,000 to 32,000."""
     for _ in range(1000):
-        port = random.randint(*PORTS)
+        port = random.SystemRandom().randint(*PORTS)  # parallel tests often seed the global generator alike
         if is_free(host, port):
             return port
     raise KyotoTycoonError(f"No port from {PORTS[0]} to {PORTS[1]} is free on {host}.")

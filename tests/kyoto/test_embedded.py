@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -209,6 +210,11 @@ def test_a_port_that_is_taken(server: Make) -> None:
 
 
 @pytest.mark.slow
+def test_processes_with_the_same_seed_choose_different_ports() -> None:
+    state = random.getstate()
+    assert len({random.setstate(state) or free_port("127.0.0.1") for _ in range(10)}) > 1
+
+
 def test_random_port_is_taken_by_another_process(server: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
