@@ -181,6 +181,11 @@ class LoopConnection(asyncio.Protocol):
         """Return True while the node accepts no more requests."""
         return self._writable is not None
 
+    @property
+    def calls_in_flight(self) -> int:
+        """How many calls have been sent and await their answer."""
+        return len(self._waiting) - len(self._output)
+
     def _flush(self) -> None:
         self._flush_scheduled, self._unsent_question = False, None
         output, self._output = self._output, []

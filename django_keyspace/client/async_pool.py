@@ -108,6 +108,12 @@ class LoopConnections:
         connection = self._connections.get(asyncio.get_running_loop())
         return connection if connection is not None and connection.usable else None
 
+    @property
+    def calls_in_flight(self) -> int:
+        """How many calls of the running loop await their answer."""
+        connection = self.current()
+        return 0 if connection is None else connection.calls_in_flight
+
     def connect_witness(self, failed: Callable[[float], None]) -> None:
         """Open the running loop's connection in the background, so that no read waits for an unreachable follower."""
 

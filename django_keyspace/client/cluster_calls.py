@@ -21,14 +21,15 @@ from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import CLAIM_EXTRA, OK
 from django_keyspace.protocol.link import Extra
 
-_WITNESSED_CALLS_MAX: Final = 8
-"""A process with this many blocking calls in flight is busy. Its reads then share the leader's rounds, which is less work."""
 _BRIEF_LOOP_S: Final = 0.25
 """A younger event loop connects to no witness. Under WSGI, each async view has its own loop, which would not gain from that."""
 
 
 class _Connections(Protocol):
     """The connections to one node."""
+
+    @property
+    def calls_in_flight(self) -> int: ...
 
     def connect_witness(self, failed: Callable[[float], None]) -> None: ...
 
@@ -76,6 +77,11 @@ class _Driver(Generic[C]):
             found = self._nodes.setdefault(endpoint, self._make(endpoint))
         return found
 
+    def _witnesses_for(self, ask: Ask) -> Sequence[Witness]:
+        if ask.name != "at":
+            return ()
+        return self.witnesses.choose(ask, steady_s(), self._node(ask.endpoint).calls_in_flight)
+
     def _connect(self, witness: Witness, leader: Endpoint) -> None:
         """Start connecting to a witness, after the leader has answered."""
         self._cluster.answered(leader, steady_s())  # first, so that a node of another cluster there is refused
@@ -115,8 +121,7 @@ class BlockingCluster(_Driver[BlockingPool]):
         route = self._route(request, prefers_leader)
         try:
             if (ask := route.first()) is not None:
-                is_quiet = ask.name == "at" and self._node(ask.endpoint).calls_in_flight < _WITNESSED_CALLS_MAX
-                if is_quiet and (witnesses := self.witnesses.choose(ask, steady_s())):
+                if witnesses := self._witnesses_for(ask):
                     outcome = self._witnessed(ask, witnesses)
                 else:
                     outcome = self._ask(ask, extra, check_connection=name in CHANGES)
@@ -169,7 +174,7 @@ class LoopCluster(_Driver[LoopConnections]):
         route = self._route(request, prefers_leader)
         try:
             if (ask := route.first()) is not None:
-                witnesses = self.witnesses.choose(ask, steady_s())
+                witnesses = self._witnesses_for(ask)
                 outcome = await (self._witnessed(ask, witnesses) if witnesses else self._ask(ask, extra))
                 if done := route.took(ask, outcome, steady_s()):
                     (result,) = done

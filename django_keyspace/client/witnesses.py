@@ -20,6 +20,9 @@ WAIT_S_MOST: Final = 0.1
 ASIDE_S_LEAST: Final = 0.25
 ASIDE_S_MOST: Final = 8.0
 """A witness that has failed is not asked for a while. The time doubles with each further failure."""
+BUSY_CALLS: Final = 8
+BUSY_S: Final = 0.05
+"""A process with that many calls in flight is busy for this long. Its reads share the leader's rounds, which is less work."""
 _JITTER_S: Final = 0.0005
 _SLOW_REPLIES_MAX: Final = 3
 _HALF_LIFE_S: Final = 3.0
@@ -75,11 +78,14 @@ class Witnesses:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._known: dict[Endpoint, Witness] = {}
+        self._busy_until_s = 0.0
         self.confirmed = 0
 
-    def choose(self, ask: Ask, now_s: float) -> Sequence[Witness]:
-        """Return the quickest followers that complete a majority, or none if the leader has to confirm this call."""
-        if ask.name != "at":
+    def choose(self, ask: Ask, now_s: float, calls_in_flight: int) -> Sequence[Witness]:
+        """Return the quickest followers that complete a majority, or none if the leader has to confirm this read."""
+        if calls_in_flight >= BUSY_CALLS:
+            self._busy_until_s = now_s + BUSY_S
+        if now_s < self._busy_until_s:
             return ()
         cluster, known, (level, _, _, read) = self._cluster, self._known, ask.arguments
         if level != "safe" or not cluster.gives_claims.get(ask.endpoint) or not may_be_provisional(read):

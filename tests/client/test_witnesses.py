@@ -6,7 +6,7 @@ from typing import Any
 
 from django_keyspace.client.retries import Ask
 from django_keyspace.client.topology import Cluster
-from django_keyspace.client.witnesses import ASIDE_S_MOST, Witnesses
+from django_keyspace.client.witnesses import ASIDE_S_MOST, BUSY_CALLS, BUSY_S, Witnesses
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import CLAIM_EXTRA, NodeHello
 
@@ -22,8 +22,10 @@ def witnesses_of(voters: str, extras: tuple[str, ...] = (CLAIM_EXTRA,)) -> Witne
     return Witnesses(cluster)
 
 
-def choose(witnesses: Witnesses, now_s: float = 0, level: str = "safe", read: Any = ("get", 0, b"k")) -> Any:
-    return witnesses.choose(Ask(LEADER, "at", (level, 0, None, read), 9, 9), now_s)
+def choose(
+    witnesses: Witnesses, now_s: float = 0, level: str = "safe", read: Any = ("get", 0, b"k"), calls: int = 0
+) -> Any:
+    return witnesses.choose(Ask(LEADER, "at", (level, 0, None, read), 9, 9), now_s, calls)
 
 
 def names(chosen: Any) -> str:
@@ -35,6 +37,12 @@ def test_just_enough_voters_are_asked_and_only_for_safe_reads_of_keys() -> None:
     assert not choose(witnesses_of("abc", extras=()))
     assert not choose(witnesses_of("abc"), level="lease")
     assert not choose(witnesses_of("abc"), read=("status",))
+
+
+def test_a_busy_process_shares_the_leaders_rounds() -> None:
+    witnesses = witnesses_of("abc")
+    assert choose(witnesses, calls=BUSY_CALLS - 1) and not choose(witnesses, calls=BUSY_CALLS)
+    assert not choose(witnesses, BUSY_S / 2) and choose(witnesses, BUSY_S)
 
 
 def test_a_slow_follower_is_rarely_asked() -> None:
