@@ -188,7 +188,8 @@ def configure(orders: Orders) -> Any:
         for level in LEVELS
     }
     settings.configure(SECRET_KEY="only for this test", CACHES=caches, USE_TZ=True)
-    return transport.remote_engine(orders.location, **times, security=make_security(uses_tls=False, **secret))
+    security = make_security(uses_tls=False, **secret)
+    return transport.remote_engine(orders.location, **times, security=security, waits_for_restart=True)
 
 
 def plain_key(key: str, prefix: str, version: int) -> str:
