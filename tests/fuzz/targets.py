@@ -36,6 +36,7 @@ from django_keyspace.operations import Limits
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import (
     HEADER_BYTES,
+    OK,
     PROTOCOL_VERSION,
     ClientHello,
     Decoder,
@@ -335,8 +336,10 @@ def _check_answers(written: bytes) -> None:
     decode = Decoder().decode
     for body in FrameReader(FRAME_BYTES_MAX).feed(written):
         message = decode(body)
-        expect(type(message) is tuple and len(message) == 3, "An answer has not three parts.")
-        expect(message[0] == "keyspace" or isinstance(message[1], str), "An answer has no status.")
+        expect(type(message) is tuple and len(message) >= 3, "An answer has fewer than three parts.")
+        request_id, status, _, *more = message
+        expect(request_id == "keyspace" or isinstance(status, str), "An answer has no status.")
+        expect(not more or (status == OK and len(more) == 2), "An answer has more than an index and an extra's reply.")
 
 
 # --- The client's side of a connection
