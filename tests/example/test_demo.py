@@ -254,7 +254,7 @@ def test_the_cache_outlives_the_server(tmp_path):
         (["--cluster"], {"DEMO_NODE": "keyspace://127.0.0.1:9/0"}, "DEMO_NODE names a node already"),
         (["--cluster", "--node"], {}, "not allowed with argument"),
         (["--cluster"], {"DEMO_CLUSTER_DATA": str(MANAGE)}, "manage.py cannot be used"),
-        (["--port", "0"], {"DEMO_NODE": "keyspace://127.0.0.1:9/0"}, "keyspace://127.0.0.1:9/0 can't be used"),
+        (["--port", "0"], {"DEMO_NODE": "keyspace://127.0.0.1:9/0"}, "keyspace://127.0.0.1:9/1 can't be used"),
         (["--port", "0"], {"DEMO_CACHE": str(MANAGE)}, "is a file"),
     ],
 )
