@@ -31,6 +31,7 @@ from django_keyspace._platform.process_id import process_id
 from django_keyspace.backend import running_requests
 from django_keyspace.backend.conf import REQUEST, Config
 from django_keyspace.backend.shared_check import Check, Fetched, Wait
+from django_keyspace.backend.tagging.transactions import open_transactions
 from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import ReadNote
@@ -155,7 +156,7 @@ class RequestEngine:
             case ("status", *_) if self._hits or self._misses:
                 yield from self._fetch([], self._needed_ns(()))  # reports them
             case (name, *_) if name in WRITES and self._lists_left > 0 and (request := running_requests.current()):
-                request.has_listed = True
+                request.listed_for = self
                 return (yield from self._listing_write(call))
         return (yield from self._bypass(call))
 
@@ -204,9 +205,9 @@ class RequestEngine:
         request = running_requests.current()
         if request is None:
             return _NEVER_NS
-        if request.has_listed:
-            request.has_listed = False
-            if running_requests.may_hold_row_locks():
+        if request.listed_for is self:
+            request.listed_for = None
+            if open_transactions():  # the request may have locked a row since the write
                 note_now(request.fresh_from)
         if missed := request.missed:
             for key in keys:

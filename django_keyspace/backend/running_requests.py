@@ -14,7 +14,6 @@ from weakref import WeakKeyDictionary
 from asgiref.sync import SyncToAsync
 from django.conf import settings
 from django.core.signals import request_finished, request_started
-from django.db import connections
 
 from django_keyspace._platform import register_at_fork
 from django_keyspace.client.own_writes import Latest, last_write, note_now
@@ -31,16 +30,16 @@ class Request:
 
     Attributes:
         fresh_from: its reads must see every write that had finished at this moment.
-        has_listed: whether a write's reply has listed the changes since its last read.
+        listed_for: the engine whose changes a write's reply has listed, until that engine's next read.
         missed: by engine and key, empty for a miss, or the start of a tagged value, which may have been one. None after the
             second look.
     """
 
-    __slots__ = ("fresh_from", "has_listed", "is_running", "missed")
+    __slots__ = ("fresh_from", "is_running", "listed_for", "missed")
 
     def __init__(self) -> None:
         self.is_running = True
-        self.has_listed = False
+        self.listed_for: object = None
         self.fresh_from: Latest = [boot_ns()]
         self.missed: dict[tuple[object, bytes], bytes | None] = {}
 
@@ -71,11 +70,6 @@ def require_fresh_reads() -> None:
     """Make the request's next reads see every write that has finished by now."""
     request = current()
     note_now(last_write if request is None else request.fresh_from)  # a thread without a request may work for one
-
-
-def may_hold_row_locks() -> bool:
-    """Return whether this thread is in a database transaction, as ``select_for_update`` requires."""
-    return any(connection.in_atomic_block for connection in connections.all(initialized_only=True))
 
 
 def note_key(key: object) -> None:

@@ -165,15 +165,30 @@ def test_the_next_read_asks_if_a_writes_reply_has_no_list(address: str) -> None:
         assert (cache.get("k"), trips) == ("new", ["at"])
 
 
-@pytest.mark.django_db
-def test_the_read_after_a_write_asks_inside_a_transaction_which_may_have_locked_a_row(address: str) -> None:
-    (cache, trips), other = connect(address), OtherProcess(address)
+@contextlib.contextmanager
+def without_autocommit() -> Iterator[None]:
+    transaction.set_autocommit(False)
+    try:
+        yield
+    finally:
+        transaction.set_autocommit(True)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("begin", [transaction.atomic, without_autocommit])
+@pytest.mark.parametrize("reads_another_alias", [False, True])
+def test_the_read_after_a_write_asks_inside_a_transaction_which_may_have_locked_a_row(
+    address: str, begin: Any, reads_another_alias: bool
+) -> None:
+    (cache, trips), (pages, _), other = connect(address), connect(address, timeout_ms=59_000), OtherProcess(address)
     other.set("stock", 2)
     cache.get("stock")
     cache.incr("throttle", default=0)
+    if reads_another_alias:
+        pages.get("menu")
     other.set("stock", 1)
     trips.clear()
-    with transaction.atomic():
+    with begin():
         assert (cache.get("stock"), cache.get("stock"), trips) == (1, 1, ["at"])
 
 
