@@ -6,6 +6,7 @@ import _thread
 import functools
 import os
 import signal
+import socket
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -32,6 +33,11 @@ class DaemonThread(threading.Thread):
 def threads_are_greenlets() -> bool:
     """Return whether gevent or eventlet has replaced threads. One that blocks in C code then blocks them all."""
     return not isinstance(_thread.start_new_thread, BuiltinFunctionType)
+
+
+def sockets_belong_to_threads() -> bool:
+    """Return whether gevent has replaced sockets but not threads. A socket then works only on the thread that opened it."""
+    return socket.socket.__module__.startswith("gevent") and not threads_are_greenlets()
 
 
 def call_uninterrupted(work: Callable[[], _T]) -> _T:

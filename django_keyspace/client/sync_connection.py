@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Callable, Sequence
+from threading import current_thread
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -18,6 +19,7 @@ from django_keyspace._platform.features import require_unix_sockets
 from django_keyspace._platform.file_identity import identity_of_socket
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.sockets import enable_keepalive, readiness_check, set_kernel_timeout
+from django_keyspace._platform.threads import sockets_belong_to_threads
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
 from django_keyspace.client.retry_limits import Answer, Failure, Link
@@ -74,6 +76,7 @@ class BlockingConnection:
         usable: whether another call may use it, because no request is in flight.
         is_hurried: whether its socket timeout is shorter than the default.
         is_silent: whether the network seems to have dropped it.
+        thread: the only thread that can use it, or None if any can.
     """
 
     __slots__ = (
@@ -89,6 +92,7 @@ class BlockingConnection:
         "link",
         "pid",
         "sent",
+        "thread",
         "timeout_ms",
         "usable",
         "used_at_s",
@@ -98,6 +102,7 @@ class BlockingConnection:
         self.link = link
         self.timeout_ms = timeout_ms
         self.pid = process_id()
+        self.thread = current_thread() if sockets_belong_to_threads() else None
         self.sent = self.is_silent = self.is_hurried = False
         self.usable = True
         self.used_at_s = steady_s()

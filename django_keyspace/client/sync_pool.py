@@ -12,12 +12,13 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
+from threading import current_thread
 from time import sleep
 from typing import Any, Final
 
 from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
-from django_keyspace._platform.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread, sockets_belong_to_threads
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.retries import Ask, Pause, Steps
@@ -107,7 +108,10 @@ class BlockingPool:
             except IndexError:  # another thread was faster
                 break
             is_doubtful = check_connection or now_s - connection.used_at_s > TRUSTED_IDLE_S
-            if connection.pid == process_id() and not (is_doubtful and connection.is_stale()):
+            is_ours = connection.pid == process_id() and (
+                not connection.thread or connection.thread is current_thread()
+            )
+            if is_ours and not (is_doubtful and connection.is_stale()):
                 return connection
             connection.close()
         return None
@@ -191,7 +195,7 @@ class BlockingPool:
     def connect_witness(self, failed: Callable[[float], None]) -> None:
         """Open a connection for :meth:`ask_term` on another thread, so that no read waits for an unreachable follower."""
         now_s = steady_s()
-        if now_s < self._connecting_until_s or sys.is_finalizing():
+        if now_s < self._connecting_until_s or sys.is_finalizing() or sockets_belong_to_threads():
             return
         until_s = self._connecting_until_s = now_s + self._timeout_s
 

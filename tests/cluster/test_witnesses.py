@@ -193,13 +193,37 @@ with ThreadPoolExecutor(3) as pool:
 """
 
 
-def run_site(cluster: RunningCluster, release: Path, way: str = "threads") -> None:
+def run_site(cluster: RunningCluster, release: Path, way: str = "threads", source: str = SITE) -> None:
     environment = node_process.node_environment(release) | {"KEYSPACE_SECRET": cluster.options["secret"]}
-    subprocess.run([sys.executable, "-P", "-c", SITE, cluster.location, way], env=environment, check=True, timeout=120)
+    subprocess.run(
+        [sys.executable, "-P", "-c", source, cluster.location, way], env=environment, check=True, timeout=120
+    )
 
 
 def test_greenlets_confirm_their_reads(cluster: RunningCluster) -> None:
     run_site(cluster, OURS, "gevent")
+
+
+PARTLY_PATCHED_SITE = """
+from gevent import monkey
+monkey.patch_all(thread=False)  # as grequests does
+import sys, threading
+from django.conf import settings
+settings.configure(SECRET_KEY="x" * 50)
+from django_keyspace.backend import KeyspaceCache
+
+cache = KeyspaceCache(sys.argv[1], {"OPTIONS": {"timeout_ms": 60_000}})
+for turn in range(20):
+    thread = threading.Thread(target=cache.set, args=("turn", turn))
+    thread.start()
+    thread.join()
+    assert [cache.get("turn") for _ in range(10)] == [turn] * 10
+    assert "keyspace-witness" not in [thread.name for thread in threading.enumerate()]
+"""
+
+
+def test_threads_do_not_share_the_sockets_of_gevent(cluster: RunningCluster) -> None:
+    run_site(cluster, OURS, source=PARTLY_PATCHED_SITE)
 
 
 @pytest.mark.exhaustive
