@@ -26,6 +26,7 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.bypass import BypassEngine, never_bypassed
 from django_keyspace.backend.conf import Config
 from django_keyspace.backend.effects import EffectRunner, Sleep
+from django_keyspace.backend.fallbacks import unlogged
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import Engine
@@ -313,9 +314,8 @@ class InvalidatingEngine(EffectRunner):
             if not (is_read and self._is_backlog_long):
                 yield from self._flush(_PATIENCE_S, is_limited=is_read)
             if self._affects(call):
-                raise NoConnection(
-                    "The keys of failed writes are still being invalidated. Nothing was read or changed."
-                )
+                message = "The keys of failed writes are still being invalidated. Nothing was read or changed."
+                raise unlogged(NoConnection(message))
 
     def _affects(self, call: Call) -> bool:
         """Return whether a pending delete may affect a record that a call uses."""

@@ -95,6 +95,29 @@ def test_a_process_waits_once(
     assert caplog.text.count("is bypassed") == caplog.text.count("is back") == 1
 
 
+def test_a_miss_while_skipped_writes_are_being_invalidated_logs_no_further_error(
+    node: RunningNode, network: Network, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache, is_sending, may_send = cache_of(node.location), threading.Event(), threading.Event()
+    cache.set("price", "old")
+    network.cut()
+    assert not cache.set("price", "new") and cache.get("price") is None
+
+    def delays_the_deletes(call: Call) -> bool:
+        if threading.current_thread().name == "keyspace-deletes":
+            is_sending.set()
+            may_send.wait()
+        return False
+
+    network.hangs = delays_the_deletes
+    try:
+        await_condition(lambda: "is back" in caplog.text and is_sending.is_set())
+        caplog.clear()
+        assert (cache.get("price"), caplog.text) == (None, "")
+    finally:
+        may_send.set()
+
+
 @pytest.mark.parametrize("options", [{"on_error": "raise"}, {"leader_timeout_ms": 100}])
 def test_other_aliases_wait_in_every_call(node: RunningNode, network: Network, options: dict[str, Any]) -> None:
     network.cut()
