@@ -5,6 +5,7 @@ The handshake itself is in ``protocol/shared_secret.py``, which clients share.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import ssl
 from dataclasses import dataclass
@@ -102,7 +103,9 @@ class ServerTls:
             return False
         try:
             self._require_current()
-            self._now = self._read(password="")  # otherwise OpenSSL would prompt for it, and block the node
+            renewed = self._read(password="")  # otherwise OpenSSL would prompt for it, and block the node
+            self._require_trusted(renewed)
+            self._now = renewed
         except ConfigurationError as error:
             self._log.log(logging.ERROR, (str(error),), f"Keeping the previous certificate: {error}")
             return False
@@ -183,6 +186,26 @@ class ServerTls:
                 raise ConfigurationError(
                     f"The certificate {self._cert} has expired or is not valid yet. Check its dates and this host's clock."
                 )
+
+    def _require_trusted(self, contexts: _Contexts) -> None:
+        """Raise :class:`ConfigurationError` if two nodes with these files could not link. All nodes may get them at once."""
+        if contexts.dialling is None:
+            return
+        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        contexts.dialling.check_hostname = False
+        ends = contexts.dialling.wrap_bio(back, there), contexts.accepting.wrap_bio(there, back, server_side=True)
+        try:
+            for end in ends * 3:  # the server may ask for a second hello
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    end.do_handshake()
+        except ssl.SSLCertVerificationError as error:
+            raise ConfigurationError(
+                f"Other nodes would refuse the certificate {self._cert}: {error.verify_message}. "
+                "It needs its whole chain, a CA that the nodes trust, and the key usages serverAuth and clientAuth."
+            ) from error
+        except ssl.SSLError as error:
+            raise ConfigurationError(f"The certificate {self._cert} cannot be used: {_why(error)}.") from error
+        contexts.dialling.check_hostname = True
 
 
 def check_key(path: str | None) -> None:

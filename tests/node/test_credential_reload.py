@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import trustme
@@ -117,6 +118,28 @@ def test_the_loaded_certificate_is_reported_until_a_valid_one_replaces_it(
     write_pair(Certificates(tmp_path), -1, 90)
     assert [tls.reload_if_changed() for _ in range(3)] == [False, True, False]
     assert not tls.warnings() and round(tls.ends_in_s / 86_400) == 90
+
+
+@pytest.mark.parametrize("fault", ["no intermediate", "another authority", "only for servers"])
+def test_a_member_keeps_its_certificate_if_its_peers_would_refuse_the_new_one(
+    fault: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    files = Certificates(tmp_path)
+    tls, intermediate = ServerTls(files.cert, files.key, None), files.authority.create_child_ca()
+    tls.meet_peers(files.ca)
+    if fault == "no intermediate":
+        files.authority = intermediate
+        write_pair(files, -1, 90)
+    elif fault == "another authority":
+        files.issue("node", "127.0.0.1", files.strangers)
+    else:
+        with mock.patch.object(trustme.ExtendedKeyUsageOID, "CLIENT_AUTH", trustme.ExtendedKeyUsageOID.TIME_STAMPING):
+            files.issue("node", "127.0.0.1")
+    assert not any(tls.reload_if_changed() for _ in range(3))
+    assert "Keeping the previous certificate: Other nodes would refuse" in caplog.text
+    files.issue("node", "127.0.0.1", intermediate)
+    assert [tls.reload_if_changed() for _ in range(2)] == [False, True]
+    assert tls.dialling.check_hostname
 
 
 async def test_changed_certificates_do_not_reload_the_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
