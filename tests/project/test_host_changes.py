@@ -40,7 +40,8 @@ def test_the_page_lists_exactly_the_patches_of_a_process(tmp_path: Path) -> None
 def test_only_the_listed_functions_depend_on_their_caller() -> None:
     homes = {module for name in listed("Function") for module in modules_with(f"def {name}(")}
     for_warnings = {"backend/django_redis/pattern_warning.py", "kv/errors.py"}  # they only find the line to blame
-    assert modules_with("_getframe", "inspect.stack", "currentframe", "walk_stack") - for_warnings == homes
+    walkers = modules_with("_getframe", "_current_frames", "inspect.stack", "currentframe", "walk_stack")
+    assert walkers - for_warnings == homes
 
 
 def test_one_module_knows_djangos_state_of_transactions() -> None:
