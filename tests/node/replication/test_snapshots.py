@@ -331,6 +331,7 @@ def test_a_new_member_joins_as_a_learner_by_a_snapshot_and_is_promoted(small: Cl
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
+@pytest.mark.timeout(600)  # measuring coverage makes it several times slower
 def test_rule_35_install_survives_a_power_cut_at_any_step(make_cluster: Make) -> None:
     """On the disk of journal and snapshots, and in the folder of stores."""
     cluster = make_cluster(segment_bytes=8_192, **SMALL)
