@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from pathlib import Path
 
 import trustme
@@ -19,8 +20,8 @@ class Certificates:
         self.strangers.cert_pem.write_to_path(self.strangers_ca)
         self.cert, self.key = self.issue("node", "127.0.0.1")
 
-    def issue(self, name: str, hosts: str, authority: trustme.CA | None = None) -> tuple[str, str]:
-        issued = (authority or self.authority).issue_cert(*hosts.split())
+    def issue(self, name: str, hosts: str, authority: trustme.CA | None = None, **dates: datetime) -> tuple[str, str]:
+        issued = (authority or self.authority).issue_cert(*hosts.split(), **dates)
         cert, key = self.folder / f"{name}.pem", self.folder / f"{name}-key.pem"
         issued.private_key_pem.write_to_path(str(key))
         key.chmod(0o600)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 
-from django_keyspace.backend import alias, bypass
+from django_keyspace.backend import alias, bypass, pending_deletes
 from django_keyspace.client import local_replica, remote
 from django_keyspace.scripting.threads import threads as script_threads
 from django_keyspace.store import registry
@@ -30,8 +30,11 @@ def drop_pending_deletes() -> None:
         if thread.name == "keyspace-deletes":
             for reference in getattr(thread, "_args", ()):
                 if (engine := reference()) is not None:
-                    for pending in (engine._keys, engine._ranges, engine._tags, engine._releases, engine._repeats):
-                        pending.clear()
+                    engine._releases.clear()
+                    engine._repeats.clear()
+    for engine in list(pending_deletes._used_engines):
+        for pending in (engine._keys, engine._ranges, engine._tags):
+            engine._backlog.remove(pending.copy())
 
 
 def close_everything(earlier: set[threading.Thread]) -> list[str]:

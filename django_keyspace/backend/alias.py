@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django_keyspace.backend.bypass import bypass_of
@@ -102,11 +103,14 @@ def _embedded(config: Config) -> EmbeddedEngine:
 def _remote(config: Config) -> RemoteEngine:
     from django_keyspace.client.remote import remote_engine
 
+    security = config.security
+    if security.tls and config.on_error == "miss":
+        security = replace(security, expiry_is_outage=True)
     return remote_engine(
         config.location,
         timeout_ms=config.timeout_ms,
         leader_timeout_ms=config.leader_timeout_ms,
-        security=config.security,
+        security=security,
         waits_for_restart=config.on_error != "miss",
     )
 

@@ -1,16 +1,18 @@
 """``on_error="miss"``: after a call has timed out, further calls fail at once until a thread finds that the store is back.
 
-The thread probes with a dirty read, a safe read and a write. Each answer lets that kind of call through again.
+The thread probes with a dirty read, a safe read and a write. Each answer lets that kind of call through again. If the probes
+pass while real calls stay slow, ``slow_streaks.py`` pauses those calls for a fixed time.
 
 There is no lock, because a signal handler or the garbage collector may use the cache at any line.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary, ref
@@ -18,9 +20,11 @@ from weakref import WeakValueDictionary, ref
 from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
+from django_keyspace.backend import serving
 from django_keyspace.backend.conf import Config
 from django_keyspace.backend.effects import EffectRunner, Sleep
 from django_keyspace.backend.fallbacks import unlogged
+from django_keyspace.backend.slow_streaks import SLOW_ANSWER_S, LagMonitor, Streak
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.client.work_time import work_s
@@ -56,16 +60,26 @@ _UNANSWERED: Final = (TransportError, UnknownOutcome, LockTimeout)
 _HEALTH_CHECKS: Final = ("status", "members")
 
 _is_exempt: ContextVar[bool] = ContextVar("django_keyspace_never_bypassed", default=False)
+_is_catching_up: ContextVar[bool] = ContextVar("django_keyspace_catching_up", default=False)
+
+
+def never_bypassed() -> AbstractContextManager[None]:
+    """Send the calls of a block to the store even during an outage."""
+    return _set(_is_exempt)
+
+
+def catching_up() -> AbstractContextManager[None]:
+    """Mark the calls of a block as repairs. Like probes, they may be quick while the site's own calls time out."""
+    return _set(_is_catching_up)
 
 
 @contextmanager
-def never_bypassed() -> Iterator[None]:
-    """Send the calls of a block to the store even during an outage."""
-    token = _is_exempt.set(True)
+def _set(flag: ContextVar[bool]) -> Iterator[None]:
+    token = flag.set(True)
     try:
         yield
     finally:
-        _is_exempt.reset(token)
+        flag.reset(token)
 
 
 class BypassEngine(EffectRunner):
@@ -81,6 +95,8 @@ class BypassEngine(EffectRunner):
         self._timeout_s = config.timeout_ms / 1000
         self._available = _COMMIT  # the highest need that the store meets
         self._lagging: set[tuple[str, int | None]] = set()  # levels and staleness limits that only a leader can meet
+        self._slow_answer_s = min(self._timeout_s / 2, SLOW_ANSWER_S)
+        self._streaks: dict[bool, Streak] = {}  # for the calls in requests, and for the others
         self._error_class: type[KeyspaceError] = DeadlineExceeded
         self._reason = ""
         self._probing_since_s = 0.0
@@ -89,6 +105,7 @@ class BypassEngine(EffectRunner):
         self._logged: dict[int, object] = {}
         self.read: Callable[..., Any] = self.execute if self._remote else engine.read  # a folder's reads never wait
         self.write = self.execute
+        serving.follow_requests()
 
     @property
     def cluster(self) -> Cluster | None:
@@ -97,46 +114,121 @@ class BypassEngine(EffectRunner):
 
     @property
     def is_active(self) -> bool:
-        """Whether writes are skipped. Reads may be skipped too."""
+        """Whether the caller's writes are skipped. Reads may be skipped too."""
+        return self._is_down or self._is_paused(_COMMIT)
+
+    @property
+    def _is_down(self) -> bool:
         return self._available < _COMMIT
 
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises KeyspaceError."""
-        if self._available < _COMMIT:
+        monitor = None
+        if self._available < _COMMIT or self._streaks:
             self._run(self.admit((name, *arguments)))
+            monitor = self._monitor((name, *arguments), None)
         began_s = steady_s()
         try:
             answer = self.engine.execute(name, *arguments)
-        except _UNANSWERED as error:
-            self._failed((name, *arguments), error, began_s)
+        except KeyspaceError as error:
+            self._ended((name, *arguments), error, began_s, monitor)
             raise
-        if self._available < _COMMIT:
-            self._answered((name, *arguments))
+        finally:
+            if monitor:
+                monitor.stop()
+        if self._available < _COMMIT or self._streaks or steady_s() - began_s >= self._slow_answer_s:
+            self._ended((name, *arguments), None, began_s, monitor)
         return answer
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
-        if self._available < _COMMIT:
+        monitor = None
+        if self._available < _COMMIT or self._streaks:
             await self._arun(self.admit((name, *arguments)))
+            monitor = self._monitor((name, *arguments), asyncio.get_running_loop())
         began_s = steady_s()
         try:
             answer = await self.engine.aexecute(name, *arguments)
-        except _UNANSWERED as error:
-            self._failed((name, *arguments), error, began_s)
+        except KeyspaceError as error:
+            self._ended((name, *arguments), error, began_s, monitor)
             raise
-        if self._available < _COMMIT:
-            self._answered((name, *arguments))
+        finally:
+            if monitor:
+                monitor.stop()
+        if self._available < _COMMIT or self._streaks or steady_s() - began_s >= self._slow_answer_s:
+            self._ended((name, *arguments), None, began_s, monitor)
         return answer
 
     def admit(self, call: Call) -> Steps[None]:
         """Raise KeyspaceError if a call is to be skipped."""
         if call[0] in _HEALTH_CHECKS or _is_exempt.get():
             return
+        if self._is_paused(_need(call)):
+            message = (
+                f"The cache at {self._config.location} is bypassed, because it is too slow. This call was not sent."
+            )
+            raise unlogged(DeadlineExceeded(message) if self._remote else LockTimeout(message))
         need, pauses = _LEADER if _freshness(call) in self._lagging else _need(call), pauses_s()
         while need > self._available and self._start_prober():
             if steady_s() - self._probing_since_s >= min(GRACE_S, self._timeout_s):
                 raise self._skip()
             yield Sleep(next(pauses))
+
+    def _ended(self, call: Call, error: KeyspaceError | None, began_s: float, monitor: LagMonitor | None) -> None:
+        self._count(call, began_s, monitor, is_answered=not isinstance(error, _UNANSWERED))
+        if isinstance(error, _UNANSWERED):
+            self._failed(call, error, began_s)
+        elif error is None and self._is_down:
+            self._answered(call)
+
+    # ------------------------------------------------------------------------------------------- a store that is slow
+
+    def _streak(self) -> Streak | None:
+        """Return the streak that the caller's calls belong to, if there is one."""
+        for key, streak in self._streaks.copy().items():
+            if steady_s() >= streak.until_s:
+                self._streaks.pop(key, None)
+        return self._streaks.get(serving.in_request()) if self._streaks else None
+
+    def _is_paused(self, need: int) -> bool:
+        streak = self._streak()
+        return streak is not None and streak.paused_from is not None and need >= streak.paused_from
+
+    def _counts(self, call: Call) -> bool:
+        """Return whether the time of a call says something about the next calls of its kind."""
+        if _is_exempt.get() or (self._remote is None and _need(call) < _COMMIT):
+            return False
+        return not self._is_large(call)
+
+    def _monitor(self, call: Call, loop: asyncio.AbstractEventLoop | None) -> LagMonitor | None:
+        """Start a monitor if a call may extend a streak."""
+        streak = self._streak()
+        if streak and _need(call) in streak.waited_s and self._counts(call):
+            return LagMonitor(self._slow_answer_s, loop)
+        return None
+
+    def _count(self, call: Call, began_s: float, monitor: LagMonitor | None, *, is_answered: bool) -> None:
+        """Extend or end the caller's streak. A command or a task has time for slow answers, so only its failures count."""
+        now_s, need, in_request = steady_s(), _need(call), serving.in_request()
+        is_slow = monitor.blames_store(now_s - began_s) if monitor else now_s - began_s >= self._slow_answer_s
+        if not is_slow or (is_answered and not in_request):
+            if (streak := self._streak()) and not (_is_exempt.get() or _is_catching_up.get()):
+                streak.end(need)
+        # During an outage, the probes decide about the calls that need what is missing.
+        elif self._counts(call) and need <= self._available and not (self._is_down and _freshness(call)):
+            streak = self._streak() or Streak(self._timeout_s, range(_ANY_NODE, _COMMIT + 1))
+            streak.add(need, began_s, now_s)
+            self._streaks[in_request] = streak
+            if monitor and streak.pause_if_long(self._available, now_s):
+                logger.error(
+                    "The cache at %s is bypassed for %g seconds, because one call after another was slow or timed out.%s "
+                    "Check the load of the store's host, its disk and its network.",
+                    self._config.location,
+                    streak.pause_s,
+                    " Reads continue." if streak.paused_from == _COMMIT else "",
+                )
+
+    # ------------------------------------------------------------------------------------------- a store that is down
 
     def _skip(self) -> KeyspaceError:
         """Return the error of a skipped call, and log the first of an outage."""
@@ -148,17 +240,17 @@ class BypassEngine(EffectRunner):
     def _failed(self, call: Call, error: KeyspaceError, began_s: float) -> None:
         if steady_s() - began_s < min(self._timeout_s / 2, _SLOW_S):
             return
-        if self.is_active and began_s < self._probing_since_s:  # the probes have newer information
+        if self._is_down and began_s < self._probing_since_s:  # the probes have newer information
             return
         need = _need(call)
-        has_nodes = self.is_active or isinstance(error, TooStale) or (isinstance(error, NoLeader) and error.reached)
+        has_nodes = self._is_down or isinstance(error, TooStale) or (isinstance(error, NoLeader) and error.reached)
         if has_nodes and (freshness := _freshness(call)):
             self._lagging.add(freshness)
             need = _LEADER
         self._reason = str(error)
         is_general = isinstance(error, LockTimeout | NoConnection | NoLeader)
         self._error_class = type(error) if is_general else DeadlineExceeded
-        if self.is_active:
+        if self._is_down:
             self._available = min(self._available, need - 1)
         elif process_id() in self._probers or not self._is_large(call):  # after one large call, the probes decide
             self._probing_since_s = steady_s()
@@ -172,7 +264,7 @@ class BypassEngine(EffectRunner):
     def _answered(self, call: Call) -> None:
         if call[0] not in RUNS:  # a script may have written nothing
             self._available = max(self._available, _need(call))
-        if not self.is_active:
+        if not self._is_down:
             self._lagging.clear()
             if self._logged.pop(process_id(), None):
                 logger.warning("The cache at %s is back.", self._config.location)
@@ -202,6 +294,9 @@ class BypassEngine(EffectRunner):
             try:
                 self.execute(*call)
             except _UNANSWERED:
+                for streak in self._streaks.copy().values():  # this is an outage, which ends when the probes say so
+                    for need in range(_need(call), _COMMIT + 1):
+                        streak.end(need)
                 return
             except KeyspaceError:  # such as a full disk or a wrong secret, which callers should see
                 self._answered(call)
@@ -214,7 +309,7 @@ def _keep_probing(reference: ref[BypassEngine], probers: dict[int, DaemonThread]
             next_s = steady_s() + _PROBE_INTERVAL_S
             with never_bypassed():
                 engine._probe()
-            if not engine.is_active:
+            if not engine._is_down:
                 return
             del engine
             time.sleep(max(next_s - steady_s(), 0))

@@ -203,6 +203,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
         codec = self._alias_state.codec
         plan = Planner(codec, self._database, entry_limit, self._alias_state.config.node_level).steps
+        if call[0] in ("delete_range", "invalidate"):
+            return self._alias_state.pending.overtaking(plan(call))
         return DestructiveReads(codec, self._database, plan).steps(call) if has_pops(call) else plan(call)
 
     def _checked(self, call: Call, answer: Any) -> Steps[Any]:
@@ -534,7 +536,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         try:
             return (yield from ops.incr(self._database, full, delta, default, self._expire(timeout), flags))
         except MissingKey as error:
-            raise _missing_counter(key) from error
+            raise _missing_counter(key, error) from error
         except NotANumber as error:
             raise not_an_integer(error, "incr_float") from None
 
@@ -584,7 +586,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
                 answer: int = self._execute(call) if isinstance(error, NotANumber) else self._failed(call, error)
                 return answer
             except MissingKey as missing:
-                raise _missing_counter(key) from missing
+                raise _missing_counter(key, missing) from missing
             except NotANumber as refusal:
                 raise not_an_integer(refusal, "incr_float") from None
         if not self._is_remote:
@@ -641,6 +643,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         old = self.version if version is None else version
         new: int = old + delta
         if not (yield from ops.rename(self._database, self._key(key, old), self._key(key, new))):
+            if self.last_status is Status.NOSERVICE:
+                raise MissingKey(f"The version of key {key!r} cannot be changed, because the store is unavailable.")
             raise MissingKey(f"Key {key!r} not found in version {old}. Nothing was changed.")
         return new
 
@@ -815,11 +819,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         """
         flags = self._alias_state.codec.flags
         delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
-        return (
-            yield from ops.incr_float(
-                self._database, self._key(key, version), delta, default, self._expire(timeout), flags
-            )
-        )
+        full = self._key(key, version)
+        try:
+            return (yield from ops.incr_float(self._database, full, delta, default, self._expire(timeout), flags))
+        except MissingKey as error:
+            raise _missing_counter(key, error) from error
 
     incr_float, aincr_float = twins(_incr_float)
 
@@ -1451,7 +1455,9 @@ def _checked_delta(delta: object) -> int:
     return checked_int64("delta", delta)
 
 
-def _missing_counter(key: object) -> MissingKey:
+def _missing_counter(key: object, error: MissingKey) -> MissingKey:
+    if isinstance(error.__cause__, OUTAGES):
+        return MissingKey(f"Key {key!r} cannot be incremented, because the store is unavailable: {error.__cause__}")
     return MissingKey(f"Key {key!r} not found. Set it first, or pass a default.")
 
 

@@ -164,7 +164,7 @@ class LoopConnections:
         endpoint = self._endpoint
         connection: LoopConnection | None = None
         try:
-            with socket_errors(endpoint, self._timeout_ms, is_connected=False):
+            with socket_errors(endpoint, self._timeout_ms, is_connected=False, security=self._security):
                 async with timers.timeout(self._timeout_s):
                     raw_socket = await connected_socket(loop, endpoint)
                     connection = made = LoopConnection(

@@ -10,7 +10,7 @@ from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, NoConnection, NotANumber, UnknownOutcome
 from django_keyspace.protocol.addresses import KYOTO_PORT_DEFAULT, PORT_DEFAULT, Endpoint
 from django_keyspace.protocol.name_lookup import about_lookup
-from django_keyspace.protocol.security import is_loopback, tls_failed
+from django_keyspace.protocol.security import NO_SECURITY, Security, is_loopback, tls_failed
 
 
 class ClusterMet(KeyspaceError):
@@ -50,6 +50,16 @@ def no_connection(endpoint: Endpoint, reason: object) -> NoConnection:
     return NoConnection(f"{problem} {start}, or correct LOCATION or the client's address.")
 
 
+def with_advice_once(messages: list[str]) -> str:
+    """Join the errors of several nodes. If they continue alike after their first sentence, only the last one does."""
+    parts = [message.partition(". ") for message in messages]
+    last_with = {advice: number for number, (_, _, advice) in enumerate(parts)}
+    return " ".join(
+        f"{problem}." if advice and last_with[advice] != number else messages[number]
+        for number, (problem, _, advice) in enumerate(parts)
+    )
+
+
 def not_an_integer(error: NotANumber, float_method: str) -> NotANumber:
     """Return the error of a failed ``incr``, with the name of the caller's method for floats.
 
@@ -80,7 +90,9 @@ def is_node_down(error: KeyspaceError) -> bool:
 
 
 @contextmanager
-def socket_errors(endpoint: Endpoint, timeout_ms: int, *, is_connected: bool) -> Iterator[None]:
+def socket_errors(
+    endpoint: Endpoint, timeout_ms: int, *, is_connected: bool, security: Security = NO_SECURITY
+) -> Iterator[None]:
     """Translate what sockets raise in the block; see :func:`socket_error`."""
     try:
         yield
@@ -88,11 +100,16 @@ def socket_errors(endpoint: Endpoint, timeout_ms: int, *, is_connected: bool) ->
         raise
     except (OSError, UnicodeError) as error:
         reraise_interrupt(error)
-        raise socket_error(error, endpoint, timeout_ms, is_connected=is_connected) from error
+        raise socket_error(error, endpoint, timeout_ms, is_connected=is_connected, security=security) from error
 
 
 def socket_error(
-    error: OSError | UnicodeError, endpoint: Endpoint, timeout_ms: int, *, is_connected: bool
+    error: OSError | UnicodeError,
+    endpoint: Endpoint,
+    timeout_ms: int,
+    *,
+    is_connected: bool,
+    security: Security = NO_SECURITY,
 ) -> KeyspaceError:
     """Translate an error of a socket.
 
@@ -101,6 +118,7 @@ def socket_error(
         endpoint: the node.
         timeout_ms: how long the call may take.
         is_connected: whether there was a connection.
+        security: the client's TLS settings.
     """
     if isinstance(error, TimeoutError) or (is_connected and isinstance(error, BlockingIOError)):
         return time_is_over(endpoint, timeout_ms)
@@ -108,5 +126,5 @@ def socket_error(
     if is_connected:
         return connection_broke(endpoint, reason)
     if isinstance(error, ssl.SSLError):
-        return tls_failed(endpoint, error)
+        return tls_failed(endpoint, error, security)
     return no_connection(endpoint, reason)

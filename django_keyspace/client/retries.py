@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, cast
 from django_keyspace.client.circuit_breaker import Breaker
 from django_keyspace.client.consistency import note_seen, seen_index
 from django_keyspace.client.deduplication import Request
-from django_keyspace.client.errors import is_node_down, time_is_over, unknown_outcome
+from django_keyspace.client.errors import is_node_down, time_is_over, unknown_outcome, with_advice_once
 from django_keyspace.client.retry_limits import (
     ATTEMPTS_MAX,
     NO_WAITING,
@@ -668,8 +668,8 @@ class Route(RetryLimits):
         if not self._errors:
             return "No node was asked, because none has answered recently."
         names = self._cluster.name_of
-        return " ".join(
-            f"{names(endpoint) or 'The node'} at {endpoint}: {error}" for endpoint, error in self._errors.items()
+        return with_advice_once(
+            [f"{names(endpoint) or 'The node'} at {endpoint}: {error}" for endpoint, error in self._errors.items()]
         )
 
     def _no_connection(self) -> NoConnection:

@@ -107,7 +107,7 @@ class BlockingConnection:
         self.usable = True
         self.used_at_s = steady_s()
         self._patience_s = patience_s(timeout_ms)
-        self._socket = self._connect(deadline_at_s, security.context())
+        self._socket = self._connect(deadline_at_s, security)
         self._identity = identity_of_socket(self._socket)
         _claim_descriptor(self._socket)
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
@@ -121,9 +121,9 @@ class BlockingConnection:
             self.close()
             raise
 
-    def _connect(self, deadline_at_s: float, tls: ssl.SSLContext | None) -> socket.socket:
-        endpoint = self.link.endpoint
-        with socket_errors(endpoint, self.timeout_ms, is_connected=False):
+    def _connect(self, deadline_at_s: float, security: Security) -> socket.socket:
+        endpoint, tls = self.link.endpoint, security.context()
+        with socket_errors(endpoint, self.timeout_ms, is_connected=False, security=security):
             if endpoint.path:
                 return _connect_path(endpoint.path, max(deadline_at_s - steady_s(), 0.001))
             plain = connect_socket(endpoint.host, endpoint.port, deadline_at_s)

@@ -10,11 +10,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from django_keyspace.exceptions import AuthenticationFailed, ConfigurationError, KeyspaceError, ProtocolError
+from django_keyspace.exceptions import (
+    AuthenticationFailed,
+    ConfigurationError,
+    KeyspaceError,
+    NoConnection,
+    ProtocolError,
+)
 from django_keyspace.protocol.certificates import set_policy
 from django_keyspace.protocol.shared_secret import NoSecret, check_secret, find_secret
 
 logger = logging.getLogger("django_keyspace.backend")
+
+_OUT_OF_DATE: Final = (9, 10)
+"""OpenSSL's codes for a certificate that is not valid yet, and for one that has expired."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,10 +50,12 @@ class Security:
     Attributes:
         secret: the secret that both sides must know, None for nodes without one.
         tls: the TLS settings, or None without TLS.
+        expiry_is_outage: whether a node with an expired certificate counts as unreachable. It is refused either way.
     """
 
     secret: bytes | None = field(default=None, repr=False)
     tls: Tls | None = None
+    expiry_is_outage: bool = False
 
     def context(self) -> ssl.SSLContext | None:
         """Return the TLS context for a new connection, or None without TLS. Replaced certificate files are reloaded.
@@ -160,12 +171,17 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def tls_failed(endpoint: object, error: ssl.SSLError) -> KeyspaceError:
+def tls_failed(endpoint: object, error: ssl.SSLError, security: Security = NO_SECURITY) -> KeyspaceError:
     """Return the error for a failed TLS handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
+        problem = (
+            f"The certificate of the node at {endpoint} is not accepted: {error.verify_message}. Nothing was sent."
+        )
+        if error.verify_code in _OUT_OF_DATE:
+            error_class = NoConnection if security.expiry_is_outage else AuthenticationFailed
+            return error_class(f"{problem} Renew the certificate, or correct this host's clock.")
         return AuthenticationFailed(
-            f"The certificate of the node at {endpoint} is not accepted: {error.verify_message}. Nothing was sent. "
-            "Check the certificate, and ca in the tls option, which names the trusted authorities."
+            f"{problem} Check the certificate, and ca in the tls option, which names the trusted authorities."
         )
     return ProtocolError(
         f"The TLS handshake with the node at {endpoint} failed: {error.reason or error}. Check that the node has "

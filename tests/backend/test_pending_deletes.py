@@ -17,7 +17,7 @@ import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import caches
 
-from django_keyspace.backend import KeyspaceCache, pending_deletes
+from django_keyspace.backend import KeyspaceCache, delete_backlog, pending_deletes
 from django_keyspace.client.circuit_breaker import FAILURES_MAX
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, MissingKey
 from django_keyspace.testing import RunningNode, running_cluster, running_node
@@ -217,15 +217,14 @@ def test_no_call_overtakes_inflight_deletes(store_folder: Path, monkeypatch: pyt
         engine.engine.engine, "write", lambda *call: started.set() or (finish.wait(60) and write(*call))
     )
     engine.remember(("delete", 0, b":1:a"))
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(2) as pool:
         sending = pool.submit(cache.get, "a")
         assert started.wait(60)
-        assert cache.get("a") is None and not cache.set("a", "new")
-        assert cache.get("b") == "old"
+        setting = pool.submit(cache.set, "a", "new")
+        assert cache.get("a") is None and cache.get("b") == "old"
         finish.set()
-        assert sending.result() is None
-    ask_until_answered(cache)
-    await_condition(lambda: cache.keys() == ["answered", "b"])
+        assert sending.result() != "old" and setting.result()
+    assert cache.list_key_values() == {"a": "new", "b": "old"}
 
 
 @pytest.mark.usefixtures("_no_retries")
@@ -317,7 +316,7 @@ def lines_run(function: Callable[[], object]) -> int:
 
     def trace(frame: Any, event: str, argument: Any) -> Any:
         events.append(event)
-        return trace if frame.f_code.co_filename == pending_deletes.__file__ else None
+        return trace if frame.f_code.co_filename in (pending_deletes.__file__, delete_backlog.__file__) else None
 
     before = sys.gettrace()
     sys.settrace(trace)
@@ -355,7 +354,7 @@ def test_overlapping_ranges_hide_exactly_their_keys(store_folder: Path) -> None:
     keys = [f"{number:b}" for number in range(64)]
     for _ in range(20):
         cache.set_many(dict.fromkeys(keys, "old"))
-        assert not cache._alias_state.pending._range_index
+        assert not cache._alias_state.pending._backlog._range_index
         patterns = [key + choices.choice(["*", "*0", "?"]) for key in choices.sample(keys, 8)]
         left = [key for key in keys if not any(fnmatchcase(key, pattern) for pattern in patterns)]
         with failing_writes(cache):

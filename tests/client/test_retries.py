@@ -543,6 +543,14 @@ def test_standalone_node_and_other_cluster_are_rejected() -> None:
     assert cluster.id == "c2", "the first one has not answered for long: it is gone"
 
 
+def test_the_error_for_dead_nodes_gives_its_advice_once() -> None:
+    world = World("dead", "dead", "dead").know()
+    world.ask = lambda ask: Failure(no_connection(ask.endpoint, "refused"), sent=False)
+    with pytest.raises(NoLeader) as raised:
+        world.run(*GET, leader_timeout_ms=100)
+    assert (str(raised.value).count("No node answers"), str(raised.value).count("Start it")) == (3, 1)
+
+
 # --- Arbitrary node behavior
 
 WORDS = st.sampled_from(

@@ -10,7 +10,7 @@ import pytest
 
 from django_keyspace import operations
 from django_keyspace._utils.build_form import IS_COMPILED
-from django_keyspace.backend import fallbacks, pending_deletes, planner
+from django_keyspace.backend import fallbacks, outdated_keys, planner
 from django_keyspace.backend.tagging import checking
 from django_keyspace.client import retries, retry_limits
 from django_keyspace.node.state.entries import ENTRY_VERSION
@@ -86,8 +86,8 @@ def test_a_failed_write_outdates_its_keys_or_is_exempt(name: str) -> None:
     }
     samples |= {"calls": [("delete", 0, b"k")]}
     call = (name, *(samples.get(parameter, 1) for parameter, _ in OPERATIONS[name].parameters))
-    outdated = list(pending_deletes._outdated_by(call, evictable=True))
-    assert bool(outdated) is (name not in OUTDATE_NOTHING), "See _outdated_by in backend/pending_deletes.py."
+    outdated = list(outdated_keys.outdated_by(call, evictable=True))
+    assert bool(outdated) is (name not in OUTDATE_NOTHING), "See outdated_by in backend/outdated_keys.py."
 
 
 @pytest.mark.parametrize("row", OPERATIONS.values(), ids=list(OPERATIONS))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, pending_deletes
+from django_keyspace.backend import KeyspaceCache, outdated_keys
 from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.planner import Planner
 from django_keyspace.backend.tagging import tag_store
@@ -69,9 +69,7 @@ def compare_stored_bytes(planner: Planner, call: Any, forms: Any) -> Any:
         pytest.param(Planner, "_write_or_discard", keep_unreadable_records, False, id="unreadable records stay"),
         pytest.param(tag_store, "_start_of", lambda tags: b"", False, id="the start is not checked"),
         pytest.param(Planner, "_expand", compare_stored_bytes, False, id="blocks compare compressed bytes"),
-        pytest.param(
-            pending_deletes, "_renews", bool, True, id="failed writes leave old values", marks=pytest.mark.node
-        ),
+        pytest.param(outdated_keys, "_renews", bool, True, id="failed writes leave old values", marks=pytest.mark.node),
     ],
 )
 def test_a_planted_fault_is_found(

@@ -1,0 +1,147 @@
+"""Shares the sending of a backlog of deletes among the threads and tasks of a process.
+
+A delete that is sent twice could remove a newer value, so a sender first claims its targets. One sender at a time works through
+the whole backlog. Beside it, each call deletes the pending keys that it uses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+from weakref import ref
+
+from django_keyspace._platform import steady_s
+from django_keyspace.backend.conf import Config
+from django_keyspace.backend.delete_backlog import Backlog
+from django_keyspace.backend.effects import Sleep
+from django_keyspace.backend.late_deletes import CALLS_PER_SLICE_MAX, LateDeletes
+from django_keyspace.backend.waiting_steps import pauses_s
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.operations.range_scans import SLICE_KEYS
+from django_keyspace.operations.steps import Steps
+
+PATIENCE_S: Final = 0.25
+"""A call that may be refused waits until another sender has been at work for this long."""
+_FOREGROUND_OPERATIONS_MAX: Final = 24
+"""A call leaves a longer backlog to the thread."""
+_WHOLE_BACKLOG: Final = None
+
+NextTargets = Callable[[int], list[Any]]
+"""Returns up to a number of targets of one kind, or none when the sender is done."""
+
+
+class _Claim:
+    """A sender's right to delete some targets."""
+
+    def __init__(self) -> None:
+        self.began_s = steady_s()
+        self.thread = threading.get_ident()
+        self.has_ended = self.has_failed = False
+
+
+class BacklogSender:
+    """Sends the backlog of one alias in one process. Its methods are steps, and raise KeyspaceError if the store does.
+
+    Attributes:
+        is_long: whether a call has left the rest of the backlog to the thread.
+        slice_s_max: the longest time that a slice of keys can take.
+    """
+
+    def __init__(self, backlog: Backlog, config: Config) -> None:
+        self._backlog = backlog
+        self._config = config
+        self._claims: dict[object, ref[_Claim]] = {}  # weak, because an interrupt may skip any clean-up
+        self.is_long = False
+        self.slice_s_max = CALLS_PER_SLICE_MAX * config.timeout_ms / 1000
+
+    def flush(self, next_targets: NextTargets, patience_s: float, *, is_limited: bool = False) -> Steps[None]:
+        """Send slices until there is none left, or wait for the thread or task that is working through the backlog."""
+
+        def send(_: object) -> Steps[None]:
+            steps = self._send_slices(next_targets, patience_s, first_size=8)  # every call tries this during an outage
+            return self._limited(steps) if is_limited else steps
+
+        while next_targets(1) and (holder := (yield from self._with_claim([_WHOLE_BACKLOG], send))):
+            if not (yield from _wait_for(holder, patience_s)):
+                break
+        self.is_long = self.is_long and bool(self._backlog)
+
+    def delete_keys(self, keys: list[bytes], patience_s: float) -> Steps[bool]:
+        """Delete those of the keys that are pending, or wait for their sender. Returns whether none is left."""
+
+        def left(size: int) -> list[bytes]:
+            return list(self._backlog.keys.keys() & keys)[:size]
+
+        yield from self._send_slices(left, patience_s, first_size=SLICE_KEYS)
+        return not left(1)
+
+    def is_sending_on_this_thread(self) -> bool:
+        """Return whether a blocking wait would hold up a sender, as it does in a signal handler or on an event loop."""
+        claims = (reference() for reference in set(self._claims.copy().values()))
+        return any(claim and claim.thread == threading.get_ident() for claim in claims)
+
+    def _send_slices(self, next_targets: NextTargets, patience_s: float, first_size: int) -> Steps[None]:
+        send, size = partial(self._send_slice, LateDeletes(self._config)), first_size
+        while targets := next_targets(size):
+            holder = yield from self._with_claim(targets, send)
+            if holder and not (yield from _wait_for(holder, patience_s)):
+                return
+            size = SLICE_KEYS
+
+    def _send_slice(self, deletes: LateDeletes, targets: list[Any]) -> Steps[None]:
+        if part := self._backlog.pending(targets):
+            for key in (yield from deletes.send(part)):
+                del part[key]
+            self._backlog.remove(part)
+
+    def _with_claim(self, targets: list[Any], send: Callable[[list[Any]], Steps[None]]) -> Steps[_Claim | None]:
+        """Send the targets that no other sender has claimed. If there are none, returns the claim to wait for."""
+        claim = _Claim()
+        try:
+            holders = {target: self._holder_of(target, claim) for target in targets}
+            if not (claimed := [target for target in targets if holders[target] is claim]):
+                return holders[targets[0]]
+            yield from send(claimed)
+            return None
+        except KeyspaceError:
+            claim.has_failed = True
+            raise
+        finally:
+            try:
+                for target in targets:
+                    if self._claims.get(target) is ref(claim):
+                        self._claims.pop(target, None)
+            finally:
+                claim.has_ended = True
+
+    def _holder_of(self, target: object, claim: _Claim) -> _Claim:
+        while True:
+            reference = self._claims.setdefault(target, ref(claim))
+            if (holder := reference()) and not holder.has_ended:
+                return holder
+            if self._claims.get(target) is reference:  # the holder's call was interrupted
+                self._claims.pop(target, None)
+
+    def _limited(self, steps: Steps[None]) -> Steps[None]:
+        with contextlib.closing(steps), contextlib.suppress(StopIteration):
+            call = next(steps)
+            for _ in range(_FOREGROUND_OPERATIONS_MAX):
+                try:
+                    answer = yield call
+                except KeyspaceError as error:
+                    call = steps.throw(error)
+                else:
+                    call = steps.send(answer)
+            self.is_long = True
+
+
+def _wait_for(holder: _Claim, patience_s: float) -> Steps[bool]:
+    """Wait until another sender is done. Returns False if the store has failed it, or if it has taken too long."""
+    for pause_s in pauses_s(holder.began_s + patience_s - steady_s()):
+        if holder.has_ended:
+            break
+        yield Sleep(pause_s)
+    return holder.has_ended and not holder.has_failed

@@ -1,0 +1,120 @@
+"""The keys, tags and ranges that a process still has to delete, in the order in which they are sent.
+
+There is no lock, because a signal handler or the garbage collector may use the cache at any line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import Any
+
+from django_keyspace.backend.outdated_keys import Target
+from django_keyspace.operations import Call
+from django_keyspace.store.tag_records import RESERVED_PREFIX
+
+
+@dataclass(eq=False)
+class Failure:
+    """When a call failed, by the host's steady clock, and a revision that the store had reached by then."""
+
+    at_ms: int
+    revision: int | None = None
+
+
+Slice = dict[Any, Failure]
+"""Targets that can be deleted together: some tags, some keys, or one range."""
+
+
+class Backlog:
+    """The pending deletes of one alias."""
+
+    def __init__(self, database: int) -> None:
+        self.tags: dict[bytes, Failure] = {}
+        self.keys: dict[bytes, Failure] = {}
+        self.ranges: dict[Call, Failure] = {}
+        self._urgent_keys: dict[bytes, None] = {}
+        # The ranges by the length of their prefix, and then by the prefix. Those that were sent stay until all are.
+        self._range_index: dict[int, dict[bytes, set[Call]]] = {}
+        self._clear: Call = ("clear", database, False)
+
+    def __len__(self) -> int:
+        return len(self.keys) + len(self.ranges) + len(self.tags)
+
+    def __contains__(self, target: Target) -> bool:
+        return target in self._home_of(target)
+
+    @property
+    def urgent_count(self) -> int:
+        """The number of targets whose deletion a caller has asked for."""
+        return len(self.tags) + len(self.ranges) + len(self._urgent_keys)
+
+    def add(self, target: Target, failure: Failure, *, is_urgent: bool) -> None:
+        """Add a target. If it is being sent, it will be sent again."""
+        home = self._home_of(target)
+        home[target] = failure
+        match target:
+            case "delete_range", _, prefix, _, _:
+                self._range_index.setdefault(len(prefix), {}).setdefault(prefix, set()).add(target)
+            case bytes() if is_urgent and home is self.keys:
+                self._urgent_keys[target] = None
+
+    def remove(self, sent: Slice) -> None:
+        """Remove targets, unless they were added again meanwhile."""
+        for target, failure in sent.items():
+            home = self._home_of(target)
+            if home.get(target) is failure:
+                self._urgent_keys.pop(target, None)
+                home.pop(target, None)
+        self._range_index = self._range_index if self.ranges else {}  # another thread may just have added one
+
+    def replace_with_clear(self, failure: Failure) -> None:
+        """Schedule a ``clear`` in place of all targets."""
+        covered: Slice = {**self.tags, **self.keys, **self.ranges}  # type: ignore[dict-item, unused-ignore]
+        covered.pop(self._clear, None)
+        self.ranges[self._clear] = failure
+        self.remove(covered)
+
+    def pending(self, targets: Iterable[Target]) -> Slice:
+        """Return those of the targets that are still to be deleted."""
+        return {target: failure for target in targets if (failure := self._home_of(target).get(target))}
+
+    def next_urgent(self, size: int) -> list[Any]:
+        """Return the next targets whose deletion a caller has asked for."""
+        if self.tags:
+            return _first(self.tags, size)
+        if self._clear in self.ranges:
+            return [self._clear]
+        keys = _first(self._urgent_keys, size)
+        for key in keys:
+            if key not in self.keys:  # it was removed while another thread was adding it
+                self._urgent_keys.pop(key, None)
+        return keys or _first(self.ranges, 1)
+
+    def next_any(self, size: int) -> list[Any]:
+        """Return the next targets. The keys of skipped writes come last, because most of those only filled the cache."""
+        return self.next_urgent(size) or _first(self.keys, size)
+
+    def covers(self, keys: list[bytes] | None) -> bool:
+        """Return whether a pending tag or range may affect one of the keys. With None, for all keys, any target does."""
+        if keys is None or self.tags or self._clear in self.ranges:
+            return bool(self)
+        longest = max(map(len, keys), default=0)
+        for length, by_prefix in self._range_index.copy().items():
+            for key in keys if length <= longest else ():
+                for call in tuple(by_prefix.get(key[:length], ())):
+                    matches = call[3]
+                    if (matches is None or matches(key)) and call in self.ranges:
+                        return True
+        return False
+
+    def _home_of(self, target: Target) -> Slice:
+        if not isinstance(target, bytes):
+            return self.ranges
+        return self.tags if target.startswith(RESERVED_PREFIX) else self.keys
+
+
+def _first(pending: dict[Any, Any], count: int) -> list[Any]:
+    # With chain(), the iteration both begins and ends inside list(), where no other thread can change the dict.
+    return list(islice(chain(pending), count))

@@ -1,0 +1,112 @@
+"""Deletes keys after an outage, but spares the non-evictable records that were written since the failure."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.conf import Config
+from django_keyspace.backend.delete_backlog import Failure, Slice
+from django_keyspace.backend.planner import latest_records
+from django_keyspace.exceptions import LocalError, NotSupported, UnknownOperation
+from django_keyspace.operations import Call, ops
+from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range
+from django_keyspace.operations.steps import Steps
+from django_keyspace.store.clock import boot_ms
+from django_keyspace.store.record import FLAGS_AT, Flag, revision_of, unchanged
+from django_keyspace.store.tag_records import LOG_KEY, RESERVED_PREFIX
+
+logger = logging.getLogger("django_keyspace.backend")
+
+CALLS_PER_SLICE_MAX: Final = 4
+"""Deleting a slice of keys takes at most this many calls."""
+_STATUS_AGE_MS_MAX: Final = 100
+
+
+class LateDeletes:
+    """The steps of one attempt to send an alias's pending deletes.
+
+    A non-evictable record is deleted only if its revision is one that the store had reached at the failure. A folder's revision
+    is read at that moment. A node looks it up afterwards (``store/revision_history.py``).
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._database = config.database
+        self._asked_ms: int | None = None
+        self._log_clock_offset_ms = 0
+        self._has_kept_records = True
+
+    def send(self, part: Slice) -> Steps[list[bytes]]:
+        """Delete a slice of the backlog. Returns the keys that changed meanwhile, and need another attempt."""
+        first = next(iter(part))
+        with contextlib.suppress(LocalError):  # a retry would be refused again
+            match first:
+                case "clear", *_:
+                    yield first
+                case "delete_range", *_:
+                    yield from self._delete_range(first, part[first])
+                case _ if first.startswith(RESERVED_PREFIX):
+                    # Without the log, no running computation stores its result.
+                    yield from ops.delete_many(self._database, [LOG_KEY, *part])
+                case _:
+                    return (yield from self._delete_keys(part))
+        return []
+
+    def _delete_keys(self, failures: Mapping[bytes, Failure]) -> Steps[list[bytes]]:
+        if (yield from self._needs_care()):
+            return (yield from self._delete_older(failures))
+        yield from ops.delete_many(self._database, list(failures))
+        return []
+
+    def _delete_range(self, call: Call, failure: Failure) -> Steps[None]:
+        _, database, prefix, matches, atomic = call
+        if not (yield from self._needs_care()):
+            yield from delete_range(database, prefix, matches, atomic)
+            return
+        scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
+        for page in scan:
+            keys = list(filter(matches, scan.take((yield page))))
+            while keys:
+                keys = yield from self._delete_older(dict.fromkeys(keys, failure))
+
+    def _needs_care(self) -> Steps[bool]:
+        """Return whether the database may have non-evictable records."""
+        if self._asked_ms is None or boot_ms() - self._asked_ms > _STATUS_AGE_MS_MAX:
+            status = yield from ops.status()
+            self._asked_ms = boot_ms()
+            # The reply's latency and rounding can only move a failure further into the past.
+            self._log_clock_offset_ms = status["log_time_ms"] - self._asked_ms - 2
+            self._has_kept_records = status["kept_records_by_database"][self._database] > 0
+        return self._has_kept_records or not self._config.evictable
+
+    def _delete_older(self, failures: Mapping[bytes, Failure]) -> Steps[list[bytes]]:
+        found = zip(failures, (yield from latest_records(self._database, list(failures))), strict=True)
+        records = {key: record for key, record in found if record is not None}
+        kept = [key for key, record in records.items() if not record[FLAGS_AT] & Flag.EVICTABLE]
+        yield from self._find_revisions([failures[key] for key in kept])
+        for key in kept:
+            if revision_of(records[key])[0] > (failures[key].revision or 0):
+                del records[key]
+                logger.warning(
+                    "A failed delete of %s in %s was not repeated, because the record is not evictable and may be newer than "
+                    "the failure. Delete it again if it is outdated.",
+                    shown(key.decode(errors="replace")),
+                    self._config.location,
+                )
+        if not records:
+            return []
+        swaps = [("cas", self._database, unchanged(key, record), None, None) for key, record in records.items()]
+        answers = yield from ops.batch(swaps)
+        return [key for key, (word, result) in zip(records, answers, strict=True) if word == "ok" and not result[0]]
+
+    def _find_revisions(self, failures: Sequence[Failure]) -> Steps[None]:
+        unknown = [failure for failure in dict.fromkeys(failures) if failure.revision is None]
+        if unknown and self._config.is_remote:
+            times_ms = [max(failure.at_ms + self._log_clock_offset_ms, 0) for failure in unknown]
+            with contextlib.suppress(UnknownOperation, NotSupported):  # a node of an earlier release
+                for failure, revision in zip(unknown, (yield from ops.revisions_at(times_ms)), strict=True):
+                    failure.revision = revision

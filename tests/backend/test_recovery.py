@@ -1,0 +1,156 @@
+"""``on_error="miss"``: the backlog of an outage ends while the site keeps writing, and real invalidations go first."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.backend import KeyspaceCache, backlog_sender, delete_backlog, pending_deletes
+from django_keyspace.exceptions import MissingKey
+from tests.backend.test_pending_deletes import _no_retries, failing_writes, folder_cache, in_block  # noqa: F401
+from tests.waiting import await_condition
+
+WRITERS: dict[str, Callable[[KeyspaceCache, int], object]] = {
+    "set": lambda cache, number: cache.set("menu", number),
+    "aset": lambda cache, number: asyncio.run(cache.aset("menu", number)),
+    "set_many": lambda cache, number: cache.set_many({f"k{(number * 10 + n) % 200}": 1 for n in range(10)}),
+    "cas": lambda cache, number: cache.cas("menu", [1], [2]),
+    "delete": lambda cache, number: cache.delete("menu"),
+    "tags": lambda cache, number: cache.invalidate_tags("menu"),
+    "prune": lambda cache, number: cache.prune(f"k{number}:"),
+    "pattern": lambda cache, number: cache.delete_pattern("*enu"),
+    "clear": lambda cache, number: cache.clear(),
+    "batch": lambda cache, number: in_block(cache.batch(), "prune", "menu"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("writer", "deletes_max"), [*((name, 1000) for name in WRITERS), ("set_many", 150)])
+def test_the_backlog_ends_beside_continuous_writers(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, writer: str, deletes_max: int
+) -> None:
+    """Each of the backlog's calls outlasts the patience of the writers."""
+    monkeypatch.setattr(pending_deletes, "PATIENCE_S", 0)
+    monkeypatch.setattr(pending_deletes, "RETRY_S", 0.01)
+    monkeypatch.setattr(pending_deletes, "DELETES_MAX", deletes_max)
+    monkeypatch.setattr(backlog_sender, "SLICE_KEYS", 20)
+    cache, numbers, is_over = folder_cache(store_folder), itertools.count(), threading.Event()
+    engine = cache._alias_state.pending
+    send = engine._send_operation
+    monkeypatch.setattr(engine, "_send_operation", lambda *call: time.sleep(0.02) or send(*call))
+
+    def write() -> None:
+        while not is_over.wait(0.005):
+            WRITERS[writer](cache, next(numbers))
+
+    with failing_writes(cache):
+        cache.set_many(dict.fromkeys(["menu", *(f"k{n}" for n in range(200))], 1))
+        WRITERS[writer](cache, 0)
+    with ThreadPoolExecutor(4) as pool:
+        writers = [pool.submit(write) for _ in range(4)]
+        try:
+            await_condition(lambda: not engine._has_work())
+        finally:
+            is_over.set()
+    assert [each.result() for each in writers] == [None] * 4
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_a_write_does_not_wait_for_the_rest_of_the_backlog(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache, keys = folder_cache(store_folder), [f"k{number}" for number in range(100)]
+    cache.set_many(dict.fromkeys(keys, "old"))
+    with failing_writes(cache):
+        cache.set_many(dict.fromkeys(keys, "skipped"))
+    engine, started, finish = cache._alias_state.pending, threading.Event(), threading.Event()
+    send = engine._send_operation
+
+    def holds_the_first_call(*call: Any) -> Any:
+        if not started.is_set():
+            started.set()
+            finish.wait(60)
+        return send(*call)
+
+    monkeypatch.setattr(engine, "_send_operation", holds_the_first_call)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(cache.keys)
+        try:
+            assert started.wait(60)
+            assert cache.add("k99", "new") and cache.get("k99") == "new"
+        finally:
+            finish.set()
+    assert cache.list_key_values() == {"k99": "new"}
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_invalidations_go_before_skipped_writes(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache, other = folder_cache(store_folder), KeyspaceCache(str(store_folder), {})
+    fills, outdated = [f"fill{number}" for number in range(50)], ["price", "page:1", "tagged"]
+    cache.set_many(dict.fromkeys([*fills, *outdated], "old"))
+    cache.set("tagged", "old", tags="prices")
+    with failing_writes(cache):
+        cache.set_many(dict.fromkeys([*fills, "price"], "new"))
+        cache.delete("price"), cache.delete_pattern("*ge:1"), cache.invalidate_tags("prices")
+        cache.set("price", "new")
+    engine, states = cache._alias_state.pending, []
+    send = engine._send_operation
+
+    def records_the_state(*call: Any) -> Any:
+        states.append((len(other.get_many(outdated)), len(other.get_many(fills))))
+        return send(*call)
+
+    monkeypatch.setattr(engine, "_send_operation", records_the_state)
+    cache.set("answered", 1)
+    assert (0, len(fills)) in states and other.get_many(fills) == {}
+
+
+def test_a_target_that_fails_again_while_it_is_sent_stays() -> None:
+    backlog = delete_backlog.Backlog(0)
+    for key in (b"a", b"b"):
+        backlog.add(key, delete_backlog.Failure(1), is_urgent=True)
+    sent = backlog.pending(backlog.next_any(8))
+    backlog.add(b"a", delete_backlog.Failure(2), is_urgent=False)
+    backlog.remove(sent)
+    assert backlog.next_urgent(8) == [b"a"] and len(backlog) == 1
+
+
+WORKER = """
+import sys
+from django.conf import settings
+settings.configure(SECRET_KEY="k")
+from tests.backend.test_pending_deletes import failing_writes, folder_cache
+cache = folder_cache(sys.argv[1])
+(outage := failing_writes(cache)).__enter__()
+cache.delete("session"), cache.set_many({"a": 1, "b": 2})
+if sys.argv[2] == "recovers":
+    outage.__exit__(None, None, None)
+    cache.keys()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["stays down", "recovers"])
+def test_a_process_that_exits_logs_its_lost_invalidations(store_folder: Path, store: str) -> None:
+    command = [sys.executable, "-c", WORKER, str(store_folder), store]
+    log = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True).stderr
+    words = ("This process exits", "failed deletes: 1, keys of failed writes: 2", "cache.clear()")
+    assert [word in log for word in words] == [store == "stays down"] * 3
+
+
+@pytest.mark.usefixtures("_no_retries")
+@pytest.mark.parametrize("method", ["incr", "decr", "incr_float", "incr_double", "incr_version"])
+def test_the_error_of_a_counter_tells_an_outage_from_a_missing_key(store_folder: Path, method: str) -> None:
+    cache = folder_cache(store_folder)
+    with pytest.raises(MissingKey, match="'visits' not found"):
+        getattr(cache, method)("visits")
+    with failing_writes(cache), pytest.raises(MissingKey, match=r"'visits' cannot .* store is unavailable"):
+        getattr(cache, method)("visits")
