@@ -7,16 +7,18 @@ connection. A node that works on a large call may answer nothing, so the probe w
 
 from __future__ import annotations
 
+import selectors
 import socket
 import ssl
 from collections.abc import Callable, Sequence
 from threading import current_thread
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
 from django_keyspace._platform import steady_s
 from django_keyspace._platform.features import require_unix_sockets
 from django_keyspace._platform.file_identity import identity_of_socket
+from django_keyspace._platform.fork_gate import delaying_forks, is_background_thread
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.sockets import enable_keepalive, readiness_check, set_kernel_timeout
 from django_keyspace._platform.threads import sockets_belong_to_threads
@@ -42,6 +44,7 @@ SEND_BYTES: Final = 8 * 1024 * 1024
 PATIENCE_S_MOST: Final = 1.0
 _REPORT_BYTES: Final = 4096
 
+_Result = TypeVar("_Result")
 _sockets: WeakValueDictionary[int, socket.socket] = WeakValueDictionary()
 """The latest socket of a connection with each descriptor number."""
 
@@ -122,7 +125,9 @@ class BlockingConnection:
             raise
 
     def _connect(self, deadline_at_s: float, security: Security) -> socket.socket:
-        endpoint, tls = self.link.endpoint, security.context()
+        endpoint = self.link.endpoint
+        with delaying_forks():
+            tls = security.context()
         with socket_errors(endpoint, self.timeout_ms, is_connected=False, security=security):
             if endpoint.path:
                 return _connect_path(endpoint.path, max(deadline_at_s - steady_s(), 0.001))
@@ -131,16 +136,22 @@ class BlockingConnection:
             prepare_socket(plain)
             if tls is None:
                 return plain
-            with plain:  # the TLS socket owns the descriptor from here on
-                return tls.wrap_socket(plain, server_hostname=endpoint.host)
+            with plain, delaying_forks():  # the TLS socket owns the descriptor from here on
+                secure = tls.wrap_socket(plain, server_hostname=endpoint.host, do_handshake_on_connect=False)
+            try:
+                _handshake_step(secure, secure.do_handshake, deadline_at_s)
+            except BaseException:
+                secure.close()
+                raise
+            return secure
 
     def _greet(self, deadline_at_s: float) -> None:
         """Send the hello, and wait for the node's. Raises KeyspaceError or OSError."""
         try:
             self._socket.sendall(self.link.hello())
             while self.link.node is None:
-                self._socket.settimeout(max(deadline_at_s - steady_s(), 0.001))
-                data = self._socket.recv(RECEIVE_BYTES)
+                # The first reads finish the TLS handshake, since they receive its session tickets.
+                data = _handshake_step(self._socket, lambda: self._socket.recv(RECEIVE_BYTES), deadline_at_s)
                 if not data:
                     raise ConnectionResetError
                 self.link.receive(data)
@@ -341,6 +352,28 @@ class BlockingConnection:
         if identity_of_socket(self._socket) != self._identity:
             self._socket.detach()
         self._socket.close()
+
+
+def _handshake_step(connected: socket.socket, step: Callable[[], _Result], deadline_at_s: float) -> _Result:
+    """Run a call that waits for the node. A background thread waits outside OpenSSL, so that a fork need not wait with it."""
+    timeout_s = max(deadline_at_s - steady_s(), 0.001)
+    if not (isinstance(connected, ssl.SSLSocket) and is_background_thread()):
+        connected.settimeout(timeout_s)
+        return step()
+    connected.settimeout(0)
+    while True:
+        try:
+            with delaying_forks():
+                result = step()
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as wanted:
+            event = selectors.EVENT_READ if isinstance(wanted, ssl.SSLWantReadError) else selectors.EVENT_WRITE
+        else:
+            connected.settimeout(timeout_s)
+            return result
+        with selectors.DefaultSelector() as selector:
+            selector.register(connected, event)
+            if not selector.select(deadline_at_s - steady_s()):
+                raise TimeoutError
 
 
 def _claim_descriptor(new: socket.socket) -> None:

@@ -21,6 +21,7 @@ from copy import copy
 from typing import Final, TypeVar
 
 from django_keyspace._platform import steady_s
+from django_keyspace._platform.fork_gate import delaying_forks
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread, threads_are_greenlets
 from django_keyspace._utils.interrupts import reraise_interrupt
@@ -30,6 +31,8 @@ SLOW_ANSWER_KEPT_S: Final = 300.0
 """A slow lookup's answer stands in for the next slow one. Otherwise a name server that outlasts each call would fail them all."""
 REPEAT_S: Final = 1.0
 """A lookup without an answer is repeated after this long, because a restarted container may have got its name back."""
+_FORK_DELAY_S: Final = 0.1
+"""A lookup that takes longer is waiting for the name server, which must not hold up a fork."""
 THREADS_PER_NAME: Final = 4
 GREENLETS_PER_NAME: Final = 2
 """gevent has only ten threads for all lookups of a process."""
@@ -77,7 +80,8 @@ class _Name:
         outcome: _Outcome
         self._running.append(began_s := steady_s())
         try:
-            outcome = addresses = _resolve(self._host)
+            with delaying_forks(_FORK_DELAY_S):
+                outcome = addresses = _resolve(self._host)
         except Exception as error:
             outcome, addresses = error, []
         finally:
