@@ -83,6 +83,7 @@ class Cluster:
         self._members: tuple[Member, ...] = ()
         self._names: dict[Endpoint, str] = {}  # the name in the latest hello from each address
         self._hellos: set[tuple[Endpoint, str]] = set()  # the addresses and names of all hellos
+        self._strangers: dict[Endpoint, str] = {}  # the other cluster that each address has led to
         self.gives_claims: dict[Endpoint, bool] = {}
         self._breakers: dict[Endpoint, Breaker] = {}
         self._answered_s = float("-inf")
@@ -106,19 +107,35 @@ class Cluster:
         # If threads reach nodes of two clusters at once, the first one wins.
         known = self.id = self._first.setdefault("id", node.cluster)
         if known != node.cluster:
-            if now_s - self._answered_s < FORGET_S:
+            self._strangers[endpoint] = node.cluster
+            if now_s - self._answered_s < FORGET_S and not self._is_displaced_by(node.cluster):
                 raise ProtocolError(
                     f"Node {node.node} at {endpoint} belongs to cluster {node.cluster:.80}, and the others of this "
                     f"location to {known:.80}. Nothing was sent to it. Correct LOCATION."
                 )
             self.leader, self._members, self._names, self._hellos = None, (), {}, set()
-            self.learn_at_s = float("-inf")
+            self.learn_at_s, self._strangers = float("-inf"), {}
+            self.allow_probe()
             self.id = self._first["id"] = node.cluster
             logger.warning("Cluster %s was replaced by %s at the same addresses", known, node.cluster)
+        self._strangers.pop(endpoint, None)
         self._hellos.add((endpoint, node.node))
         self._names[endpoint] = node.node
         self.gives_claims[endpoint] = CLAIM_EXTRA in node.extras
         self._order()
+
+    def _is_displaced_by(self, other_id: str) -> bool:
+        """Return True if another cluster answers in place of most voters, as after a restore. This one then has no majority.
+
+        An address that a member only advertises does not count: from this host, it may always have led elsewhere.
+        """
+        voters = {member.name for member in self._members if member.is_voter}
+        displaced = {
+            self.name_of(endpoint)
+            for endpoint, cluster_id in self._strangers.copy().items()
+            if cluster_id == other_id and (endpoint in self._seeds or endpoint in self._names)
+        }
+        return 2 * len(voters & displaced) > len(voters)
 
     def learned(self, facts: Mapping[str, Any], now_s: float) -> None:
         """Record the member list that a node has returned.

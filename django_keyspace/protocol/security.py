@@ -177,7 +177,7 @@ def tls_failed(endpoint: object, error: ssl.SSLError, security: Security = NO_SE
         problem = (
             f"The certificate of the node at {endpoint} is not accepted: {error.verify_message}. Nothing was sent."
         )
-        if error.verify_code in _OUT_OF_DATE:
+        if getattr(error, "verify_code", None) in _OUT_OF_DATE:
             error_class = NoConnection if security.expiry_is_outage else AuthenticationFailed
             return error_class(f"{problem} Renew the certificate, or correct this host's clock.")
         return AuthenticationFailed(

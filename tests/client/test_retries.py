@@ -543,6 +543,29 @@ def test_standalone_node_and_other_cluster_are_rejected() -> None:
     assert cluster.id == "c2", "the first one has not answered for long: it is gone"
 
 
+def test_a_cluster_at_the_addresses_of_most_voters_replaces_the_known_one() -> None:
+    cluster = World().know().cluster
+    cluster.answered(AT["b"], START_S)
+    for _ in range(2):
+        with pytest.raises(ProtocolError, match="belongs to cluster c2"):
+            cluster.met(AT["a"], NodeHello(1, "a", "c2", 16, 1000, 2000), START_S)
+    cluster.met(AT["c"], NodeHello(1, "c", "c2", 16, 1000, 2000), START_S)
+    assert cluster.id == "c2"
+
+
+@pytest.mark.parametrize("is_in_location", [True, False])
+def test_a_second_living_cluster_replaces_nothing(is_in_location: bool) -> None:
+    """Its nodes have the same names. LOCATION lists them by mistake, or they are where the members only claim to be."""
+    others = {name: Endpoint(f"staging-{name}", 7080) if is_in_location else AT[name] for name in "bc"}
+    cluster = Cluster((AT["a"], *(others.values() if is_in_location else ())))
+    cluster.met(AT["a"], HELLO["a"], START_S)
+    cluster.learned(World().facts(), START_S)
+    cluster.answered(AT["a"], START_S)
+    for name, endpoint in others.items():
+        with pytest.raises(ProtocolError, match="belongs to cluster c2"):
+            cluster.met(endpoint, NodeHello(1, name, "c2", 16, 1000, 2000), START_S)
+
+
 def test_the_error_for_dead_nodes_gives_its_advice_once() -> None:
     world = World("dead", "dead", "dead").know()
     world.ask = lambda ask: Failure(no_connection(ask.endpoint, "refused"), sent=False)
