@@ -205,6 +205,7 @@ def test_backlog_overflow_clears_the_cache(
     with failing_writes(cache), caplog.at_level(logging.ERROR, "django_keyspace"):
         cache.delete_many("abcde")
     assert "More than 3 invalidations" in caplog.text
+    assert len(cache._alias_state.pending._backlog) == (1 if evictable else 3), "or each further key would clear again"
     assert cache.keys() == left
 
 

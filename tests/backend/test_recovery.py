@@ -35,14 +35,13 @@ WRITERS: dict[str, Callable[[KeyspaceCache, int], object]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("writer", "deletes_max"), [*((name, 1000) for name in WRITERS), ("set_many", 150)])
+@pytest.mark.parametrize("writer", WRITERS)
 def test_the_backlog_ends_beside_continuous_writers(
-    store_folder: Path, monkeypatch: pytest.MonkeyPatch, writer: str, deletes_max: int
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, writer: str
 ) -> None:
     """Each of the backlog's calls outlasts the patience of the writers."""
     monkeypatch.setattr(pending_deletes, "PATIENCE_S", 0)
     monkeypatch.setattr(pending_deletes, "RETRY_S", 0.01)
-    monkeypatch.setattr(pending_deletes, "DELETES_MAX", deletes_max)
     monkeypatch.setattr(backlog_sender, "SLICE_KEYS", 20)
     cache, numbers, is_over = folder_cache(store_folder), itertools.count(), threading.Event()
     engine = cache._alias_state.pending

@@ -106,8 +106,9 @@ def test_reads_continue_while_writes_are_slow(cache: KeyspaceCache, slow: SlowNe
 
 @pytest.mark.usefixtures("_request")
 def test_a_quick_answer_ends_a_streak(cache: KeyspaceCache, slow: SlowNetwork) -> None:
-    slow.delay(lambda call: call[0] == "exists")
-    assert all(cache.has_key("menu") and cache.has_key("menu") and cache.get("menu") for _ in range(5))
+    slow.delay(lambda call: b":1:cold" in call)
+    assert [cache.get(key) for key in ["cold", "cold", "menu"] * 5] == [None, None, "tea"] * 5
+    assert slow.slow_calls == 10
 
 
 @pytest.mark.usefixtures("_request")
