@@ -115,10 +115,11 @@ class BypassEngine(EffectRunner):
     @property
     def is_active(self) -> bool:
         """Whether the caller's writes are skipped. Reads may be skipped too."""
-        return self._is_down or self._is_paused(_COMMIT)
+        return self.is_down or self._is_paused(_COMMIT)
 
     @property
-    def _is_down(self) -> bool:
+    def is_down(self) -> bool:
+        """Whether a call has timed out, and the store has answered no write since."""
         return self._available < _COMMIT
 
     def execute(self, name: str, *arguments: Any) -> Any:
@@ -178,7 +179,7 @@ class BypassEngine(EffectRunner):
         self._count(call, began_s, monitor, is_answered=not isinstance(error, _UNANSWERED))
         if isinstance(error, _UNANSWERED):
             self._failed(call, error, began_s)
-        elif error is None and self._is_down:
+        elif error is None and self.is_down:
             self._answered(call)
 
     # ------------------------------------------------------------------------------------------- a store that is slow
@@ -215,7 +216,7 @@ class BypassEngine(EffectRunner):
             if (streak := self._streak()) and not (_is_exempt.get() or _is_catching_up.get()):
                 streak.end(need)
         # During an outage, the probes decide about the calls that need what is missing.
-        elif self._counts(call) and need <= self._available and not (self._is_down and _freshness(call)):
+        elif self._counts(call) and need <= self._available and not (self.is_down and _freshness(call)):
             streak = self._streak() or Streak(self._timeout_s, range(_ANY_NODE, _COMMIT + 1))
             streak.add(need, began_s, now_s)
             self._streaks[in_request] = streak
@@ -240,17 +241,17 @@ class BypassEngine(EffectRunner):
     def _failed(self, call: Call, error: KeyspaceError, began_s: float) -> None:
         if steady_s() - began_s < min(self._timeout_s / 2, _SLOW_S):
             return
-        if self._is_down and began_s < self._probing_since_s:  # the probes have newer information
+        if self.is_down and began_s < self._probing_since_s:  # the probes have newer information
             return
         need = _need(call)
-        has_nodes = self._is_down or isinstance(error, TooStale) or (isinstance(error, NoLeader) and error.reached)
+        has_nodes = self.is_down or isinstance(error, TooStale) or (isinstance(error, NoLeader) and error.reached)
         if has_nodes and (freshness := _freshness(call)):
             self._lagging.add(freshness)
             need = _LEADER
         self._reason = str(error)
         is_general = isinstance(error, LockTimeout | NoConnection | NoLeader)
         self._error_class = type(error) if is_general else DeadlineExceeded
-        if self._is_down:
+        if self.is_down:
             self._available = min(self._available, need - 1)
         elif process_id() in self._probers or not self._is_large(call):  # after one large call, the probes decide
             self._probing_since_s = steady_s()
@@ -264,7 +265,7 @@ class BypassEngine(EffectRunner):
     def _answered(self, call: Call) -> None:
         if call[0] not in RUNS:  # a script may have written nothing
             self._available = max(self._available, _need(call))
-        if not self._is_down:
+        if not self.is_down:
             self._lagging.clear()
             if self._logged.pop(process_id(), None):
                 logger.warning("The cache at %s is back.", self._config.location)
@@ -309,7 +310,7 @@ def _keep_probing(reference: ref[BypassEngine], probers: dict[int, DaemonThread]
             next_s = steady_s() + _PROBE_INTERVAL_S
             with never_bypassed():
                 engine._probe()
-            if not engine._is_down:
+            if not engine.is_down:
                 return
             del engine
             time.sleep(max(next_s - steady_s(), 0))

@@ -35,6 +35,7 @@ class Backlog:
         self.keys: dict[bytes, Failure] = {}
         self.ranges: dict[Call, Failure] = {}
         self._urgent_keys: dict[bytes, None] = {}
+        self._is_turn_of_ranges = False  # a delete that waits for a range must not get ahead of it again and again
         # The ranges by the length of their prefix, and then by the prefix. Those that were sent stay until all are.
         self._range_index: dict[int, dict[bytes, set[Call]]] = {}
         self._clear: Call = ("clear", database, False)
@@ -64,6 +65,8 @@ class Backlog:
         """Remove targets, unless they were added again meanwhile."""
         for target, failure in sent.items():
             home = self._home_of(target)
+            if home is self.ranges or target in self._urgent_keys:
+                self._is_turn_of_ranges = home is self.keys
             if home.get(target) is failure:
                 self._urgent_keys.pop(target, None)
                 home.pop(target, None)
@@ -90,15 +93,16 @@ class Backlog:
         for key in keys:
             if key not in self.keys:  # it was removed while another thread was adding it
                 self._urgent_keys.pop(key, None)
-        return keys or _first(self.ranges, 1)
+        ranges = _first(self.ranges, 1)
+        return (ranges or keys) if self._is_turn_of_ranges else (keys or ranges)
 
     def next_any(self, size: int) -> list[Any]:
         """Return the next targets. The keys of skipped writes come last, because most of those only filled the cache."""
         return self.next_urgent(size) or _first(self.keys, size)
 
-    def covers(self, keys: list[bytes] | None) -> bool:
+    def covers(self, keys: list[bytes] | None, *, needs_tags: bool) -> bool:
         """Return whether a pending tag or range may affect one of the keys. With None, for all keys, any target does."""
-        if keys is None or self.tags or self._clear in self.ranges:
+        if keys is None or (needs_tags and self.tags) or self._clear in self.ranges:
             return bool(self)
         longest = max(map(len, keys), default=0)
         for length, by_prefix in self._range_index.copy().items():

@@ -14,10 +14,12 @@ import logging
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection
+from functools import partial
 from time import sleep
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet, ref
 
+from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
@@ -31,7 +33,17 @@ from django_keyspace.backend.outdated_keys import outdated_by
 from django_keyspace.backend.serving import in_request
 from django_keyspace.client.embedded import Engine
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, StorageError, UnknownOutcome
-from django_keyspace.operations import BLOCKS, BY_KEY, CHANGES, DATA_READS, OPERATIONS, Call, named_keys, safe_read
+from django_keyspace.operations import (
+    BLOCKS,
+    BY_KEY,
+    CHANGES,
+    DATA_READS,
+    OPERATIONS,
+    Call,
+    named_keys,
+    presence_of,
+    safe_read,
+)
 from django_keyspace.operations.range_scans import SLICE_KEYS
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
@@ -55,6 +67,8 @@ _READS: Final = DATA_READS & BY_KEY
 _WITHOUT_RECORDS: Final = frozenset(
     name for name, row in OPERATIONS.items() if row.kind == "read" and not row.parameters
 )
+_BLIND_WRITES: Final = ("set", "set_many", "delete", "delete_many")
+"""Without a condition, their effect does not depend on whether the old value's tags are current."""
 _OVERTAKE: Final = "overtake"
 """Precedes the name of an operation that need not wait for the backlog."""
 
@@ -204,9 +218,18 @@ class InvalidatingEngine(EffectRunner):
         if self._pid != process_id():  # the parent sends its own deletes
             self._reset()
 
-    def _log_lost_deletes(self) -> None:
+    def _before_exit(self) -> None:
+        """Make a last attempt unless the nodes are known to be down, and log what is left."""
         self._check_fork()
-        if backlog := self._backlog:
+        backlog, timeout_s, began_s = self._backlog, self._config.timeout_ms / 1000, steady_s()
+
+        def next_targets(size: int) -> list[Any]:
+            return backlog.next_any(size) if steady_s() - began_s < timeout_s else []
+
+        if self._remote and self._bypass and not self._bypass.is_down:
+            with contextlib.suppress(KeyspaceError), never_bypassed():
+                self._run(self._sender.flush(next_targets, timeout_s, is_limited=True))
+        if backlog:
             logger.error(
                 "This process exits before it could invalidate outdated values in %s (failed deletes: %d, keys of failed "
                 "writes: %d). They stay until they expire. Once the store is back, %s.",
@@ -252,7 +275,9 @@ class InvalidatingEngine(EffectRunner):
     def _clear_the_way(self, call: Call, is_blocking: bool) -> Steps[bool]:
         """Send the pending deletes that may affect a call's records. Returns whether none of them is left."""
         backlog, sender, keys = self._backlog, self._sender, named_keys(call)
-        if not backlog.covers(keys) and backlog.keys.keys().isdisjoint(keys or ()):
+        is_blind = call[0] in _BLIND_WRITES and presence_of(call) not in ("absent", "present")
+        is_covered = partial(backlog.covers, keys, needs_tags=not is_blind)
+        if not is_covered() and backlog.keys.keys().isdisjoint(keys or ()):
             return True
         if self._bypass:
             yield from self._bypass.admit(("delete_many", self._config.database, []))
@@ -262,11 +287,11 @@ class InvalidatingEngine(EffectRunner):
         if not (is_read and sender.is_long):
             has_prune = keys is None and call[0] in BLOCKS
             yield from sender.flush(
-                lambda size: backlog.next_any(size) if backlog.covers(keys) else [],
+                lambda size: backlog.next_any(size) if is_covered() else [],
                 patience_s if has_prune else PATIENCE_S,
                 is_limited=is_read,
             )
-        return not backlog.covers(keys) and (yield from sender.delete_keys(keys or [], patience_s))
+        return not is_covered() and (yield from sender.delete_keys(keys or [], patience_s))
 
     def _send_everything(self) -> None:
         """Make one attempt of the thread. Raises KeyspaceError."""
@@ -318,6 +343,6 @@ _used_engines: Final[WeakSet[InvalidatingEngine]] = WeakSet()
 
 
 @atexit.register
-def _log_lost_deletes() -> None:
+def _before_exit() -> None:
     for engine in list(_used_engines):
-        engine._log_lost_deletes()
+        engine._before_exit()

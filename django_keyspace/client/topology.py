@@ -61,6 +61,7 @@ class Cluster:
         leader: the presumed leader, or None.
         voters: the most promising address of each voter, or None for a voter without one.
         gives_claims: whether the latest hello from each address announced provisional answers.
+        last_error: why a node last failed to reply.
         learn_at_s: when to ask for the members again, on the drivers' clock.
     """
 
@@ -86,6 +87,7 @@ class Cluster:
         self._strangers: dict[Endpoint, str] = {}  # the other cluster that each address has led to
         self.gives_claims: dict[Endpoint, bool] = {}
         self._breakers: dict[Endpoint, Breaker] = {}
+        self.last_error = ""
         self._answered_s = float("-inf")
         self._turn = itertools.count(int(self._jitter() * 1000))
         self._order()
@@ -186,6 +188,7 @@ class Cluster:
     def failed(self, endpoint: Endpoint, error: KeyspaceError, now_s: float, *, is_refused: bool = False) -> None:
         """Record that a node did not reply."""
         self.deposed(endpoint)
+        self.last_error = str(error)
         breaker = self._breakers.get(endpoint)
         if breaker is None:
             breaker = self._breakers.setdefault(

@@ -17,6 +17,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache, backlog_sender, delete_backlog, pending_deletes
 from django_keyspace.exceptions import MissingKey
+from django_keyspace.testing import running_node
 from tests.backend.test_pending_deletes import _no_retries, failing_writes, folder_cache, in_block  # noqa: F401
 from tests.waiting import await_condition
 
@@ -55,6 +56,7 @@ def test_the_backlog_ends_beside_continuous_writers(
     with failing_writes(cache):
         cache.set_many(dict.fromkeys(["menu", *(f"k{n}" for n in range(200))], 1))
         WRITERS[writer](cache, 0)
+        cache.delete_pattern("me*u")
     with ThreadPoolExecutor(4) as pool:
         writers = [pool.submit(write) for _ in range(4)]
         try:
@@ -110,6 +112,30 @@ def test_invalidations_go_before_skipped_writes(store_folder: Path, monkeypatch:
     monkeypatch.setattr(engine, "_send_operation", records_the_state)
     cache.set("answered", 1)
     assert (0, len(fills)) in states and other.get_many(fills) == {}
+
+
+@pytest.mark.usefixtures("_no_retries")
+def test_a_pending_tag_holds_up_no_plain_write(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = folder_cache(store_folder)
+    cache.set("tagged", "old", tags="prices")
+    with failing_writes(cache):
+        cache.invalidate_tags("prices")
+    monkeypatch.setattr(
+        cache._alias_state.pending._sender, "flush", lambda *arguments, **keywords: ()
+    )  # still in flight
+    assert cache.set("k", 1) and cache.delete("k") and cache.get("tagged") is None
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.usefixtures("_no_retries")
+def test_a_process_that_exits_makes_a_last_attempt(caplog: pytest.LogCaptureFixture) -> None:
+    with running_node() as node:
+        cache = KeyspaceCache(node.location, {"OPTIONS": {"on_error": "miss", "timeout_ms": 60_000}})
+        cache.set("price", "old")
+        cache._alias_state.pending.remember(("delete", 0, b":1:price"))
+        cache._alias_state.pending._before_exit()
+        assert KeyspaceCache(node.location, {}).get("price") is None and "exits" not in caplog.text
 
 
 def test_a_target_that_fails_again_while_it_is_sent_stays() -> None:

@@ -566,6 +566,14 @@ def test_a_second_living_cluster_replaces_nothing(is_in_location: bool) -> None:
             cluster.met(endpoint, NodeHello(1, name, "c2", 16, 1000, 2000), START_S)
 
 
+def test_a_call_that_is_not_sent_names_the_last_error() -> None:
+    world = World().know()
+    world.ask = lambda ask: Failure(NoConnection("The certificate has expired."), sent=False)
+    for _ in range(10):
+        with pytest.raises(NoConnection, match="has expired"):
+            world.run(*GET)
+
+
 def test_the_error_for_dead_nodes_gives_its_advice_once() -> None:
     world = World("dead", "dead", "dead").know()
     world.ask = lambda ask: Failure(no_connection(ask.endpoint, "refused"), sent=False)
