@@ -26,7 +26,7 @@ from django_keyspace.operations.steps import Steps
 PATIENCE_S: Final = 0.25
 """A call that may be refused waits until another sender has been at work for this long."""
 _FOREGROUND_OPERATIONS_MAX: Final = 24
-"""A call leaves a longer backlog to the thread."""
+"""A call leaves a longer backlog to the thread, and so does a call that has spent half of its timeout on it."""
 _WHOLE_BACKLOG: Final = None
 
 NextTargets = Callable[[int], list[Any]]
@@ -127,8 +127,10 @@ class BacklogSender:
 
     def _limited(self, steps: Steps[None]) -> Steps[None]:
         with contextlib.closing(steps), contextlib.suppress(StopIteration):
-            call = next(steps)
+            call, until_s = next(steps), steady_s() + self._config.timeout_ms / 1000 / 2
             for _ in range(_FOREGROUND_OPERATIONS_MAX):
+                if steady_s() > until_s:
+                    break
                 try:
                     answer = yield call
                 except KeyspaceError as error:

@@ -19,7 +19,6 @@ from time import sleep
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet, ref
 
-from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
@@ -221,14 +220,10 @@ class InvalidatingEngine(EffectRunner):
     def _before_exit(self) -> None:
         """Make a last attempt unless the nodes are known to be down, and log what is left."""
         self._check_fork()
-        backlog, timeout_s, began_s = self._backlog, self._config.timeout_ms / 1000, steady_s()
-
-        def next_targets(size: int) -> list[Any]:
-            return backlog.next_any(size) if steady_s() - began_s < timeout_s else []
-
+        backlog, timeout_s = self._backlog, self._config.timeout_ms / 1000
         if self._remote and self._bypass and not self._bypass.is_down:
             with contextlib.suppress(KeyspaceError), never_bypassed():
-                self._run(self._sender.flush(next_targets, timeout_s, is_limited=True))
+                self._run(self._sender.flush(backlog.next_any, timeout_s, is_limited=True))
         if backlog:
             logger.error(
                 "This process exits before it could invalidate outdated values in %s (failed deletes: %d, keys of failed "

@@ -674,7 +674,10 @@ class Route(RetryLimits):
 
     def _no_connection(self) -> NoConnection:
         nodes = ", ".join(map(str, self._cluster.endpoints))
-        return NoConnection(f"No node answers at {nodes}. Nothing was changed. Last error: {self._cluster.last_error}")
+        return NoConnection(
+            f"No node answers at {nodes}. Nothing was changed. Check that the nodes are running. "
+            f"Last error: {self._cluster.last_error}"
+        )
 
     def _unknown(self, last: KeyspaceError | None, cause: KeyspaceError | None = None) -> KeyspaceError:
         """Return the error for a write that may have been applied, with the last failure and why retries ended."""

@@ -61,7 +61,7 @@ class Cluster:
         leader: the presumed leader, or None.
         voters: the most promising address of each voter, or None for a voter without one.
         gives_claims: whether the latest hello from each address announced provisional answers.
-        last_error: why a node last failed to reply.
+        last_error: why a node last failed to reply, without the advice.
         learn_at_s: when to ask for the members again, on the drivers' clock.
     """
 
@@ -188,7 +188,7 @@ class Cluster:
     def failed(self, endpoint: Endpoint, error: KeyspaceError, now_s: float, *, is_refused: bool = False) -> None:
         """Record that a node did not reply."""
         self.deposed(endpoint)
-        self.last_error = str(error)
+        self.last_error, _, _ = str(error).partition(". ")
         breaker = self._breakers.get(endpoint)
         if breaker is None:
             breaker = self._breakers.setdefault(
