@@ -156,6 +156,12 @@ class NodeConfig:
         """The address at which other nodes and clients reach the node."""
         return self.advertise or format_address(self.host, self.port)
 
+    @property
+    def advertised_host(self) -> str:
+        """The host of :attr:`address`."""
+        host, _ = parse_listen(self.address)
+        return host
+
     def require_reachable(self) -> None:
         """Raise :class:`ConfigurationError` unless :attr:`address` has a fixed port and a reachable host."""
         host, port = parse_listen(self.address)

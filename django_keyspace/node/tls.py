@@ -42,6 +42,29 @@ class _Contexts:
     contents: list[bytes | None]
     validities: list[tuple[str, Validity]]
 
+    def link(self, host: str | None = None) -> None:
+        """Run a handshake between two nodes with these files, in memory. Verifies ``host``, if given."""
+        if self.dialling is None:
+            return
+        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.dialling.check_hostname = host is not None
+        try:
+            client = self.dialling.wrap_bio(back, there, server_hostname=host)
+        finally:
+            self.dialling.check_hostname = True
+        server = self.accepting.wrap_bio(there, back, server_side=True)
+        for end in (client, server) * 3:  # the server may ask for a second hello
+            with contextlib.suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+
+    def is_valid_for(self, host: str) -> bool:
+        """Return whether a node that connects to ``host`` would accept the certificate."""
+        try:
+            self.link(host)
+        except (ssl.SSLError, ValueError):
+            return False
+        return True
+
 
 class ServerTls:
     """The TLS side of a node: TLS 1.3 only.
@@ -60,6 +83,7 @@ class ServerTls:
     def __init__(self, cert: str, key: str, ca: str | None) -> None:
         self._cert, self._key, self._ca = cert, key, ca
         self._peer_ca: str | None = None
+        self._host: str | None = None
         self._meets_peers = False
         self._seen: list[bytes | None] = []
         self._log = RateLimitedLog(logger, 600)
@@ -72,13 +96,14 @@ class ServerTls:
         """The context for connections that this node opens to others; None before :meth:`meet_peers`."""
         return self._now.dialling
 
-    def meet_peers(self, ca: str | None) -> None:
+    def meet_peers(self, ca: str | None, host: str | None = None) -> None:
         """Enable mutual TLS for links between nodes. Call it before anything listens.
 
         Arguments:
             ca: file with the authorities of the nodes' certificates; None for those of clients, or the system's.
+            host: the host that this node advertises, which a renewed certificate must still name.
         """
-        self._peer_ca, self._meets_peers = ca, True
+        self._peer_ca, self._host, self._meets_peers = ca, host, True
         self._now = self._read()
         self.context = self._now.accepting
         self._listen_with(self.context)
@@ -189,15 +214,8 @@ class ServerTls:
 
     def _require_trusted(self, contexts: _Contexts) -> None:
         """Raise :class:`ConfigurationError` if two nodes with these files could not link. All nodes may get them at once."""
-        if contexts.dialling is None:
-            return
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-        contexts.dialling.check_hostname = False
-        ends = contexts.dialling.wrap_bio(back, there), contexts.accepting.wrap_bio(there, back, server_side=True)
         try:
-            for end in ends * 3:  # the server may ask for a second hello
-                with contextlib.suppress(ssl.SSLWantReadError):
-                    end.do_handshake()
+            contexts.link()
         except ssl.SSLCertVerificationError as error:
             raise ConfigurationError(
                 f"Other nodes would refuse the certificate {self._cert}: {error.verify_message}. "
@@ -205,7 +223,12 @@ class ServerTls:
             ) from error
         except ssl.SSLError as error:
             raise ConfigurationError(f"The certificate {self._cert} cannot be used: {_why(error)}.") from error
-        contexts.dialling.check_hostname = True
+        # If the loaded certificate lacks the name too, this node is reached by another one.
+        if self._host and not contexts.is_valid_for(self._host) and self._now.is_valid_for(self._host):
+            raise ConfigurationError(
+                f"Other nodes would refuse the certificate {self._cert}: it is not valid for {self._host}, which this "
+                "node advertises. Add that host to its subjectAltName, or send SIGHUP to load it anyway."
+            )
 
 
 def check_key(path: str | None) -> None:

@@ -142,6 +142,28 @@ def test_a_member_keeps_its_certificate_if_its_peers_would_refuse_the_new_one(
     assert tls.dialling.check_hostname
 
 
+@pytest.mark.parametrize(
+    ("host", "loaded", "renewed", "is_taken"),
+    [
+        ("127.0.0.1", "127.0.0.1", "10.0.0.1", False),
+        ("::1", "::1", "127.0.0.1", False),
+        ("n1.shop.test", "*.shop.test", "n2.shop.test", False),
+        ("n1.shop.test", "n1.shop.test n2.shop.test", "*.shop.test", True),
+        ("127.0.0.1", "n1.shop.test", "n1.shop.test", True),
+    ],
+)
+def test_only_sighup_loads_a_certificate_that_drops_the_members_name(
+    host: str, loaded: str, renewed: str, is_taken: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    files = Certificates(tmp_path)
+    tls = ServerTls(*files.issue("node", loaded), None)
+    tls.meet_peers(files.ca, host)
+    files.issue("node", renewed)
+    assert any(tls.reload_if_changed() for _ in range(3)) is is_taken
+    assert caplog.text.count(f"not valid for {host},") == (not is_taken)
+    assert tls.dialling.check_hostname and tls.reload()
+
+
 async def test_changed_certificates_do_not_reload_the_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("django_keyspace.node.credential_reload.POLL_INTERVAL_S", 0.01)
     files, taken = Certificates(tmp_path), []

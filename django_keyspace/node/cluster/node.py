@@ -96,7 +96,7 @@ class RaftMember(ServedMember):
         give_up: Callable[[str | KeyspaceError], None],
     ) -> None:
         if tls is not None:
-            tls.meet_peers(config.tls_peer_ca)
+            tls.meet_peers(config.tls_peer_ca, config.advertised_host)
         super().__init__(config, folder)
         self.settings = config.runtime_settings()
         self._tls = tls
