@@ -230,6 +230,12 @@ _ETCD: Final = (
         "File with the password for etcd. Alternatively, set KEYSPACE_ETCD_PASSWORD.",
     ),
     Flag(
+        "etcd_quota_bytes",
+        "SIZE",
+        None,
+        "etcd's --quota-backend-bytes, such as 4G. Used if the node cannot read the quota from etcd's client port.",
+    ),
+    Flag(
         "shared_snapshots",
         "DIR",
         None,
@@ -400,6 +406,7 @@ def config_from(
             key=_path(values["etcd_key"]),
             user=str(values["etcd_user"] or ""),
             password=_password(_path(values["etcd_password_file"]), environment if values["log"] else {}),
+            quota_bytes=None if values["etcd_quota_bytes"] is None else parse_size(str(values["etcd_quota_bytes"])),
         ),
         shared_snapshots=_path(values["shared_snapshots"]),
     )

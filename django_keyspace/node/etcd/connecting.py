@@ -22,13 +22,16 @@ def require_packages() -> None:
         ) from error
 
 
-def connect(address: str | EtcdAddress, options: EtcdOptions, loop: asyncio.AbstractEventLoop) -> Etcd:
+def connect(
+    address: str | EtcdAddress, options: EtcdOptions, loop: asyncio.AbstractEventLoop, *, reads_quota: bool = True
+) -> Etcd:
     """Return a client of etcd. It connects with the first request.
 
     Arguments:
         address: such as ``etcd://10.0.0.1:2379,10.0.0.2:2379/shop``. The log's name is ignored.
         options: certificates, user and time-out.
         loop: the event loop; its thread makes all calls.
+        reads_quota: whether to read etcd's quota, and to warn if it is unknown.
     Raises:
         ConfigurationError: the address or an option is invalid, or the extra is not installed.
     """
@@ -39,4 +42,6 @@ def connect(address: str | EtcdAddress, options: EtcdOptions, loop: asyncio.Abst
     from django_keyspace.node.etcd.rpc.client import EtcdClient
     from django_keyspace.node.etcd.rpc.members import Members
 
-    return EtcdClient(Members(address.endpoints, options, address.uses_tls, loop), options.timeout_ms, loop)
+    return EtcdClient(
+        Members(address.endpoints, options, address.uses_tls, loop, reads_quota), options.timeout_ms, loop
+    )

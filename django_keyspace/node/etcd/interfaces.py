@@ -138,7 +138,11 @@ class Etcd(Protocol):
 
     @property
     def quota_bytes(self) -> int | None:
-        """The quota of the member in use; None if it has none, or has not reported it."""
+        """The quota that the member in use reports, or else the configured one; None if there is neither."""
+
+    @property
+    def used_bytes(self) -> int:
+        """How much of the quota all of etcd's users take, as last reported; 0 if unknown."""
 
     @property
     def connection(self) -> int:

@@ -98,6 +98,11 @@ class MonitoredEtcd:
         return self._etcd.quota_bytes
 
     @property
+    def used_bytes(self) -> int:
+        """See :attr:`Etcd.used_bytes`."""
+        return self._etcd.used_bytes
+
+    @property
     def connection(self) -> int:
         """See :attr:`Etcd.connection`."""
         return self._etcd.connection

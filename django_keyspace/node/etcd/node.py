@@ -117,7 +117,7 @@ class EtcdMember(ServedMember):
     ) -> None:
         super().__init__(config, folder)
         if tls is not None:
-            tls.meet_peers(config.tls_peer_ca)  # to verify the nodes whose store this one may copy
+            tls.meet_peers(config.tls_peer_ca, config.advertised_host)  # nodes may copy each other's stores
         self._loop = loop
         self._address = address
         self._give_up = give_up
@@ -237,7 +237,7 @@ class EtcdMember(ServedMember):
 
     async def _stand_by(self) -> None:
         """Run on the standby thread, with a client of its own, which connects once this node leads."""
-        etcd = connect(self._address, self.config.etcd, asyncio.get_running_loop())
+        etcd = connect(self._address, self.config.etcd, asyncio.get_running_loop(), reads_quota=False)
         try:
             while True:
                 self.runtime.stand_by(etcd, others_work_ms())

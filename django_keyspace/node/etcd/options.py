@@ -1,4 +1,4 @@
-"""Connection options for etcd: certificates, login and timeout."""
+"""Connection options for etcd: certificates, login, timeout and quota."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ class EtcdOptions:
         user: a user of etcd; empty for none.
         password: the user's password.
         timeout_ms: how long a request may take.
+        quota_bytes: etcd's quota, for members that do not report it.
     """
 
     ca: str | None = None
@@ -29,6 +30,7 @@ class EtcdOptions:
     user: str = ""
     password: str = field(default="", repr=False)
     timeout_ms: int = 5_000
+    quota_bytes: int | None = None
 
     def check(self, uses_tls: bool) -> None:
         """Check that the options are consistent, and that the files can be used.
@@ -46,6 +48,8 @@ class EtcdOptions:
             raise ConfigurationError("--etcd-user and its password must be given together.")
         if self.timeout_ms < 1:
             raise ConfigurationError(f"The timeout for requests to etcd has to be positive, not {self.timeout_ms} ms.")
+        if self.quota_bytes is not None and self.quota_bytes < 1:
+            raise ConfigurationError("--etcd-quota-bytes must be positive. If etcd has no quota, leave the flag out.")
         if uses_tls:
             self.read_tls()
 

@@ -47,6 +47,10 @@ FULL_BYTES: Final = 1280 * 1024 * 1024
 """Above this size, only small writes may add data. The rest of the quota is for them, and for gaps in etcd's pages."""
 RESERVE_BYTES: Final = 128 * 1024 * 1024
 """How much small writes may add to a full log."""
+CROWDED_SHARE: Final = 3 / 4
+"""Once this much of the quota is in use, a large quota no longer raises the limits: other logs may count on it too."""
+EXHAUSTED_SHARE: Final = 7 / 8
+"""Once this much is in use, a long log takes no more data. A log that stalled earlier may hold more than its share."""
 SMALL_WRITE_BYTES_MAX: Final = 4 * 1024
 PACE_BYTES: Final = 2 * 1024 * 1024
 """What a connection may write per second, halfway between a long log and the end of the reserve."""
@@ -94,7 +98,20 @@ class Pruner:
 
         A smaller quota does not lower the limits, because a healthy log would then reach them between two snapshots.
         """
+        if self._is_used_beyond(CROWDED_SHARE):
+            return self._size_bytes
         return self._size_bytes * QUOTA_BYTES // max(self._etcd.quota_bytes or 0, QUOTA_BYTES)
+
+    def _is_used_beyond(self, share: float) -> bool:
+        """Return whether all of etcd's users together take more than this share of its quota."""
+        quota_bytes = self._etcd.quota_bytes
+        return quota_bytes is not None and self._etcd.used_bytes > share * quota_bytes
+
+    def _exceeds(self, limit_bytes: int) -> bool:
+        """Return whether the log is too long for the writes that this limit applies to."""
+        if self._size_bytes <= LONG_BYTES or self._etcd.quota_bytes is None:
+            return False
+        return self._scaled_bytes > limit_bytes or self._is_used_beyond(EXHAUSTED_SHARE)
 
     def delay_ms(self, size_bytes: int) -> float:
         """Return how long to delay the reply to a write. The delay rises steeply, so that it also slows many writers."""
@@ -109,7 +126,7 @@ class Pruner:
         if not self.is_full:
             return
         is_small = sum(map(incoming_bytes, calls)) <= SMALL_WRITE_BYTES_MAX
-        if is_small and self._scaled_bytes <= FULL_BYTES + RESERVE_BYTES:
+        if is_small and not self._exceeds(FULL_BYTES + RESERVE_BYTES):
             return
         if any(self._machine.growing(calls)):
             if any(map(is_retry, calls)):
@@ -121,7 +138,7 @@ class Pruner:
     @property
     def is_full(self) -> bool:
         """Whether the log is too long for large writes."""
-        return self._scaled_bytes > FULL_BYTES and self._etcd.quota_bytes is not None
+        return self._exceeds(FULL_BYTES)
 
     @property
     def warning(self) -> str | None:
@@ -131,6 +148,8 @@ class Pruner:
         effect = "refused" if self.is_full else "slowed down"
         quota_bytes = self._etcd.quota_bytes
         quota = f"a quota of {quota_bytes >> 20:,} MiB" if quota_bytes else "an unknown quota"
+        if self._is_used_beyond(CROWDED_SHARE):
+            quota += f", of which {self._etcd.used_bytes >> 20:,} MiB are in use"
         return (
             f"The log in etcd takes {self._size_bytes >> 20:,} MiB, so large writes are {effect}. {self._obstacle()} "
             f"etcd has {quota}."

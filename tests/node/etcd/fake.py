@@ -215,6 +215,10 @@ class FakeClient:
         return self._etcd.model.quota_bytes
 
     @property
+    def used_bytes(self) -> int:
+        return self._etcd.model.size_bytes
+
+    @property
     def connection(self) -> int:
         return self._cuts + self._etcd.restarts
 

@@ -9,6 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -270,3 +271,45 @@ async def test_the_quota_is_read_again_after_a_restart(tmp_path: Path, client_of
         await until(lambda: client.quota_bytes is None)
     finally:
         servers.stop()
+
+
+@pytest.mark.slow
+async def test_the_used_size_counts_other_users(three: RealEtcd, client_of: Connect) -> None:
+    client, other = client_of(three.address()), client_of(three.address())
+    await put(client, b"k")
+    limit_bytes = await until(lambda: client.used_bytes) + 500_000
+    await ask(other.transact, [], [Put(b"large", bytes(1_000_000))], [])
+    await until(lambda: client.used_bytes > limit_bytes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("reported", "stated", "known"), [(None, None, None), (None, 4, 4), (8, 4, 8)])
+async def test_an_unreported_quota_needs_the_flag(
+    three: RealEtcd,
+    client_of: Connect,
+    caplog: pytest.LogCaptureFixture,
+    reported: int | None,
+    stated: int | None,
+    known: int | None,
+) -> None:
+    read = mock.AsyncMock(return_value=reported)
+    with mock.patch.multiple("django_keyspace.node.etcd.rpc.members", read_quota=read, QUOTA_RETRY_S=0.01):
+        client = client_of(three.address(), quota_bytes=stated)
+        await put(client, b"k")
+        await until(lambda: read.await_count >= (1 if reported else 3))
+    assert client.quota_bytes == known
+    assert caplog.text.count("--etcd-quota-bytes") == (known is None)
+
+
+@pytest.mark.slow
+async def test_large_writes_bring_the_next_probe_forward(three: RealEtcd, client_of: Connect) -> None:
+    with mock.patch.multiple("django_keyspace.node.etcd.rpc.members", PROBE_S=3_600, PROBE_SHARE=1e-5):
+        client = client_of(three.address())
+        await put(client, b"k")
+        before_bytes = await until(lambda: client.quota_bytes and client.used_bytes)
+        for _ in range(200):
+            await ask(client.transact, [], [Put(b"large", bytes(50_000))], [])
+            if client.used_bytes > before_bytes:
+                break
+            await asyncio.sleep(0.01)
+        assert client.used_bytes > before_bytes

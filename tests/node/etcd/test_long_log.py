@@ -27,6 +27,7 @@ def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fleet]:
             monkeypatch.setattr(pruning, name, size_bytes // SCALE)
     fleet = Fleet(tmp_path, count=2, snapshot_bytes=2**50)
     report_quota(monkeypatch, pruning.QUOTA_BYTES)
+    monkeypatch.setattr(FakeClient, "used_bytes", 0)
     yield fleet
     fleet.close()
 
@@ -157,3 +158,18 @@ def test_nothing_is_refused_while_the_quota_is_unknown(fleet: Fleet, monkeypatch
     write_pages(leader, 70)
     warning = leader.runtime.describe()["etcd_warning"]
     assert "slowed down" in warning and "unknown quota" in warning
+
+
+@pytest.mark.parametrize(("used_share", "pages", "more_pages"), [(0.8, 35, 20), (0.9, 15, 10)])
+def test_a_long_log_leaves_room_in_an_etcd_that_others_have_filled(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, used_share: float, pages: int, more_pages: int
+) -> None:
+    report_quota(monkeypatch, quota_bytes := 2 * pruning.QUOTA_BYTES)
+    monkeypatch.setattr(FakeClient, "used_bytes", int(used_share * quota_bytes))
+    leader = start_alone(fleet)
+    write_pages(leader, pages)
+    with pytest.raises(NoSpace):
+        write_pages(leader, more_pages)
+    assert "are in use" in leader.runtime.describe()["etcd_trouble"]
+    monkeypatch.setattr(FakeClient, "used_bytes", quota_bytes // 2)
+    write_pages(leader)

@@ -62,6 +62,11 @@ class EtcdClient:
         return self._members.quota_bytes
 
     @property
+    def used_bytes(self) -> int:
+        """See :attr:`Etcd.used_bytes`."""
+        return self._members.used_bytes
+
+    @property
     def connection(self) -> int:
         """See :attr:`Etcd.connection`."""
         return self._members.connection

@@ -21,6 +21,8 @@ logger = logging.getLogger("django_keyspace.node")
 
 PROBE_S: Final = 0.5
 """The interval between health probes."""
+PROBE_SHARE: Final = 1 / 128
+"""A probe comes early once this share of the quota was written, since probes also report how full etcd is."""
 ANSWER_S: Final = 1.0
 """The timeout of a probe."""
 PAUSE_S: Final = 0.1
@@ -40,24 +42,44 @@ class Member:
         token: the login token; empty without a user.
         waiting: the number of requests in flight.
         has_events: whether a watch has received events since the last probe.
+        used_bytes: see :attr:`Etcd.used_bytes`.
     """
 
     def __init__(self, endpoint: Endpoint, channel: Channel) -> None:
         self.endpoint = endpoint
         self.channel = channel
-        self.term = self.waiting = 0
+        self.term = self.waiting = self.used_bytes = 0
         self.token = ""
         self.has_events = False
+        self._written_bytes = 0
+        self._probe_is_due = asyncio.Event()
 
     @property
     def metadata(self) -> Metadata:
         """The headers of each request. ``hasleader`` makes a member without a leader refuse requests and end watches."""
         return (_HAS_LEADER, (b"token", self.token.encode())) if self.token else (_HAS_LEADER,)
 
+    def note_write(self, size_bytes: int, quota_bytes: int | None) -> None:
+        """Count a write towards the next probe."""
+        self._written_bytes += size_bytes
+        if quota_bytes is not None and self._written_bytes > PROBE_SHARE * quota_bytes:
+            self._probe_is_due.set()
+
+    async def wait_for_next_probe(self) -> None:
+        """Wait for :data:`PROBE_S`, or for writes of :data:`PROBE_SHARE`."""
+        timer = asyncio.get_running_loop().call_later(PROBE_S, self._probe_is_due.set)
+        await self._probe_is_due.wait()
+        timer.cancel()
+        self._probe_is_due.clear()
+
     def can_skip_probe(self) -> bool:
-        """Return whether a probe can be skipped: watch events have arrived, and no request is waiting."""
-        has_events, self.has_events = self.has_events, False
-        return has_events and not self.waiting
+        """Return whether a probe can be skipped: watch events have arrived, and no request is waiting.
+
+        A node that writes skips none, because it needs :attr:`used_bytes`.
+        """
+        can_skip = self.has_events and not self._written_bytes and not self.waiting
+        self.has_events, self._written_bytes = False, 0
+        return can_skip
 
     async def probe(self) -> None:
         """Raise :class:`CallFailed` unless the member responds, and has the same leader as at the last probe."""
@@ -74,7 +96,7 @@ class Member:
             raise CallFailed("UNAVAILABLE", "no leader")
         if self.term not in (0, status.term):  # a request that waited for the former leader may never be answered
             raise CallFailed("UNAVAILABLE", "another leader was elected")
-        self.term = status.term
+        self.term, self.used_bytes = status.term, status.used_bytes
 
 
 class Members:
@@ -84,10 +106,16 @@ class Members:
         connection: the number of connections lost so far.
         trouble: why no member is usable; empty if one is.
         quota_bytes: see :attr:`Etcd.quota_bytes`.
+        used_bytes: see :attr:`Etcd.used_bytes`.
     """
 
     def __init__(
-        self, endpoints: tuple[Endpoint, ...], options: EtcdOptions, uses_tls: bool, loop: asyncio.AbstractEventLoop
+        self,
+        endpoints: tuple[Endpoint, ...],
+        options: EtcdOptions,
+        uses_tls: bool,
+        loop: asyncio.AbstractEventLoop,
+        reads_quota: bool,
     ) -> None:
         self._endpoints = endpoints
         self._options = options
@@ -100,7 +128,10 @@ class Members:
         self._refusal = ""
         self._refused_until_s = 0.0
         self._quota_task: asyncio.Task[None] | None = None
-        self.quota_bytes: int | None = None
+        self._reads_quota = reads_quota
+        self._has_warned_of_quota = False
+        self.quota_bytes = options.quota_bytes
+        self.used_bytes = 0
         self.connection = 0
         self.trouble = ""
 
@@ -174,7 +205,8 @@ class Members:
             else:
                 self.trouble = ""
                 self._begin(self._probe_until_failure(member))
-                self._quota_task = self._loop.create_task(self._learn_quota(endpoint))
+                if self._reads_quota:
+                    self._quota_task = self._loop.create_task(self._learn_quota(endpoint))
                 return member
         if not self.trouble:
             logger.warning("No member of etcd can be used. %s", "; ".join(causes))
@@ -214,7 +246,8 @@ class Members:
         """Probe a member until it fails. Otherwise calls to a frozen or partitioned member would hang."""
         try:
             while self._member is member:
-                await asyncio.sleep(PROBE_S)
+                self.used_bytes = member.used_bytes
+                await member.wait_for_next_probe()
                 if not member.can_skip_probe():
                     await member.probe()
         except CallFailed as failed:
@@ -223,9 +256,17 @@ class Members:
     async def _learn_quota(self, endpoint: Endpoint) -> None:
         """Ask until the member reports its quota. Once per connection is enough, because a change takes a restart."""
         while True:
-            self.quota_bytes = await read_quota(endpoint, self._options, self._tls is not None)
-            if self.quota_bytes is not None:
+            reported_bytes = await read_quota(endpoint, self._options, self._tls is not None)
+            self.quota_bytes = reported_bytes or self._options.quota_bytes
+            if reported_bytes is not None:
                 return
+            if self.quota_bytes is None and not self._has_warned_of_quota:
+                self._has_warned_of_quota = True
+                logger.warning(
+                    "etcd member %s reports no quota at /metrics, so a long log can fill etcd. "
+                    "Set --etcd-quota-bytes to etcd's --quota-backend-bytes.",
+                    endpoint,
+                )
             await asyncio.sleep(QUOTA_RETRY_S)
 
     def _read_tls(self) -> ssl.SSLContext | None:

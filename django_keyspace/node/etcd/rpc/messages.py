@@ -38,10 +38,11 @@ class WatchAnswer(NamedTuple):
 
 
 class Status(NamedTuple):
-    """The state of a member: the leader that it knows (0 for none), and the term."""
+    """The state of a member: the leader that it knows (0 for none), the term, and its database's size without free pages."""
 
     leader: int
     term: int
+    used_bytes: int = 0
 
 
 def encode(message: str, /, **fields: object) -> bytes:
@@ -150,7 +151,7 @@ def read_lease(data: bytes) -> tuple[int, int]:
 def read_status(data: bytes) -> Status:
     """Decode a ``StatusResponse``."""
     response = _decode("StatusResponse", data)
-    return Status(response.leader, response.raft_term)
+    return Status(response.leader, response.raft_term, response.db_size_in_use)
 
 
 def read_token(data: bytes) -> str:

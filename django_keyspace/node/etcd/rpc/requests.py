@@ -52,6 +52,8 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
                 member = await members.current()
                 token = member.token
                 member.waiting += 1
+                if not request.is_repeatable:
+                    member.note_write(len(request.data), members.quota_bytes)
                 try:
                     return request.read(await _send(member, request, attempt_s))
                 except CallFailed as failed:

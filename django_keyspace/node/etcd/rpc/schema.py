@@ -46,7 +46,7 @@ _FIELDS: Final = {
     "LeaseGrantRequest": {1: "int64 ttl"},
     "LeaseRequest": {1: "int64 id"},  # revoke and keep-alive
     "LeaseResponse": {2: "int64 id", 3: "int64 ttl"},  # grant and keep-alive
-    "StatusResponse": {4: "uint64 leader", 6: "uint64 raft_term"},
+    "StatusResponse": {4: "uint64 leader", 6: "uint64 raft_term", 9: "int64 db_size_in_use"},
     "AuthenticateRequest": {1: "bytes name", 2: "bytes password"},
     "AuthenticateResponse": {2: "bytes token"},
 }
