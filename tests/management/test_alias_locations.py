@@ -7,6 +7,8 @@ import shlex
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -17,7 +19,12 @@ from django.core.cache import caches as site_caches
 from django.core.management import call_command
 
 from django_keyspace.checks import check_aliases
-from django_keyspace.management.cluster.alias_locations import copy_lines, location_lines, site_configs
+from django_keyspace.management.cluster.alias_locations import (
+    copy_lines,
+    has_left_single_node,
+    location_lines,
+    site_configs,
+)
 from django_keyspace.node.process import free_ports, node_environment
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.testing import running_cluster, running_node
@@ -195,3 +202,44 @@ def test_commands_name_all_voters(settings: Any, tmp_path: Path) -> None:
                 assert cluster.location in next(line for line in node.stdout if line.startswith("CACHES"))
             finally:
                 node.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.node
+def test_the_cluster_advises_copying_what_the_development_node_holds(settings: Any, tmp_path: Path) -> None:
+    entries = {"default": entry(tmp_path / "cache"), "records": entry(tmp_path / "records", **DURABLE)}
+    (tmp_path / "shop.py").write_text(f"INSTALLED_APPS = ['django_keyspace']\nSECRET_KEY = 'x'\nCACHES = {entries}\n")
+
+    @contextmanager
+    def moved_to(*words: str, until: str) -> Iterator[list[str]]:
+        command = [sys.executable, "-u", "-m", "django", *words, "--settings=shop"]
+        with subprocess.Popen(
+            command, cwd=tmp_path, env=node_environment(), stdout=subprocess.PIPE, text=True
+        ) as server:
+            try:
+                lines, caches = list(takewhile(lambda line: until not in line, server.stdout)), copy.deepcopy(entries)
+                exec("".join(line for line in lines if line.startswith("CACHES")), {"CACHES": caches})
+                settings.CACHES = caches
+                yield [line for line in lines if "keyspace_copy" in line]
+            finally:
+                server.terminate()
+                server.communicate()
+
+    settings.CACHES = entries
+    for alias in entries:
+        site_caches[alias].set("key", "folder")
+    with moved_to("keyspace_node", "--listen=0", until="keyspace_copy"):
+        site_caches["records"].set("key", "node")
+    with moved_to("keyspace_cluster", "--nodes=1", "--port=0", until="Ctrl-C") as commands:
+        for command in commands:
+            call_command(*shlex.split(command)[2:], verbosity=0)
+        assert [site_caches[alias].get("key") for alias in entries] == ["folder", "node"]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "has_left"),
+    [("127.0.0.1:2", False), ("127.0.0.1:1", True), ("127.0.0.1:2,127.0.0.1:3", True), ("cache.test:1", True)],
+)
+def test_a_site_on_the_cluster_has_left_the_development_node(settings: Any, nodes: str, has_left: bool) -> None:
+    settings.CACHES = {"default": entry(f"keyspace://{nodes}")}
+    assert has_left_single_node(NODE, site_configs()) is has_left

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from itertools import count
 from typing import Any
 
@@ -70,17 +70,39 @@ def _suits_request_level(alias: str, configs: Mapping[str, Config]) -> bool:
     return configs[alias].evictable and options.isdisjoint({"consistency", "replica"})
 
 
-def copy_lines(configs: Mapping[str, Config]) -> list[str]:
-    """Return the commands that copy the aliases' folders, once the settings have the :func:`location_lines`."""
-    commands = {}
+def copy_lines(configs: Mapping[str, Config], node_folder: str = "", on_node: Container[int] = ()) -> list[str]:
+    """Return the commands that copy the aliases' records, once the settings have the :func:`location_lines`.
+
+    Arguments:
+        configs: the aliases, from :func:`site_configs`.
+        node_folder: the folder of a node that the site has used since it left its own folders.
+        on_node: the databases that have records there. They are copied from that folder.
+    """
+    commands, notes = {}, []
     for alias, database in _databases(configs).items():
         config = configs[alias]
-        if not config.is_remote and os.path.isdir(config.location):
-            words = f"{shlex.join([config.location, alias])} --database {config.database} --to-database {database}"
-            commands[database] = f"  python manage.py keyspace_copy {words}"
+        if database in on_node:
+            folder, source_database = node_folder, database
+            notes = [f"To leave the development node's records out, rename {node_folder} and restart this command."]
+        elif not config.is_remote and os.path.isdir(config.location):
+            folder, source_database = config.location, config.database
+        else:
+            continue
+        words = f"{shlex.join([folder, alias])} --database {source_database} --to-database {database}"
+        commands[database] = f"  python manage.py keyspace_copy {words}"
     if not commands:
         return []
-    return ["Existing records stay in their folders. Before you restart the site, copy them:", *commands.values()]
+    heading = "Existing records stay in their folders. Before you restart the site, copy them:"
+    return [heading, *commands.values(), *notes]
+
+
+def has_left_single_node(location: str, configs: Mapping[str, Config]) -> bool:
+    """Return whether an alias already uses the cluster at ``location``, another cluster, or another host."""
+    cluster = parse_location(location).endpoints
+    used = [parse_location(config.location).endpoints for config in configs.values() if config.is_remote]
+    return any(
+        nodes == cluster or len(nodes) > 1 or not (nodes[0].path or is_loopback(nodes[0].host)) for nodes in used
+    )
 
 
 def _databases(configs: Mapping[str, Config]) -> dict[str, int]:

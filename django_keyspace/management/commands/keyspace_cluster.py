@@ -13,7 +13,14 @@ from types import FrameType
 from typing import Any, Final
 
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.cluster.alias_locations import REQUEST_COMMENT, copy_lines, location_lines, site_configs
+from django_keyspace.management.cluster.alias_locations import (
+    REQUEST_COMMENT,
+    copy_lines,
+    has_left_single_node,
+    location_lines,
+    site_configs,
+)
+from django_keyspace.management.cluster.development_node import development_folder, used_databases
 from django_keyspace.management.cluster.local_cluster import ASK_TIMEOUT_MS, LocalCluster, make_plan
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.commands.keyspace_status import as_json, status_lines
@@ -85,7 +92,9 @@ class Command(KeyspaceCommand):
                 f'"LOCATION": "{cluster.location}",',
                 f'"OPTIONS": {{"consistency": "request"}},  {REQUEST_COMMENT}',
             ]
-            self.write_lines([*lines, *copy_lines(aliases)])
+            folder = development_folder()
+            on_node = set() if has_left_single_node(cluster.location, aliases) else used_databases(folder)
+            self.write_lines([*lines, *copy_lines(aliases, str(folder), on_node)])
             self.stdout.write(f"The data and the logs are in {cluster.plan.folder}. Ctrl-C stops all nodes.")
         if not options["once"]:
             self._watch(cluster, quiet=options["json"], no_color=options["no_color"])

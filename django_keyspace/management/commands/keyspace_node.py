@@ -9,7 +9,6 @@ import sys
 from argparse import ArgumentParser
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -25,6 +24,7 @@ from django_keyspace.management.cluster.alias_locations import (
     location_lines,
     site_configs,
 )
+from django_keyspace.management.cluster.development_node import development_folder
 from django_keyspace.node.app import run
 from django_keyspace.node.cli import add_arguments, command_of, config_from, log_format_of
 from django_keyspace.node.config import NodeConfig, parse_listen
@@ -33,7 +33,6 @@ from django_keyspace.node.exit_codes import EXIT_CONFIGURATION, exit_code, last_
 from django_keyspace.node.log_format import log_line, set_up_logging
 from django_keyspace.protocol.security import is_loopback
 
-DEVELOPMENT_FOLDER: Final = "keyspace-node"
 _DEPLOYMENT_FLAGS: Final = ("id", "data", "config", "peer", "join", "log")
 _DEVELOPMENT: Final = """
 This is a development node, which only this host can reach. Ctrl-C stops it. For other hosts or containers, add:
@@ -76,10 +75,7 @@ class Command(KeyspaceCommand):
             if is_development:
                 if any(map(asks_for_commit, site_configs())):
                     site = {"DURABILITY": "commit", **site}
-                options |= {
-                    "id": "dev",
-                    "data": str(Path(getattr(settings, "BASE_DIR", ""), DEVELOPMENT_FOLDER).absolute()),
-                }
+                options |= {"id": "dev", "data": str(development_folder())}
             config = config_from(options, site)
             if options["check"]:
                 self.stdout.write("\n".join(check(config)))
