@@ -1,4 +1,4 @@
-"""``python -m tests.deploy.kubernetes``: plays the manifest of docs/cluster.md in network namespaces, under a site's traffic.
+"""``python -m tests.deploy.kubernetes``: runs the manifest of docs/kubernetes.md in network namespaces, under a site's traffic.
 
 Each pod gets a new IP address. Packets to a former address vanish, and lookups of a missing pod's name hang.
 """
@@ -39,7 +39,7 @@ from tests.doc_pages import blocks, read
 from tests.waiting import WAIT_S, await_condition
 
 NAME_SERVER = "10.0.0.254"
-PAGE = read("docs/cluster.md")
+PAGE = read("docs/kubernetes.md")
 BLOCKS = [block.text for block in blocks(PAGE)]
 TOKEN = "a-token-for-the-metrics"
 

@@ -15,6 +15,7 @@ import pytest
 import yaml
 from django.core.management import get_commands, load_command_class
 
+from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.management.__main__ import COMMANDS
 from django_keyspace.management.commands.keyspace_members import ACTIONS
 from django_keyspace.management.commands.keyspace_status import HEADS
@@ -117,7 +118,8 @@ def flags_of(name: str) -> set[str]:
 def test_flags() -> None:
     known = set().union(*map(flags_of, ALL_COMMANDS), {"--deploy", "--format"})
     text = "".join(
-        read(f"docs/{page}.md") for page in ("cluster", "failures", "operating", "node", "howto/switch", "models")
+        read(f"docs/{page}.md")
+        for page in ("cluster", "kubernetes", "failures", "operating", "node", "howto/switch", "models")
     )
     text = re.sub(r"(?:scripts/\w+|kubectl|useradd|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))
@@ -149,6 +151,13 @@ def test_the_configurations_of_a_host(secret: dict[str, str], tmp_path: Path) ->
     file.write_text(re.sub(r"^peer = .*$", joiner, founder, flags=re.MULTILINE))
     config = node_of(["--config", str(file)], secret)
     assert (config.join, config.peers) == (("10.0.0.1:7080", "10.0.0.2:7080"), ())
+
+
+def test_the_flag_for_etcds_quota(secret: dict[str, str]) -> None:
+    words = ["--id=n1", "--data=n1", "--log=etcd://127.0.0.1:1/shop", "--etcd-quota-bytes"]
+    assert node_of([*words, "4G"], secret).etcd.quota_bytes == 4 << 30
+    with pytest.raises(ConfigurationError, match="must be positive"):
+        node_of([*words, "0"], secret)
 
 
 def command_lines(text: str) -> list[list[str]]:
