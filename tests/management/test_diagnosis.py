@@ -113,6 +113,7 @@ WARNINGS: list[tuple[str, list[Any]]] = [
     ("n2 is shutting down.", [status("n1", "leader"), status("n2", is_draining=True)]),
     ("n2 was removed from the cluster but is still running", [status("n1", "leader"), status("n2", "removed")]),
     ("n2 is replacing its store", [status("n1", "leader"), status("n2", store=None)]),
+    ("0.9.0 (n2), 0.10.0 (n1)", [status("n1", "leader", release="0.10.0"), status("n2", release="0.9.0")]),
     ("different releases: 0.1.0 (n1), 0.2.0 (n2)", [status("n1", "leader"), status("n2", release="0.2.0")]),
 ]
 

@@ -5,6 +5,7 @@ Everything here is derived from the replies to ``node_status``, without further 
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -314,5 +315,6 @@ def _about_releases(statuses: list[dict[str, Any]]) -> list[str]:
         nodes.setdefault(status["release"], []).append(status["node"])
     if len(nodes) < 2:
         return []
-    releases = ", ".join(f"{release} ({', '.join(names)})" for release, names in sorted(nodes.items()))
+    oldest_first = sorted(nodes, key=lambda release: [int(number) for number in re.findall(r"\d+", release)])
+    releases = ", ".join(f"{release} ({', '.join(nodes[release])})" for release in oldest_first)
     return [f"The nodes have different releases: {releases}. This is expected during an upgrade."]
