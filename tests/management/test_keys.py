@@ -84,7 +84,7 @@ def test_commands_say_where_model_instances_are(place: Place) -> None:
         assert "keyspace_dump_models" in run(*command, on_terminal=True).err
         assert not run(*command, "--json", on_terminal=True).err
     status = run("keyspace_status", *at, on_terminal=True)
-    assert ("model records" in status.out) == ("index entries" in status.err)
+    assert "model record" in status.out and "index entries" in status.err
 
 
 def test_hints_do_not_reach_cron(place: Place) -> None:

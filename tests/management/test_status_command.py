@@ -50,6 +50,12 @@ def test_the_nodes_of_a_location(cluster: FakeCluster) -> None:
     assert all(text in out for text in ("100@3", "10.0 GiB", "2 h 5 m", "0.1.0", "127.0.0.1:7003"))
 
 
+def test_model_records_are_counted_below_the_table(cluster: FakeCluster) -> None:
+    without, _ = run("--location", LOCATION)
+    cluster.model_records = [1_000, 2_000]
+    assert run("--location", LOCATION) == (f"{without}The records column leaves out 3,000 model records.\n", None)
+
+
 def test_one_address_finds_all_nodes(cluster: FakeCluster) -> None:
     out, error = run("--location", "127.0.0.1:7002")
     assert error is None

@@ -29,7 +29,7 @@ from django_keyspace.management.cluster.health import (
     health_of_nodes,
     health_of_store,
 )
-from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all
+from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all, count_model_records
 from django_keyspace.management.evictable_records import EvictableRecords
 from django_keyspace.management.output.tables import counted, duration, plain, size, table
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
@@ -100,6 +100,9 @@ class Command(KeyspaceCommand):
         else:
             self.write_lines(status_lines(answers))
             self.write_lines(cache_lines(answers))
+            if models := count_model_records(target.nodes, answers, options["timeout"]):
+                self.stdout.write(f"The records column leaves out {counted(models, 'model record')}.")
+                self.write_hint(MODEL_RECORDS, options)
             for warning in warnings_of(answers) + about_files_of_nodes(answers):
                 self.stdout.write(self.style.WARNING(f"! {plain(warning)}"))
             self.write_lines([plain(note) for note in notes])
