@@ -16,7 +16,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
 
@@ -27,6 +27,9 @@ from django_keyspace.operations.steps import Steppable, Steps
 P = ParamSpec("P")
 R = TypeVar("R")
 Self_ = TypeVar("Self_", bound="Steppable")
+
+_PUBLIC_NAMES: Final = {"expire_key": "expire"}
+"""Methods whose steps are named differently, because the cache uses ``_name`` for something else."""
 
 
 def twins(
@@ -63,7 +66,9 @@ def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: A
     """Give two methods their names, and the arguments, docstring and result of their steps, as ``help()`` shows them."""
     signature = inspect.signature(steps)
     result = str(signature.return_annotation).removeprefix("Steps[").removesuffix("]")
-    owner = steps.__qualname__.rpartition(".")[0]
+    written = inspect.unwrap(steps)
+    owner, _, _ = written.__code__.co_qualname.rpartition(".")
+    written.__qualname__ = _PUBLIC_NAMES.get(name, name)  # Python puts this in the TypeError for a wrong argument
     for twin, twin_name in ((method, name), (amethod, f"a{name}")):
         functools.update_wrapper(twin, steps)
         twin.__name__, twin.__qualname__ = twin_name, f"{owner}.{twin_name}"

@@ -3,9 +3,11 @@
 import ast
 import inspect
 
+import pytest
 from django.core.cache.backends.base import BaseCache
 
 from django_keyspace.backend import KeyspaceCache, twin_signatures
+from django_keyspace.backend.django_redis.cache import DjangoRedisCache
 
 
 def methods_in(cls):
@@ -26,3 +28,14 @@ def test_each_assigned_override_is_declared_with_the_signature_of_its_steps():
         method = getattr(KeyspaceCache, name)
         assert signature(node) == signature(written[inspect.unwrap(method).__name__]), name
         assert isinstance(node, ast.AsyncFunctionDef) == inspect.iscoroutinefunction(method), name
+
+
+@pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
+@pytest.mark.parametrize("name", ["set_bulk", "expire", "touch", "hget"])
+async def test_a_wrong_argument_names_the_public_method(backend, name, tmp_path):
+    cache = backend(str(tmp_path), {})
+    with pytest.raises(TypeError, match=rf"^{name}\(\) "):
+        getattr(cache, name)(mistyped=1)
+    with pytest.raises(TypeError, match=rf"^{name}\(\) "):
+        await getattr(cache, f"a{name}")(mistyped=1)
+    assert backend.atouch.__qualname__ == f"{backend.__name__}.atouch"
