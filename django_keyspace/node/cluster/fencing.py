@@ -221,17 +221,17 @@ class DuplicateMembers:
                 only if it keeps connecting.
         """
         now_s = monotonic()
-        history, since_s, last_s = self._seen.get(member, ("", now_s, now_s))
+        _, since_s, last_s = self._seen.get(member, ("", now_s, now_s))
         if now_s - last_s > DOUBLE_S:
             since_s = now_s
-        history = f"{address} on {host}" if host else address
-        self._seen[member] = history, float("-inf") if is_sure else since_s, now_s
+        place = f"{address} on {host}" if host else address
+        self._seen[member] = place, float("-inf") if is_sure else since_s, now_s
 
     def recent(self) -> dict[str, str]:
         """Return the duplicates that were seen within the last minute, by member id."""
         now_s = monotonic()
         return {
-            member: history
-            for member, (history, since_s, last_s) in self._seen.items()
+            member: place
+            for member, (place, since_s, last_s) in self._seen.items()
             if now_s - last_s < DOUBLE_S and last_s - since_s > SILENCE_S
         }

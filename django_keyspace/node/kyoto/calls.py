@@ -131,14 +131,14 @@ def _present(found: T | None) -> T:
 
 def _echo(call: RpcCall) -> Steps[Pairs]:
     return call.arguments
-    yield
+    yield  # never reached: makes this a generator, as its caller expects
 
 
 def _nothing(call: RpcCall) -> Steps[Pairs]:
     """No-op: only checks that the database exists."""
     call.database  # noqa: B018 - raises if there is none
     return {}
-    yield
+    yield  # never reached: makes this a generator, as its caller expects
 
 
 def _report(call: RpcCall) -> Steps[Pairs]:
@@ -332,7 +332,7 @@ def _cur_delete(call: RpcCall) -> Steps[Pairs]:
     _cursor(call)
     del call.cursors[call.get(b"CUR")]
     return {}
-    yield
+    yield  # never reached: makes this a generator, as its caller expects
 
 
 CALLS: Final[dict[str, Function]] = {

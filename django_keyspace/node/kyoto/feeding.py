@@ -38,7 +38,7 @@ class Request(NamedTuple):
 def at_once(answer: bytes) -> Steps[bytes]:
     """Return the steps of a request that needs no operation."""
     return answer
-    yield  # makes this a generator
+    yield  # never reached: makes this a generator, as its caller expects
 
 
 class Feeder:

@@ -109,7 +109,7 @@ class _Command:
 
 def _unknown() -> Steps[bytes]:
     raise Refused("There is no such command.")
-    yield
+    yield  # never reached: makes this a generator, as its caller expects
 
 
 def _sized(data: bytes) -> bytes:
