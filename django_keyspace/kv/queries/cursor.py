@@ -9,20 +9,21 @@ of reading objects, and takes the first plan that turns out to be small.
 
 from __future__ import annotations
 
-import bisect
 import heapq
 import sys
-from collections.abc import Callable
+from itertools import compress
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from django_keyspace.kv.errors import warn
-from django_keyspace.kv.persistence.key_layout import EXACT_BYTES
+from django_keyspace.kv.persistence.key_layout import EXACT_BYTES, short_entry
 from django_keyspace.kv.queries.batches import matching
+from django_keyspace.kv.queries.counting import KeyCounter
 from django_keyspace.kv.queries.lookups import Condition, joined
-from django_keyspace.kv.queries.moved_objects import LISTED_ROWS_MAX, MoveTracker
-from django_keyspace.kv.queries.offsets import clipped, key_at
-from django_keyspace.kv.queries.planner import ABOVE_VALUES, QueryPlan, Range, make_plans, total_order
+from django_keyspace.kv.queries.moved_objects import ATTEMPTS, LISTED_ROWS_MAX, MoveTracker
+from django_keyspace.kv.queries.offsets import clipped, key_at, offset_error
+from django_keyspace.kv.queries.planner import ABOVE_VALUES, QueryPlan, make_plans, total_order
+from django_keyspace.kv.queries.range_sets import covering_plan
 from django_keyspace.kv.queries.terms import Order, Term, fields_of
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX
@@ -40,13 +41,33 @@ _PROBES: Final = (64, 512, 4096)
 _KEYS_PER_OBJECT: Final = 4
 """While a sliced query reads one object in the wanted order, it counts this many keys of the other plans."""
 _RECOUNTED_MAX: Final = 10_000
-"""Up to this many objects are read to correct a count or an offset that concurrent writes may have disturbed."""
-_SKIPPED_MIN: Final = 200
+"""A count or an offset of up to this many objects is corrected for concurrent writes."""
+_MARGIN: Final = 4
+"""This many objects are read on each side of a slice, so that its offset can be corrected."""
+_SKIPPED_MIN: Final = 100
 """Below this offset, reading the objects costs less than the further calls that would skip them."""
 
 
 class ScanWarning(RuntimeWarning):
     """A query reads many objects that it does not need, because neither the key nor an index narrows it."""
+
+
+def warn_of_scan(storage: Storage, how: object, names: list[str]) -> None:
+    """Issue the :class:`ScanWarning` for a query that selects or groups by some fields."""
+    meta, ready = storage.meta, storage.schema.known.ready
+    indexes = {name: index.field_names[0] for name, index in meta.indexes.items() if index.field_names[0] in names}
+    indexed = {meta.key_names[0], *indexes.values()}
+    if unbuilt := sorted(indexes.keys() - ready):
+        advice = f"Run keyspace_reindex to build the index on {' and '.join(unbuilt)}"
+    elif lacking := [name for name in names if name not in indexed and meta.plans[name].is_ordered]:
+        advice = f"Add {' or '.join(lacking)} to Meta.indexes and run keyspace_reindex"
+    else:
+        advice = "Its indexes cannot serve this query. Narrow it with a value or a range of an indexed field"
+    warn(
+        f"A query for {meta.label} has looked at more than {storage.runtime.config.scan_warning_keys:,} objects: {how}. "
+        f"{advice}, or raise the scan_warning_keys option.",
+        ScanWarning,
+    )
 
 
 class Walk:
@@ -58,7 +79,7 @@ class Walk:
         moves: the tracker of a query that this walk is a part of.
 
     Attributes:
-        examined: how many records were read.
+        examined: how many objects were read, or dropped by the plan's prefilter.
     """
 
     def __init__(
@@ -66,13 +87,15 @@ class Walk:
     ) -> None:
         self.storage, self.plan, self._where = storage, plan, where
         self.moves = moves or (MoveTracker(storage) if _uses_index(plan) else None)
+        self._drops_results = bool(moves and plan.rest.children)
         self.examined = 0
         self._is_done = False
         self._rows_max = min(PAGE_ROWS_MAX, LISTED_ROWS_MAX) if self.moves else PAGE_ROWS_MAX
         self._rows = min(rows or _FIRST_ROWS, self._rows_max)
         self._position = 0
         self._start: bytes | None = None
-        """The key that the next page begins after; None at the beginning of a range."""
+        """The key at which the next page begins; None at the beginning of a range."""
+        self._skip: bool | str = AFTER
         self._branches = [Walk(storage, branch, where, rows, self.moves) for branch in reversed(plan.branches)]
         self._seen: set[bytes] = set()
 
@@ -118,6 +141,10 @@ class Walk:
 
     def _next_records(self) -> Steps[list[Found] | None]:
         rows = yield from (self._list() if self.plan.keys is None else self._look_up(self.plan.keys))
+        if rows and self.plan.prefilter and len(rows) > _FEW and not self._drops_results:
+            keys = [short_entry(self.plan.prefilter + value[HEADER_BYTES:]) for _, value in rows]
+            rows = list(compress(rows, (yield from self.storage.read_keys(keys))))
+            self._count_examined(len(keys) - len(rows))
         return (yield from self._records_of(rows)) if rows else rows
 
     def _records_of(self, rows: list[Found]) -> Steps[list[Found]]:
@@ -150,7 +177,7 @@ class Walk:
         records = yield from (self.moves.read(*call) if self.moves else self.storage.read_keys(keys))
         rows = [(key, record) for key, record in zip(keys, records, strict=True) if record]
         if self.moves:
-            self.moves.remember(call, rows)
+            self.moves.remember(call, rows, None, self._drops_results)
         return rows
 
     def _list(self) -> Steps[list[Found] | None]:
@@ -158,22 +185,23 @@ class Walk:
         if self._position >= len(self.plan.ranges):
             return None
         wanted, forward = self.plan.ranges[self._position], self.plan.forward
-        skip: bool | str = False
         if self._start is not None:
-            start, skip = self._start, AFTER
+            start, skip = self._start, self._skip
         else:
             start, skip = wanted.start if forward else wanted.end
         rows: list[Found]
         call = "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
         rows, more = (yield from self.moves.read(*call)) if self.moves else (yield call)
         if rows:
-            self._start, _ = rows[-1]
+            (self._start, _), self._skip = rows[-1], AFTER
             if forward and wanted.high is not None and self._start >= wanted.high:
                 rows, more = [row for row in rows if row[0] < wanted.high], False
             elif not forward and self._start < wanted.low:
                 rows, more = [row for row in rows if row[0] >= wanted.low], False
         if self.moves:
-            self.moves.remember(call, rows, self._start if more else wanted.high if forward else wanted.low)
+            if more and self._start:
+                wanted = wanted._replace(high=self._start + b"\0") if forward else wanted._replace(low=self._start)
+            self.moves.remember(call, rows, wanted, self._drops_results)
         if more:
             self._rows = min(2 * self._rows, self._rows_max)
         else:
@@ -184,11 +212,7 @@ class Walk:
         most = self.storage.runtime.config.scan_warning_keys
         self.examined += number
         if most and self.examined - number <= most < self.examined and self.plan.is_scan:
-            warn(
-                f"A query for {self.storage.meta.label} has looked at more than {most:,} objects: {self.plan}. Add the field "
-                "that narrows it most to Meta.indexes and run keyspace_reindex, or raise the scan_warning_keys option.",
-                ScanWarning,
-            )
+            warn_of_scan(self.storage, self.plan, fields_of([self.plan.rest]))
 
 
 class _Top:
@@ -216,13 +240,23 @@ class _Top:
                 (presorted_at_limit, _, _), (presorted_at_end, _, _) = rows[most - 1], rows[-1]
                 if presorted_at_limit != presorted_at_end:
                     break
-                if plan.presorted and len(rows) > 2 * most + _FIRST_ROWS:
+                if plan.presorted and len(rows) >= max(most + _FEW, _FIRST_ROWS):
                     return (yield from self._split_tie(most))
                 if len(rows) > 2 * most + PAGE_ROWS_MAX:
                     self._rows = heapq.nsmallest(most, rows, key=itemgetter(0, 1))
             if self.walk.examined >= examined_max:
                 return None
         return (yield from self._with_moved(self._sorted()[:most]))
+
+    def finish(self, cost_max: int) -> Steps[list[Found] | None]:
+        """Return the result, if the matches so far suggest that this is cheaper than loading ``cost_max`` objects."""
+        examined_max = self.walk.examined + cost_max * (_KEYS_PER_OBJECT if self._plan.prefilter else 1)
+        while (self._most or 0) * self.walk.examined < len(
+            self._rows
+        ) * examined_max and self.walk.examined < examined_max:
+            if (found := (yield from self.advance(0))) is not None:
+                return found
+        return None
 
     def _with_moved(self, found: list[Found]) -> Steps[list[Found]]:
         """Sort the records that have moved into the result."""
@@ -300,16 +334,17 @@ class Cursor:
             # Without a slice, all of a plan is read, so that further counting pays.
             reads_all = self._high is None and all(plan.rest.children for plan in rivals) and plans[0] is rivals[0]
             for most in (*_PROBES, 16 * _PROBES[-1]) if reads_all else _PROBES:
-                if small := (yield from self._smallest(rivals, most)):
+                small, _ = yield from self._smallest(rivals, most)
+                if small:
                     return small
         return plans[0]
 
-    def _smallest(self, plans: list[QueryPlan], most: int) -> Steps[QueryPlan | None]:
+    def _smallest(self, plans: list[QueryPlan], most: int) -> Steps[tuple[QueryPlan | None, int]]:
         best = None
         for plan in plans:
-            if (size := (yield from _size(self.storage, plan, most))) < most:
+            if (size := (yield from plan_size(self.storage, plan, most))) < most:
                 best, most = plan, size
-        return best
+        return best, most
 
     def _top(self, plan: QueryPlan) -> _Top:
         return _Top(self.storage, plan, self._where, self._order, self._high, self._moves)
@@ -321,11 +356,13 @@ class Cursor:
             return (yield from self._top((yield from self._choose(plans))).advance(sys.maxsize))
         top, most = self._top(ordered[0]), max(_PROBES[0], _KEYS_PER_OBJECT * high)
         rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered[0] and ordered[0].rest.children]
-        while (small := (yield from self._smallest(rivals, most))) is None:
+        while True:
+            small, size = yield from self._smallest(rivals, most)
+            if small:
+                return (yield from top.finish(size)) or (yield from self._top(small).advance(sys.maxsize))
             if (found := (yield from top.advance(most // _KEYS_PER_OBJECT))) is not None:
                 return found
             most *= 4
-        return (yield from self._top(small).advance(sys.maxsize))
 
     def _skip_offset(self) -> Steps[list[Found] | None]:
         """Return the slice without reading the objects before it; None if keys alone cannot tell where it begins."""
@@ -335,27 +372,46 @@ class Cursor:
         plan = next((each for each in plans if each.is_exact and (each.presorted or not each.sort)), None)
         if plan is None:
             return None
-        moves = self._moves or (MoveTracker(self.storage) if _uses_index(plan) else None)
-        key = yield from key_at(moves.read if moves else _read, self.storage.database, plan, self._low)
-        if key is not None and len(key) > EXACT_BYTES:
-            return None
-        found = [] if key is None else (yield from self._slice_at(plan, key, moves))
-        return None if moves and (moves.saw_writes or moves.outdated) and self._low <= _RECOUNTED_MAX else found
+        if self._moves or not _uses_index(plan) or self._low > _RECOUNTED_MAX:
+            return (yield from self._slice(plan, self._low, self._high, self._moves or MoveTracker(self.storage)))
+        low, high, error = self._low, self._high, 0
+        for _ in range(ATTEMPTS if high and high - low <= max(low, _FIRST_ROWS) else 1):
+            # The writes that have spoiled an attempt are likely to continue.
+            start, end = max(low - _MARGIN - max(2 * error, 0), 0), high and high + _MARGIN - min(2 * error, 0)
+            if (found := (yield from self._slice(plan, start, end, moves := MoveTracker(self.storage)))) is None:
+                break
+            if (measured := (yield from offset_error(moves))) is not None:
+                error, first = measured, start + measured
+                is_short = high and end and len(found) == end - start and end + error < high
+                if first <= low and not is_short:
+                    return found[low - first : high and high - first]
+        return None
 
-    def _slice_at(self, plan: QueryPlan, key: bytes, moves: MoveTracker | None) -> Steps[list[Found]]:
-        """Return the slice, given the key that the plan has at its offset."""
-        storage, size = self.storage, self._high and self._high - self._low
+    def _slice(self, plan: QueryPlan, start: int, end: int | None, tracker: MoveTracker) -> Steps[list[Found] | None]:
+        """Return the records between two positions, and note what was skipped; None if the first has a hashed entry."""
+        key = yield from key_at(tracker, plan, start)
+        if key is None:
+            tracker.skipped.append((plan, start))
+            return []
+        if len(key) > EXACT_BYTES:
+            return None
+        storage, size, moves = self.storage, end and end - start, tracker if _uses_index(plan) else self._moves
         found, low, high = list[Found](), key, key + b"\0"
         if plan.sort:  # the objects that tie with this one have another order, so they take a query of their own
             names = plan.source.names_through(fields_of(sort.term for sort in plan.presorted))
             values, tie = plan.source.split(key, names)
             passed = clipped(plan, tie, low) if plan.forward else clipped(plan, high, tie + ABOVE_VALUES)
-            offset = yield from _size(storage, passed, sys.maxsize, moves)
+            offset = yield from plan_size(storage, passed, sys.maxsize, moves)
             where = joined(*_equal_to(values), *(each for each in plan.used if each.field not in values))
             found = yield from Cursor(storage, where, self._order, offset, size and offset + size, moves).all()
+            before = clipped(plan, high=tie) if plan.forward else clipped(plan, low=tie + ABOVE_VALUES)
+            tracker.skipped.append((before, start - offset))
+            tracker.pages_changed |= not found
             if len(found) == size:
                 return found
             low, high = tie + ABOVE_VALUES, tie
+        else:
+            tracker.skipped.append((clipped(plan, high=low) if plan.forward else clipped(plan, low=high), start))
         rest = clipped(plan, low=low) if plan.forward else clipped(plan, high=high)
         more = yield from _Top(storage, rest, self._where, self._order, size, moves).advance(sys.maxsize)
         seen = dict(found)
@@ -392,11 +448,16 @@ class Cursor:
     def count(self) -> Steps[int]:
         """Return the number of records in the slice."""
         plan, most = (yield from self.plan()), sys.maxsize if self._high is None else self._high
-        number, moves = 0, MoveTracker(self.storage) if _uses_index(plan) else None
-        if plan.is_exact and most > _FEW:
-            number = yield from _size(self.storage, plan, most, moves)
+        if not plan.is_exact and plan.keys is None and most > _FEW:
+            plan = covering_plan(self.storage.meta, self._where, self.storage.schema.known.ready) or plan
+        number = 0
+        for _ in range(ATTEMPTS if plan.is_exact and most > _FEW else 0):
+            counter = KeyCounter(MoveTracker(self.storage), plan.ranges, most)
+            if numbers := (yield from counter.exact_count(_RECOUNTED_MAX) if _uses_index(plan) else counter.count()):
+                number = sum(numbers)
+                break
         # A few entries are checked against their records, so that count() agrees with get() even on a damaged index.
-        if number <= (_RECOUNTED_MAX if moves and moves.saw_writes else _FEW):
+        if number <= _FEW:
             walk, number = Walk(self.storage, plan, self._where, None if plan.rest.children else self._high), 0
             while number < most and (page := (yield from walk.next_page())) is not None:
                 number += len(page)
@@ -411,41 +472,9 @@ def _uses_index(plan: QueryPlan) -> bool:
     return bool(plan.branches) or plan.source.index is not None
 
 
-def _read(*call: Any) -> Steps[Any]:
-    return (yield call)
-
-
-def _size(storage: Storage, plan: QueryPlan, most: int, moves: MoveTracker | None = None) -> Steps[int]:
+def plan_size(storage: Storage, plan: QueryPlan, most: int, moves: MoveTracker | None = None) -> Steps[int]:
     """Count the keys that a plan would read; stops when it has reached ``most``."""
     number = len(plan.keys or ())
     for branch in plan.branches:
-        number += yield from _size(storage, branch, most - number)
-    for wanted in plan.ranges:
-        number += yield from _count_range(moves.read if moves else _read, storage.database, wanted, most - number)
-    return number
-
-
-def _count_range(read: Callable[..., Steps[Any]], database: int, wanted: Range, most: int) -> Steps[int]:
-    number, (start, skip), high, is_near_end = 0, wanted.start, wanted.high, False
-    while number < most:
-        rows = min(most - number, PAGE_ROWS_MAX)
-        # The store counts to the end of the prefix. The slice in which the range ends is therefore listed, and so is a first
-        # short one, which is all that a narrow range needs.
-        if high is None or (number and not is_near_end):
-            counted, last = yield from read(
-                "count", database, wanted.prefix, start, skip, True, min(most - number, 2**31)
-            )
-            if last is not None and (high is None or last < high):
-                number, start, skip = number + counted, last, AFTER
-                continue
-            if high is None:
-                return number + int(counted)
-            is_near_end = True
-        keys, more = yield from read(
-            "list", database, wanted.prefix, start, skip, True, rows if number else _PROBES[0], False
-        )
-        number += bisect.bisect_left(keys, high)
-        if not more or keys[-1] >= high:
-            break
-        start, skip = keys[-1], AFTER
-    return number
+        number += yield from plan_size(storage, branch, most - number)
+    return number + sum((yield from KeyCounter(moves or MoveTracker(storage), plan.ranges, most - number).count()))

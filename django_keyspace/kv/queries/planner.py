@@ -67,10 +67,10 @@ def make_range(beginning: bytes, low: bytes, high: bytes | None) -> Range:
         return Range(beginning, low, None)
     if high == end_of_prefix(low):
         return Range(low, low, None)
-    return Range(low[: _shared_bytes(low, high)], low, high)
+    return Range(low[: shared_bytes(low, high)], low, high)
 
 
-def _shared_bytes(low: bytes, high: bytes) -> int:
+def shared_bytes(low: bytes, high: bytes) -> int:
     """Return the length of the common prefix of two keys."""
     number = 0
     for one, other in zip(low, high, strict=False):
@@ -125,6 +125,7 @@ class QueryPlan(NamedTuple):
         presorted: the leading part of the wanted order, which the source provides.
         sort: the remainder of that order, which needs sorting.
         branches: for an OR, the plans whose results are merged, instead of keys and ranges.
+        prefilter: the prefix in another index under which each result has an entry; empty if there is none.
     """
 
     source: Source
@@ -136,6 +137,7 @@ class QueryPlan(NamedTuple):
     presorted: Order = ()
     sort: Order = ()
     branches: tuple[QueryPlan, ...] = ()
+    prefilter: bytes = b""
 
     @property
     def is_narrowed(self) -> bool:
@@ -182,7 +184,7 @@ def total_order(meta: Options, where: Term, order: Order) -> Order:
     single = _fixed_fields(operands(where))
     needed = _needed(meta, order, single)
     rest, descends, fixed = meta.key_plans, False, (-1, 0)
-    for source in _sources(meta, meta.indexes) if needed else ():
+    for source in sources(meta, meta.indexes) if needed else ():
         fit = sum(plan.name in single for plan in source.columns), -len(source.columns)
         if fit > fixed and _presorted(source, needed, single) == len(needed):
             rest, descends, fixed = source.columns + meta.key_plans, needed[0].descends, fit
@@ -196,7 +198,7 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
         order: empty for any order.
         ready: names of the indexes that have every object.
     """
-    records, *indexes = _sources(meta, ready)
+    records, *indexes = sources(meta, ready)
     if is_impossible(where):
         return [QueryPlan(records, (), (), True, (), EVERYTHING)]
     required = operands(where)
@@ -225,7 +227,20 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
                 union = QueryPlan(records, None, (), True, (), rest, (), sort, _merged(filter(None, branches)))
                 # A scan would test each object against each branch.
                 ranked.append((_DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0, union))
-    return [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
+    plans = [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
+    return [_with_prefilter(plan, plans, single) for plan in plans]
+
+
+def _with_prefilter(plan: QueryPlan, others: list[QueryPlan], single: set[str]) -> QueryPlan:
+    """Let a plan look objects up in an index that has their other conditions, before it loads them."""
+    for other in others if plan.source.index and plan.rest.children else ():
+        index = other.source.index
+        if index and not index.unique and other is not plan and single.issuperset(index.field_names):
+            is_useful = not {*other.used}.isdisjoint(plan.rest.children)
+            if is_useful and len(other.used) == len(index.field_names) and all(map(_is_single, other.used)):
+                (entries,) = other.ranges
+                return plan._replace(prefilter=entries.prefix) if len(entries.prefix) < EXACT_BYTES else plan
+    return plan
 
 
 def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
@@ -258,7 +273,8 @@ def _needed(meta: Options, order: Order, single: set[str]) -> Order:
     return tuple(needed)
 
 
-def _sources(meta: Options, ready: Collection[str]) -> Iterable[Source]:
+def sources(meta: Options, ready: Collection[str]) -> Iterable[Source]:
+    """Yield the records, and then the indexes that are ready."""
     key_plans = meta.key_plans
     yield Source(None, meta.record_prefix, key_plans)
     for name, index in meta.indexes.items():

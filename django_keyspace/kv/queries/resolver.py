@@ -269,10 +269,8 @@ class Resolver:
             value = value if is_expression(value) else _listed(left, lookup, value)
         is_field = keyword.partition(SEPARATOR)[0] not in self.annotations and isinstance(base, Column)
         test = (self if is_field else Resolver(self.model, self.annotations))._compared(left, lookup, value)
-        if not is_field or lookup == "isnull" or (value is None and left.kind is not Json):
+        if not negated or not is_field or lookup == "isnull" or (value is None and left.kind is not Json):
             return test
-        if not negated:
-            return joined(test, *_date_range(base, names, test)) if self.filters and left is not base else test
         if lookup == "in" and django_internals.EXCLUDES_LISTED_NONE and isinstance(value, list) and None in value:
             return joined(test, Condition(str(base), "isnull", True), any_of=True)
         if isinstance(test, Condition):
@@ -387,20 +385,6 @@ def _pattern(left: Term, lookup: str, pattern: str) -> str:
     except (re.error, RecursionError, OverflowError) as error:
         raise QueryError(f"{left}{SEPARATOR}{lookup}: {pattern!r:.80} is not a pattern: {error}.") from error
     return pattern
-
-
-def _date_range(base: Term, names: list[str], test: Term) -> list[Term]:
-    """Return bounds that ``__year=`` or ``__date=`` implies in every time zone, so that an index can be used."""
-    if base.kind not in DATES or names[0] not in ("year", "date") or names[1:] not in ([], ["exact"]):
-        return []
-    if not isinstance(wanted := test.children[-1], Constant):
-        return []
-    try:
-        first, days = (datetime.date(wanted.value, 1, 1), 367) if names[0] == "year" else (wanted.value, 2)
-        low, high = (functions.cast(base.kind, first + datetime.timedelta(days=shift)) for shift in (-1, days))
-    except (TypeError, ValueError, OverflowError):
-        return []
-    return [Condition(str(base), "gte", low), Condition(str(base), "lte", high)]
 
 
 def _boolean(term: Term) -> Term:

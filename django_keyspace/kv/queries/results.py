@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any
 from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, loose_fields, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries.batches import Batch
-from django_keyspace.kv.queries.cursor import Cursor
-from django_keyspace.kv.queries.distinct_values import representatives
+from django_keyspace.kv.queries.cursor import Cursor, warn_of_scan
+from django_keyspace.kv.queries.distinct_values import grouped_counts, representatives
 from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
 from django_keyspace.kv.queries.lookups import Condition, joined
+from django_keyspace.kv.queries.periods import with_date_ranges
 from django_keyspace.kv.queries.query import Query
 from django_keyspace.kv.queries.terms import Column, Constant, Order, Row, Sort, Term, fields_of, identity
 from django_keyspace.kv.records import Found
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
 Rows = list[tuple[Row, Found]]
-"""Rows, each with the record that it was read from; for a group, with its first record."""
+"""Rows, each with the record that it was read from; for a group, with its first record, if any was read."""
 
 
 def _bound(terms: Iterable[Term]) -> Steps[list[Term]]:
@@ -61,7 +62,7 @@ class Results:
         order, selected = tuple(sort._replace(term=bound[sort.term]) for sort in order), [bound[term] for term in shown]
         check_size(query.where)  # & and | combine query sets without the resolver
         (where,) = yield from _bound([query.where])
-        return cls(storage, query, where, order, selected)
+        return cls(storage, query, with_date_ranges(storage.meta, where), order, selected)
 
     def next_page(self) -> Steps[list[Any] | None]:
         """Return the next results, which may be none; None at the end."""
@@ -127,6 +128,9 @@ class Results:
         groups: dict[Hashable, tuple[Row, Found, Totals]] = {}
         names, read = fields_of(reductions), self._storage.row_reader(keys + terms)
         keys = list(dict.fromkeys(keys))
+        only_counts = bool(reductions) and all(isinstance(each.aggregate, Count) for each in reductions)
+        if only_counts and (counted := (yield from self._counted_groups(keys, terms))) is not None:
+            return counted
 
         def add(page: list[Found]) -> None:
             batch = Batch.of(self._storage, page)
@@ -141,13 +145,40 @@ class Results:
                 for label, row in zip(labels, batch.rows(names), strict=True):
                     groups[label][2].add(row)
 
-        are_columns = not reductions and all(isinstance(term, Column) for term in keys)
-        if are_columns and (page := (yield from representatives(self._storage, self.where, keys))) is not None:
+        loaded = 0
+        if not reductions and (page := (yield from representatives(self._storage, self.where, keys))) is not None:
             add(page)
         else:
             while (page := (yield from self.cursor.next_page())) is not None:
                 add(page)
+                loaded += len(page)
+        is_large = only_counts and 0 < self._storage.runtime.config.scan_warning_keys < loaded
+        if is_large and self._indexed() & {*fields_of(keys)} and not (plan := (yield from self.cursor.plan())).is_scan:
+            warn_of_scan(self._storage, f"{plan}; group by {', '.join(fields_of(keys))}", [])
         return [(row | totals.results(), found) for row, found, totals in groups.values()]
+
+    def _counted_groups(self, keys: list[Term], terms: list[Term]) -> Steps[Rows | None]:
+        """Return groups whose aggregates are all counts, without loading objects; None if no index allows that."""
+        columns = {term.name for term in keys if isinstance(term, Column)}
+        counted: dict[Hashable, Term] = {}
+        for each in reductions_of(terms):
+            (value,) = each.children
+            is_grouped = isinstance(value, Column) and value.name in columns and not each.aggregate.distinct
+            if not is_grouped and not self._counts_objects(each):
+                return None
+            counted[each.slot] = value if is_grouped else Constant(1)
+        if self._query.columns is None or not {name for term in terms for name in loose_fields(term)} <= {
+            *fields_of(keys)
+        }:
+            return None
+        if (runs := (yield from grouped_counts(self._storage, self.where, keys))) is None:
+            return None
+        groups: dict[Hashable, Row] = {}
+        for row, number in runs:
+            group = groups.setdefault(identity([term.evaluate(row) for term in keys]), row)
+            for slot, value in counted.items():
+                group[slot] = group.get(slot, 0) + (0 if value.evaluate(row) is None else number)
+        return [(row, (b"", b"")) for row in groups.values()]
 
     def count(self) -> Steps[int]:
         """Return the number of results."""
@@ -181,14 +212,23 @@ class Results:
         return {name: resolver.output(term).evaluate(row) for name, term in zip(expressions, terms, strict=True)}
 
     def _needs_no_scan(self, reduction: Reduction) -> bool:
-        meta, aggregate, (value,) = self._storage.meta, reduction.aggregate, reduction.children
+        (value,) = reduction.children
         if self._query.merges_rows or self._query.is_sliced:
             return False
-        if isinstance(aggregate, Count) and not aggregate.distinct:
-            is_constant = isinstance(value, Constant) and value.value is not None
-            return is_constant or (isinstance(value, Column) and value.name in meta.key_names)
-        indexed = {*meta.key_names, *(name for index in meta.indexes.values() for name in index.field_names)}
-        return type(aggregate) in (Min, Max) and isinstance(value, Column) and value.name in indexed
+        if type(reduction.aggregate) in (Min, Max):
+            return isinstance(value, Column) and value.name in self._indexed()
+        return self._counts_objects(reduction)
+
+    def _counts_objects(self, reduction: Reduction) -> bool:
+        (value,) = reduction.children
+        if not isinstance(reduction.aggregate, Count) or reduction.aggregate.distinct:
+            return False
+        is_constant = isinstance(value, Constant) and value.value is not None
+        return is_constant or (isinstance(value, Column) and value.name in self._storage.meta.key_names)
+
+    def _indexed(self) -> set[str]:
+        meta = self._storage.meta
+        return {*meta.key_names, *(name for index in meta.indexes.values() for name in index.field_names)}
 
     def _extreme(self, reduction: Reduction) -> Steps[object]:
         storage, (column,) = self._storage, reduction.children

@@ -1,0 +1,137 @@
+"""Finds where years, months, weeks and days begin, so that an index on a date can serve them."""
+
+from __future__ import annotations
+
+import datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from django.conf import settings
+
+from django_keyspace.kv.queries import functions
+from django_keyspace.kv.queries.lookups import COMPARISONS, Condition, Group, operands
+from django_keyspace.kv.queries.terms import Column, Constant, Function, Term
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.meta_options import Options
+
+_DAYS_MAX: Final = {"year": 366, "quarter": 92, "month": 31, "week": 7, "day": 1, "date": 1}
+_NO_SUCH_DAY: Final = (TypeError, ValueError, OverflowError)
+
+
+class Period(NamedTuple):
+    """A unit of the calendar, for a field in a time zone."""
+
+    unit: str
+    column: Column
+    zone: datetime.tzinfo
+
+    def bounds(self, value: datetime.date) -> tuple[datetime.date, datetime.date] | None:
+        """Return the column values at which a value's period and the next one begin; None if there are none."""
+        try:
+            first = self._first_day(value)
+            following = self._first_day(first + datetime.timedelta(_DAYS_MAX[self.unit]))
+            return self._midnight(first), self._midnight(following)
+        except _NO_SUCH_DAY:
+            return None
+
+    def _first_day(self, value: datetime.date) -> Any:
+        return functions.truncate(self.unit, datetime.date, value, self.zone)
+
+    def _midnight(self, day: datetime.date) -> datetime.date:
+        if self.column.kind is datetime.date:
+            return day
+        moment = datetime.datetime.combine(day, datetime.time())
+        if settings.USE_TZ:
+            moment = moment.replace(tzinfo=self.zone).astimezone(datetime.UTC)
+        if not self._first_day(moment - moment.resolution) < day == self._first_day(moment):
+            raise ValueError(f"{self.zone} does not tell when {day} begins.")  # as with the zones of pytz
+        return moment
+
+
+def period_of(term: Term) -> Period | None:
+    """Return the period of a bound term that has another value in each: a ``Trunc`` or a year."""
+    part = _date_part(term)
+    return part if part and (part.unit == "year" or term.kind in functions.DATES) else None
+
+
+def _date_part(term: Term) -> Period | None:
+    match term:
+        case Function(name=unit, children=(Column() as column, Constant(value=zone))) if unit in _DAYS_MAX:
+            return Period(unit, column, zone)
+    return None
+
+
+def with_date_ranges(meta: Options, where: Term, is_negated: bool = False) -> Term:
+    """Return a bound condition with comparisons of the field in place of ``__year`` and ``__date``."""
+    if not isinstance(where, Group) or all(isinstance(child, Condition) for child in where.children):
+        return where
+    is_negated = is_negated != where.negated
+    children = operands(Group(where.children, where.any_of), where.any_of)
+    found: dict[Term, Term] = {}
+    for child in children:
+        if isinstance(child, Group):
+            found[child] = with_date_ranges(meta, child, is_negated)
+        elif comparison := _comparison(child):
+            name, siblings = comparison.part.column.name, [] if where.any_of else children
+            # For None, the lookup is unknown and the comparisons are false. Only NOT can tell these apart.
+            if not (is_negated and meta.plans[name].field.null) or any(excludes_none(each, name) for each in siblings):
+                found |= _replacements(comparison, siblings)
+    if all(new is old for old, new in found.items()):
+        return where
+    return Group(tuple(found.get(child, child) for child in children), where.any_of, where.negated)
+
+
+def excludes_none(term: Term, name: str) -> bool:
+    """Return True for ``name__isnull=False``."""
+    match term:
+        case Condition(field, "isnull", False):
+            return field == name
+        case Function(name="isnull", children=(Column(name=field), Constant(value=False))):
+            return field == name
+    return False
+
+
+class _Comparison(NamedTuple):
+    term: Term
+    part: Period
+    lookup: str
+    value: Any
+
+
+def _comparison(term: Term) -> _Comparison | None:
+    match term:
+        case Function(name=lookup, children=(left, Constant(value=value))) if lookup in ("exact", *COMPARISONS):
+            if (part := _date_part(left)) and type(value) is (datetime.date if part.unit == "date" else int):
+                return _Comparison(term, part, lookup, value)
+    return None
+
+
+def _replacements(comparison: _Comparison, siblings: list[Term]) -> dict[Term, Term]:
+    """Return the range for a year or a date. An exact year absorbs the month and the day among its siblings."""
+    term, period, lookup, value = comparison
+    name, absorbed = period.column.name, list[_Comparison]()
+    if period.unit == "year":
+        exact = {
+            other.part.unit: other
+            for other in filter(None, map(_comparison, siblings if lookup == "exact" else ()))
+            if (other.lookup, other.part.column.name, other.part.zone) == (lookup, name, period.zone)
+        }
+        if "month" in exact:
+            absorbed = [exact[unit] for unit in ("month", "day") if unit in exact]
+            period = absorbed[-1].part
+        month, day, *_ = *(each.value for each in absorbed), 1, 1
+        try:
+            value = datetime.date(value, month, day)
+        except _NO_SUCH_DAY:
+            return {}
+    elif period.unit != "date":
+        return {}
+    if (bounds := period.bounds(value)) is None:
+        return {}
+    start, end = bounds
+    low, high = (
+        Condition(name, "gte", end if lookup == "gt" else start),
+        Condition(name, "lt", start if lookup == "lt" else end),
+    )
+    wanted = Group((low, high)) if lookup == "exact" else low if lookup in ("gt", "gte") else high
+    return {term: wanted, **{each.term: Group() for each in absorbed}}
