@@ -177,8 +177,9 @@ def track(*models_or_app_labels: object, exclude: object = ()) -> None:
     Call it in ``AppConfig.ready()``. Calls add up, and the exclusions of any call apply to all.
 
     Arguments:
-        models_or_app_labels: model classes, or names such as ``"shop"`` and ``"shop.Product"``. By default all models,
-            except for sessions, the admin's log and the users' ``last_login``.
+        models_or_app_labels: model classes, or names such as ``"shop"`` and ``"shop.Product"``. By default all models
+            with a table, except for sessions, the admin's log and the users' ``last_login``. Key-value models need
+            :func:`register`.
         exclude: apps, models and fields, such as ``"shop.Product.views"``. An UPDATE of excluded fields alone
             invalidates nothing.
     Raises:

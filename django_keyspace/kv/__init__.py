@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from django.db.models.signals import post_migrate
@@ -59,6 +60,7 @@ __all__ = [
 ]
 
 post_migrate.connect(create_permissions)
+import_module(ModelForm.__module__)  # inspect looks for a class's source in sys.modules
 
 if TYPE_CHECKING:
     from django_keyspace.kv.admin import ModelAdmin
@@ -71,7 +73,10 @@ else:
     def __getattr__(name: str) -> type:
         """Import Django's admin only for sites that use it."""
         if name != "ModelAdmin":
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+            from django.db import models
+
+            advice = f". Use django.db.models.{name}." if name in models.__all__ else ""
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}{advice}")
         from django_keyspace.kv.admin import ModelAdmin
 
         return ModelAdmin

@@ -167,7 +167,7 @@ def check_to_python(app_configs: Apps = None, **kwargs: object) -> list[CheckMes
         )
         for model in _models(app_configs)
         for plan in model._meta.plans.values()
-        if (hooks := hooks_that_lack_to_python(plan))
+        if not model._meta.orm_hooks and (hooks := hooks_that_lack_to_python(plan))
     ]
 
 

@@ -171,7 +171,10 @@ class _Refused:
             return self.substitute.__get__(instance, owner)
         if instance is None:  # tools read every name in dir(cls)
             return self
-        raise NotSupported(f"Key-value models do not support {self.name}: they have no SQL, relations or transactions.")
+        message = f"Key-value models do not support {self.name}: they have no SQL, relations or transactions."
+        if self.name == "select_for_update":
+            message += " Use update() with F(), or hold a cache.lock() while you read and save."
+        raise NotSupported(message)
 
 
 def _refuse_inherited(cls: type, base: type) -> None:
@@ -249,6 +252,7 @@ class OptionsBase:
     proxy = managed = swapped = auto_created = False
     order_with_respect_to = None
     apps = apps
+    managers: tuple[Any, ...]
 
     app_config = property(lambda self: apps.app_configs.get(self.app_label))
     concrete_model = property(lambda self: self.model)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from django.conf import settings
 from django.core import exceptions as django_exceptions
-from django.core.exceptions import AppRegistryNotReady, FieldError, ValidationError
+from django.core.exceptions import AppRegistryNotReady, FieldDoesNotExist, FieldError, ValidationError
 from django.db import DatabaseError, IntegrityError, NotSupportedError
 
 from django_keyspace._utils.quoting import shown
@@ -113,8 +113,8 @@ class ModelChanged(LocalError):
     code: ClassVar[str] = "model-changed"
 
 
-class UnknownField(InvalidArgument, FieldError):
-    """A model has no such field; the message lists those that it has. (``FieldError``, as Django raises.)"""
+class UnknownField(InvalidArgument, FieldError, FieldDoesNotExist):
+    """A model has no such field; the message lists its fields. (``FieldError`` and ``FieldDoesNotExist``, as Django raises.)"""
 
     code: ClassVar[str] = "unknown-field"
 

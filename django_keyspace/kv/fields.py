@@ -169,6 +169,10 @@ def _kind_of(cls: type) -> _Kind:
     return next(_KINDS[base] for base in cls.__mro__ if base in _KINDS)
 
 
+def _is_custom(field: models.Field[Any, Any]) -> bool:
+    return _kind_of(type(field)).python is object or overrides(field, *PYTHON_HOOKS, *DATABASE_HOOKS)
+
+
 def column_kind(field: models.Field[Any, Any]) -> type:
     """Return the type of the values in a field's column: by ``get_internal_type``, by ``db_type``, or else by its class."""
     named = getattr(models, field.get_internal_type(), None)
@@ -202,7 +206,7 @@ class FieldPlan:
     is_custom = False
 
     def __new__(cls, field: models.Field[Any, Any]) -> FieldPlan:
-        if _kind_of(type(field)).python is not object and not overrides(field, *PYTHON_HOOKS, *DATABASE_HOOKS):
+        if cls is not FieldPlan or not _is_custom(field):
             return super().__new__(cls)
         from django_keyspace.kv.earlier_releases.plans import LenientFieldPlan  # it derives from CustomFieldPlan
 
@@ -295,18 +299,18 @@ class FieldPlan:
         if self._is_address:
             return self.field.get_prep_value(value)
         if type(value) is not self._exact and value is not None:
-            value = self._convert(value)
+            value = self._convert(value, is_lookup=True)
         return value if value is None or self._refine is None or self.kind in (int, Decimal) else self._refine(value)
 
     def other_forms(self, value: Any) -> list[Any]:
         """Return the column values that also count as equal: what only ``get_db_prep_save`` makes, if loading undoes that."""
         return []
 
-    def _convert(self, value: Any, convert: Function | None = None) -> Any:
+    def _convert(self, value: Any, convert: Function | None = None, is_lookup: bool = False) -> Any:
         if isinstance(value, Promise):
             value = str(value)
         elif is_expression(value):
-            raise self.refusal(value, "an expression cannot be used here")
+            raise self.refusal(value, "an expression cannot be used here", is_lookup=is_lookup)
         try:
             if convert is not None:
                 return convert(value)
@@ -320,10 +324,10 @@ class FieldPlan:
                 return bytes(memoryview(converted))
             return self.kind(converted) if self.kind in (int, float) else converted
         except ValidationError as error:
-            raise self.refusal(value, " ".join(error.messages), MalformedValue) from error
+            raise self.refusal(value, " ".join(error.messages), MalformedValue, is_lookup) from error
         except HOOK_ERRORS as error:
             reraise_interrupt(error)
-            raise self.refusal(value, str(error)) from error
+            raise self.refusal(value, str(error), is_lookup=is_lookup) from error
 
     def loaded(self, stored: Any) -> Any:
         """Return the Python value of a stored value, which the field may have written when it had another type.
@@ -390,12 +394,16 @@ class FieldPlan:
         holder: Any = SimpleNamespace()
         return self.field.pre_save(holder, True)
 
-    def refusal(self, value: Any, reason: str, error: type[InvalidValue] = InvalidValue) -> InvalidValue:
+    def refusal(
+        self, value: Any, reason: str, error: type[InvalidValue] = InvalidValue, is_lookup: bool = False
+    ) -> InvalidValue:
         """Return the error for a value that the field does not accept."""
         quoted = shown(value, 80)
         if isinstance(value, str) and (len(value) > 80 or not value.isprintable()):
             # Django's messages contain the value in full.
             reason = reason.replace(value, quoted)
+        if is_lookup:
+            return error(f"{self.label} cannot be compared with {quoted}: {reason.rstrip('.')}.", self.name)
         return error(f"{self.label} cannot store {quoted}: {reason.rstrip('.')}. Nothing was changed.", self.name)
 
     # --------------------------------------------------------------------------------- the limits of a column
@@ -513,7 +521,7 @@ class CustomFieldPlan(FieldPlan):
     def prepared(self, value: Any) -> Any:
         if value is None:
             return None if self.field.null and self.stored(None) is None else self._for_lookup(None)
-        return self._convert(value, self._for_lookup)
+        return self._convert(value, self._for_lookup, is_lookup=True)
 
     def _for_lookup(self, value: Any) -> Any:
         found = self._for_column(value, self._hooks.for_lookup)
@@ -550,6 +558,33 @@ class CustomFieldPlan(FieldPlan):
 
     def from_column(self, value: Any) -> Any:
         return self._python(plain_form(value))
+
+
+class OrmFieldPlan(CustomFieldPlan):
+    """The plan of a custom field under ``Meta.orm_hooks``. It stores what the ORM would send to a database."""
+
+    def __init__(self, field: models.Field[Any, Any]) -> None:
+        super().__init__(field)
+        if self._declared is not object:  # a key has its column's type, too
+            self.kind, self._is_untyped = self._declared, False
+
+    def __reduce__(self) -> tuple[type, tuple[object]]:
+        return OrmFieldPlan, (self.field,)
+
+    def _for_column(self, value: Any, adapt: Function) -> Any:
+        adapted = adapt(value)
+        if self.kind is Json and isinstance(self.field, models.JSONField) and isinstance(adapted, str):
+            return json.loads(adapted)
+        # Django leaves it to the database to check a duration.
+        is_duration = isinstance(self.field, models.DurationField) and self.kind is datetime.timedelta
+        if is_duration and not self._hooks.adapts and not isinstance(adapted, datetime.timedelta | None):
+            raise TypeError("it is not a timedelta")
+        return adapted
+
+
+def make_plan(field: models.Field[Any, Any], orm_hooks: bool) -> FieldPlan:
+    """Return the plan of a model's field, or of an ``output_field`` in its queries."""
+    return OrmFieldPlan(field) if orm_hooks and _is_custom(field) else FieldPlan(field)
 
 
 def plain_form(value: Any) -> Any:

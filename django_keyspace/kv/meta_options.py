@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
-from django.core.exceptions import FieldDoesNotExist, ValidationError
+from django.core.exceptions import ValidationError
 from django.db import models
 from django.utils.functional import cached_property
 from django.utils.text import camel_case_to_spaces, format_lazy
@@ -23,7 +23,7 @@ from django_keyspace.exceptions import ConfigurationError, InvalidArgument
 from django_keyspace.kv.django_internals import OptionsBase, mark_unique
 from django_keyspace.kv.errors import UnknownField, nearest, unknown_field
 from django_keyspace.kv.expressions import is_expression
-from django_keyspace.kv.fields import REFUSED, FieldPlan
+from django_keyspace.kv.fields import REFUSED, FieldPlan, make_plan
 from django_keyspace.kv.persistence.key_layout import PREFIX_BYTES_MAX, Index, key_encoder, ordered_of
 from django_keyspace.kv.queries.terms import Json
 from django_keyspace.operations import Expire
@@ -45,6 +45,8 @@ META: Final[dict[str, str]] = {
     "renew_timeout": "True to give an object the whole timeout again at each write",
     "default_manager_name": "the manager that the admin and forms use; by default the class's first",
     "plain_loading": "True to load objects without calling __init__, from_db, __setattr__ or setters",
+    "merge_saves": "True to let save() write only the changed fields, instead of raising Conflict",
+    "orm_hooks": "True to call custom fields and __init__ exactly as the ORM does",
     "ordering": "names of fields, with a minus for the other direction",
     "abstract": "True for a class that only others inherit from",
     "app_label": "label of the app, by default that of the app whose package the class is in",
@@ -75,8 +77,12 @@ def _names(option: str, label: str, value: Any) -> list[Names]:
     for group in value if isinstance(value, list | tuple) else [value]:
         if (option, type(group)) in _DJANGO_FORMS:
             _, expressions, given = group.deconstruct()
-            if not expressions and given.keys() <= {"fields", "name"}:
-                group = [name.removeprefix("-") for name in group.fields]
+            if refused := ["expressions"] * bool(expressions) + sorted(given.keys() - {"fields", "name"}):
+                raise ConfigurationError(
+                    f"{label}.Meta.{option}: the {type(group).__name__} {group.name!r} can have only fields and a name, not "
+                    f"{' or '.join(refused)}. To use a computed value, store it in a field of its own in save()."
+                )
+            group = [name.removeprefix("-") for name in group.fields]
         elif option == "constraints":
             raise ConfigurationError(f"{label}.Meta.constraints takes only UniqueConstraint, not {shown(group, 80)}.")
         names = (group,) if isinstance(group, str) else group
@@ -125,6 +131,8 @@ class Options(OptionsBase):
         self.expire = self._expire_of(self.timeout)
         self.renew_timeout = self._flag(given, "renew_timeout")
         self.plain_loading = self._flag(given, "plain_loading")
+        self.merge_saves = self._flag(given, "merge_saves")
+        self.orm_hooks = self._flag(given, "orm_hooks")
         self.default_manager_name: str | None = given.get("default_manager_name")
         self.prefix = self._prefix(given.get("prefix", self.label_lower))
         ordering = given.get("ordering", ())
@@ -206,7 +214,7 @@ class Options(OptionsBase):
         for field in self.fields:  # while the class is being made
             if field.name == name:
                 return field
-        raise _NoSuchField(str(unknown_field(self.label, name, self.field_names)))
+        raise unknown_field(self.label, name, self.field_names)
 
     def plan_of(self, name: str) -> FieldPlan:
         """Return the plan of a field. See :meth:`get_field`."""
@@ -254,7 +262,7 @@ class Options(OptionsBase):
         if self.renew_timeout and self.timeout is None:
             raise ConfigurationError(f"{self.label}.Meta.renew_timeout needs Meta.timeout.")
         known = [plan.field for plan in self.plans.values()]
-        self.plans = {field.name: FieldPlan(field) for field in self.fields}
+        self.plans = {field.name: make_plan(field, self.orm_hooks) for field in self.fields}
         self.indexes, self.problems = {}, []
         for option in ("unique", "unique_together", "constraints", "indexes"):
             for names in self._index_names(option):
@@ -409,5 +417,4 @@ class Options(OptionsBase):
         return prefix
 
 
-class _NoSuchField(UnknownField, FieldDoesNotExist):
-    """No field has the name. (``FieldDoesNotExist``, as Django raises.)"""
+_NoSuchField = UnknownField  # pickled errors of earlier releases have this name

@@ -154,6 +154,8 @@ def _finish(cls: Any) -> None:
     except Exception as error:  # a receiver that needs a table must not stop the site
         reraise_interrupt(error)
         meta.prepare_error = error
+    # Set last, so that a receiver that would replace the managers with the ORM's fails, and is reported.
+    meta.managers = tuple(vars(cls)[name] for name in managers or ["objects"])
     registry.register(cls)
 
 

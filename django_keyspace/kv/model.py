@@ -24,7 +24,7 @@ from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.metaclass import ModelBase
 from django_keyspace.kv.persistence.indexed_writes import UNSET
-from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, Storage, assign_unnoticed, storage_of
+from django_keyspace.kv.persistence.storage import ASSIGNED, PARTIAL_SAVE, Storage, assign_unnoticed, storage_of
 from django_keyspace.kv.queryset import QuerySet
 from django_keyspace.kv.records import Data, ModelState
 from django_keyspace.kv.twins import model_twins
@@ -82,7 +82,8 @@ class Model(ModelHooks, metaclass=ModelBase):
     def from_db(cls, db: str, field_names: Sequence[str], values: Sequence[Any], **kwargs: Any) -> Self:
         """Make the object of a record, as in Django. An overridden ``__init__`` runs if it takes ``*args``."""
         names = tuple(field_names)
-        if cls.__init__ is Model.__init__ and names == cls._meta.field_names and not own_receivers(pre_init, cls):
+        is_positional = cls._meta.orm_hooks or (cls.__init__ is Model.__init__ and not own_receivers(pre_init, cls))
+        if is_positional and names == cls._meta.field_names:
             obj = cls(*values)
         else:  # the site's code sees the arguments
             obj = constructors.constructor_of(cls, cls.__init__, names)(dict(zip(names, values, strict=True)))
@@ -160,6 +161,7 @@ class Model(ModelHooks, metaclass=ModelBase):
             using: an alias; None for that of the object or the model.
         Raises:
             Conflict: it was changed, deleted or has expired since it was read. The error has both versions.
+                With ``Meta.merge_saves``, a change is no conflict: only the fields that you have changed are written.
             DuplicateValue: another object has the key or the values of a unique index.
             InvalidValue, KeyTooLong: a field cannot store its value; the message names it.
         """
@@ -241,6 +243,8 @@ class Model(ModelHooks, metaclass=ModelBase):
         others = meta.plans.keys() - {plan.name for plan in plans} - self.get_deferred_fields()
         if not others or (state.record and storage.agree(state.record, fresh._state.record, others)):
             self._state = fresh._state
+        if meta.merge_saves:
+            fresh._own_storage().note_fields(self, [plan.name for plan in plans], fresh._state.record)
 
     def _incr(self, field: str, delta: Any = 1) -> Steps[Any]:
         """Add to a number field in the store. No addition is lost, however old the object in memory is.
@@ -438,6 +442,10 @@ class Model(ModelHooks, metaclass=ModelBase):
             super().__setattr__(name, value)
             if (partial := self.__dict__.get(PARTIAL_SAVE)) is not None and partial.assigned is not None:
                 self.__dict__[PARTIAL_SAVE] = partial._replace(assigned=partial.assigned | {name})
+            meta = self._meta
+            if meta.merge_saves and name in meta.plans and name not in meta.key_names:
+                if (state := self.__dict__.get("_state")) and state.record:
+                    self.__dict__[ASSIGNED] = self.__dict__.get(ASSIGNED, frozenset()) | {name}
 
     def __getstate__(self) -> dict[str, Any]:
         state = vars(self) | {"_state": copy.copy(self._state)}  # a copy must not share the original's revision

@@ -152,7 +152,7 @@ def test_keys_of_several_fields() -> None:
         ({"name__": 1}, "no lookup|no field"),
         ({"age__year": 2024}, "has no lookup 'year'. Choices are: contains, endswith, exact"),
         ({"tags__gt": []}, "has no lookup 'gt'."),
-        ({"age": "many"}, "cannot store 'many'"),
+        ({"age": "many"}, "cannot be compared with 'many'"),
         ({"age__gt": None}, "takes a value"),
         ({"age__in": 3}, "takes a list"),
         ({"name__in": "abc"}, "takes a list"),
@@ -161,7 +161,7 @@ def test_keys_of_several_fields() -> None:
         ({"age__isnull": 1}, "takes True or False"),
         ({"name__regex": "("}, "is not a pattern"),
         ({"name__contains": None}, "use isnull"),
-        ({"seen__gt": "yesterday"}, "cannot store 'yesterday'"),
+        ({"seen__gt": "yesterday"}, "cannot be compared with 'yesterday'"),
         ({"age": F("city")}, "mixes int and str"),
     ],
 )

@@ -129,8 +129,9 @@ def _warn_if_unwatched(model: Any) -> None:
         _warned.add(tables[0])
         logger.warning(
             "The model %s is used as a tag, but saving or deleting its objects invalidates nothing. "
-            "Pass it to tags.track() or tags.register() in AppConfig.ready().",
+            "Pass it to %s in AppConfig.ready().",
             model._meta.label,
+            "tags.track() or tags.register()" if model._meta.db_table else "tags.register()",
         )
 
 

@@ -16,7 +16,7 @@ from django_keyspace.kv.queries.terms import Json
 
 
 class LenientFieldPlan(CustomFieldPlan):
-    """The plan of every custom field: the ORM's rules, and the exceptions that fields of earlier releases need."""
+    """The plan of a custom field without ``Meta.orm_hooks``: the ORM's rules, with exceptions for earlier releases."""
 
     _hooks_class = LenientHooks
 

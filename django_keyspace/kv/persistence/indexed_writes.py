@@ -2,12 +2,13 @@
 
 A block has these conditions: the schema is as known, each record is as it was read, and each unique entry has the expected
 owner. If one fails, nothing was written. The block is then read again and retried in halves, so that a busy object holds up
-only itself.
+only itself. A writer that keeps losing one object pauses for a random time, so that the rivals take turns.
 """
 
 from __future__ import annotations
 
 import contextlib
+import random
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._platform import steady_s
 from django_keyspace._utils.checksum import crc32
+from django_keyspace.backend.effects import Sleep
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.errors import Conflict, ModelChanged
 from django_keyspace.kv.persistence.key_layout import Index
@@ -38,6 +40,12 @@ BLOCK_OBJECTS_MAX: Final = 10_000
 _BLOCK_BYTES: Final = 4 * 1024 * 1024
 BLOCK_KEYS: Final = 45_000
 _ATTEMPTS_MIN: Final = 100
+_PAUSED_LOSSES: Final = range(2, 10)
+"""The losses after which a writer pauses. Beyond them, it hurries to get ahead of the writers that came later."""
+_PAUSE_ATTEMPTS_MAX: Final = 32
+"""A pause lasts at most as long as this many attempts."""
+_PAUSE_S_MAX: Final = 0.5
+_RANDOM: Final = random.SystemRandom()  # leaves the site's seeded generator alone, and differs after a fork
 RECORD_TAG, ENTRY_TAG = int(ValueType.MSGPACK), int(ValueType.BYTES)
 
 Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
@@ -212,7 +220,7 @@ class Writer:
         return fresh
 
     def _write(self, state: IndexState, writes: list[Write]) -> Steps[int]:
-        schema = self.storage.schema
+        schema, losses, began_s = self.storage.schema, 0, 0.0
         for _ in attempts(self.storage):
             done, answer = yield self._block(state, writes)
             if done:
@@ -223,6 +231,9 @@ class Writer:
             if is_outdated := answer < len(state.conditions):
                 schema.forget()
                 state = yield from schema.for_writing()
+            elif len(writes) == 1 and (losses := losses + 1) in _PAUSED_LOSSES:
+                yield Sleep(_RANDOM.uniform(0, min(_PAUSE_ATTEMPTS_MAX * (steady_s() - began_s), _PAUSE_S_MAX)))
+            began_s = steady_s()
             writes = yield from self._refreshed(state, writes, replan=is_outdated)
             if not writes:
                 break
@@ -269,9 +280,14 @@ class Writer:
         for write in writes:
             record = None
             if (sample := by_expiry[write.expire]) and write.payload:
-                revision, deadline_ms = unpack_header(sample)[3:5]
-                record = pack_header(RECORD_TAG, 0, crc32(write.payload), revision, deadline_ms, 0) + write.payload
+                record = make_record(write.payload, sample)
             self.on_stored(write, record)
+
+
+def make_record(payload: bytes, like: bytes) -> bytes:
+    """Return the record of an object, with the revision and the deadline of another record."""
+    _, _, _, revision, deadline_ms, _ = unpack_header(like)
+    return pack_header(RECORD_TAG, 0, crc32(payload), revision, deadline_ms, 0) + payload
 
 
 def _old_entries(indexes: Iterable[Index], data: Data, key: bytes) -> dict[bytes, Index]:

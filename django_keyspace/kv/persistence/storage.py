@@ -40,7 +40,7 @@ from django_keyspace.kv.loading import Loading, has_setter
 from django_keyspace.kv.meta_options import VERSION_NAME
 from django_keyspace.kv.persistence.composite_values import whole_value
 from django_keyspace.kv.persistence.index_status import Schema
-from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer
+from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer, make_record
 from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.persistence.ordered_encoding import read_ordered
 from django_keyspace.kv.queries.resolver import Resolver
@@ -59,6 +59,8 @@ READ_KEYS: Final = 500
 PAGE_ROWS: Final = 200
 PARTIAL_SAVE: Final = "_partial_save"
 """The attribute of an object that holds a :class:`PartialSave`."""
+ASSIGNED: Final = "_assigned_fields"
+"""Under ``Meta.merge_saves``, the attribute with the fields that were set since they were last read or written."""
 
 
 class PartialSave(NamedTuple):
@@ -77,10 +79,11 @@ class PartialSave(NamedTuple):
 
 def assign_unnoticed(obj: Model, name: str, value: object) -> None:
     """Set an attribute without making the next partial save write it."""
-    partial = vars(obj).get(PARTIAL_SAVE)
+    attributes = vars(obj)
+    noted: dict[str, object] = {each: attributes[each] for each in (PARTIAL_SAVE, ASSIGNED) if each in attributes}
     setattr(obj, name, value)
-    if partial is not None:
-        vars(obj)[PARTIAL_SAVE] = partial
+    attributes.pop(ASSIGNED, None)
+    attributes.update(noted)
 
 
 class Storage(EffectRunner):
@@ -480,12 +483,18 @@ class Storage(EffectRunner):
         # Expressions and deferred fields build on what is stored, so they cannot undo another process's change.
         guarded = {name for name, value in changes.items() if not callable(value)}
         untouched: Data = {}
-        if (partial := vars(obj).get(PARTIAL_SAVE)) is not None:
+        partial, merges = vars(obj).get(PARTIAL_SAVE), self.meta.merge_saves
+        if partial is None and merges:
+            partial = PartialSave(assigned=frozenset())
+        if partial is not None:
             loaded = self.current_data(obj._state.record)
-            same = {n for n in guarded - partial.forced if self.pack({n: changes[n]}) == self.pack({n: loaded[n]})}
-            untouched = {name: changes.pop(name) for name in same.difference(partial.assigned or ())}
+            same = {name for name in guarded - partial.forced if self._is_same(name, changes[name], loaded[name])}
+            assigned = {*(partial.assigned or ()), *vars(obj).get(ASSIGNED, ())}
+            untouched = {name: changes.pop(name) for name in same - assigned}
             automatic = {name for name in guarded if self.meta.plans[name].has_pre_save}
             guarded = guarded.difference(same, partial.forced, automatic) | partial.guarded
+            if merges and partial.assigned is not None:  # update_or_create() keeps its guards, because it retries
+                guarded = set(partial.guarded)
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
             if old is None or data is None or not self.agree(obj._state.record, old, guarded):
@@ -500,6 +509,13 @@ class Storage(EffectRunner):
             self._note_record(obj, record)
 
         yield from Writer(self, edit, lambda key: timeout, on_stored).run([(key, obj._state.record)])
+
+    def _is_same(self, name: str, new: object, old: object) -> bool:
+        """Compare two stored values of a field. One that encrypts may store an equal value differently each time."""
+        if self.pack({name: new}) == self.pack({name: old}):
+            return True
+        plan = self.meta.plans[name]
+        return self.meta.merge_saves and plan.is_custom and (plan.loaded(new) == plan.loaded(old)) is True
 
     def _overwrite(self, obj: Model, timeout: object, raw: bool) -> Steps[bool]:
         """Store an object whether or not it exists. Returns True if it did not."""
@@ -587,6 +603,21 @@ class Storage(EffectRunner):
         was_read = state.record and state.db == self.alias
         if was_read and record and write.old and payload_of(write.old) == payload_of(state.record):
             state.record = record
+        if record and self.meta.merge_saves:
+            self.note_fields(obj, changes, record)
+
+    def note_fields(self, obj: Model, names: Collection[str], record: bytes) -> None:
+        """Note that some fields of an object have the values of a record, so that a merging save leaves them out."""
+        state = obj._state
+        if not state.record or state.db != self.alias:
+            return
+        if assigned := vars(obj).pop(ASSIGNED, frozenset()).difference(names):
+            vars(obj)[ASSIGNED] = assigned
+        if payload_of(state.record) != payload_of(record):
+            # The header keeps its outdated revision, so no write can build on this mixture of two records.
+            new = self.current_data(record)
+            data = self.current_data(state.record) | {name: new[name] for name in names}
+            state.record = make_record(msgpack.packb(data), state.record)
 
     def _assign(self, obj: Model, data: Data, names: Iterable[str]) -> None:
         for plan in map(self.meta.plans.__getitem__, names):
@@ -597,6 +628,7 @@ class Storage(EffectRunner):
 
     def _note_record(self, obj: Model, record: bytes | None) -> None:
         obj._state.adding, obj._state.db, obj._state.record = record is None, self.alias, record or b""
+        vars(obj).pop(ASSIGNED, None)
 
     # ------------------------------------------------------------------------------------------- automatic ids
 
@@ -638,9 +670,11 @@ class Storage(EffectRunner):
     def conflict(self, obj: Model, found: bytes | None, kind: type[Conflict] = Conflict) -> Conflict:
         """Return the error for an object whose record is not the one that it was read from."""
         happened = "was deleted or has expired" if found is None else "was changed in the store"
+        would_merge = found is not None and not self.meta.merge_saves
+        option = " With Meta.merge_saves = True, save() writes only the fields that you changed." if would_merge else ""
         return kind(
             f"{obj!r} {happened} since it was read, so it was not saved. Call refresh_from_db() and repeat the change, "
-            "or use save(force=True).",
+            f"or use save(force=True).{option}",
             obj,
             None if found is None else self.instance(found),
         )

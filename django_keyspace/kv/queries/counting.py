@@ -146,8 +146,8 @@ def _recounted(part: _Slice, answers: Iterator[Any]) -> int | None:
     """Consume a slice's answers. Returns its number of keys up to its former end; None if they do not tell."""
     if part.is_listed:
         return _number_listed(part.keys, *next(answers))
-    number: int
-    number, last = next(answers)
+    counted, last = next(answers)
+    number = int(counted)
     if part.last is None:
         return number if last is None else None
     (inside, _), (beyond, more) = next(answers), next(answers)

@@ -26,7 +26,7 @@ from django_keyspace.kv import aggregates, django_internals, expressions
 from django_keyspace.kv.aggregates import Reduction, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.expressions import is_expression
-from django_keyspace.kv.fields import STOCK_PLANS, Computed, FieldPlan
+from django_keyspace.kv.fields import STOCK_PLANS, Computed, FieldPlan, make_plan
 from django_keyspace.kv.queries import functions, limits
 from django_keyspace.kv.queries.functions import DATES, common_kind
 from django_keyspace.kv.queries.lookups import (
@@ -192,7 +192,7 @@ class Resolver:
         node = django_internals.node_of(item)
         if node.output_field is None:
             return self._composed(item, node, None)
-        plan = FieldPlan(node.output_field)
+        plan = make_plan(node.output_field, self.model._meta.orm_hooks)
         if node.role == "value" and not is_expression(item.value):
             is_saved = self.saves and plan.is_custom and item.value is not None
             value = plan.column(plan.stored(item.value)) if is_saved else plan.prepared(item.value)

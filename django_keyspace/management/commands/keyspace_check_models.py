@@ -17,6 +17,7 @@ from django_keyspace.management.base import KeyspaceCommand, Options, so_far
 from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
+from django_keyspace.management.unclaimed_objects import find_unclaimed
 from django_keyspace.operations.steps import Steps
 
 _NAMED_MAX: Final = 10
@@ -53,8 +54,13 @@ class Command(KeyspaceCommand):
             if not options["json"]:
                 self._print_report(report, options["fix"])
         left = sum(report.left for report in reports)
+        unclaimed = list(find_unclaimed(options["using"]))
         if options["json"]:
-            self.write_json({"models": [report.as_json() for report in reports], "left": left})
+            found = {"models": [report.as_json() for report in reports], "left": left}
+            self.write_json(found | ({"unclaimed": [each._asdict() for each in unclaimed]} if unclaimed else {}))
+        else:
+            for each in unclaimed:
+                self.stdout.write(self.style.WARNING(str(each)))
         if left:
             hint = (
                 "Correct the listed objects, then run keyspace_reindex --all."

@@ -21,6 +21,7 @@ from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.resume_files import NoteFile
+from django_keyspace.management.unclaimed_objects import find_unclaimed
 from django_keyspace.store.record import revision_of
 
 _NAMED_MAX: Final = 10
@@ -81,6 +82,8 @@ class Command(KeyspaceCommand):
             self.stdout.write(f"--discard {name}: no object has a removed field of this name.")
         for name in sorted(name for name in consent.narrow if losses.isdisjoint({(NARROWED, name), (FILLED, name)})):
             self.stdout.write(f"--narrow {name}: no field of this name has values to round or cut.")
+        for unclaimed in find_unclaimed(options["using"]):
+            self.stdout.write(self.style.WARNING(str(unclaimed)))
         if failed:
             raise CommandError(
                 f"Not ready: {', '.join(failed)}. Correct the listed objects, and run the command again."
