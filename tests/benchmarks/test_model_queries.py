@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from benchmarks import model_queries
+from benchmarks import model_live_site, model_queries
 
 
 @pytest.mark.slow
@@ -17,3 +17,13 @@ def test_a_small_run_measures_every_query() -> None:
     _, *rows = done.stdout.splitlines()
     queries = model_queries.QUERIES | model_queries.SINGLE_OBJECTS | model_queries.ADMIN_PAGES
     assert [row.rsplit(maxsplit=3)[0] for row in rows] == [title for title, _ in queries.values()]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.slow
+def test_a_small_run_on_three_nodes() -> None:
+    command = [sys.executable, model_live_site.__file__, "30", "--repeats=1"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=90)
+    assert done.returncode == 0, done.stderr
+    _, _, *rows = done.stdout.splitlines()
+    assert [row.rsplit(maxsplit=6)[0] for row in rows] == list(model_live_site.QUERIES)

@@ -77,9 +77,20 @@ RULES: dict[str, list[str]] = {
         "M.objects.filter(n__in=[<int>, <int>, 1]).order_by('<->n', <sort>, '<->pk')",
         "M.objects.filter(s__in=[<word>, <word>, 'a'], m__<cmp>=<int>).order_by('<->s', '<->pk')",
     ],
+    "narrow": [
+        "Q(m__<cmp>=<int>)", "Q(m__in=[<int?>, <int>])", "Q(m__isnull=<bool>)", "Q(s=<word>, m__<cmp>=<int>)", "Q(on=<bool>)",
+        "Q(pk__in=[<id>, <id>])", "Q(code=<code>)", "Q(at__year__<cmp>=2024)", "Q(at__date__<cmp>=<day>)",
+        "Q(at__year=2024, at__month=<int>)", "Q(day__year=2024, day__month=2, day__day=29)", "Q(at__<cmp>=<moment>)",
+        "Q(s__startswith=<word>)", "Q()", "Q()", "~<narrow>", "~<narrow>", "(<narrow> | <narrow>)", "(<narrow> & <narrow>)",
+    ],
+    "group": ["F('<indexed>')", "F('m')", "F('at__year')", "Trunc('at', <period>)", "TruncQuarter('day')", "F('at__month')"],
     "skipping": ["<covered>[<id>:][:3]", "<covered><slice>"] * 2 + [
         "f = '<indexed>'; <covered>.distinct().order_by('<->' + f).values_list(f, flat=True)<slice>",
         "<covered>.values('m', 's').distinct().order_by('<->s', '<->m')",
+        "M.objects.filter(<narrow>)<slice>.@count()", "M.objects.exclude(<narrow>).@count()",
+        "M.objects.filter(<narrow>).values(g=<group>).annotate(x=Count('pk')).order_by('<->g')",
+        "M.objects.filter(<narrow>).values('s', 'm').annotate(x=Count('m'), y=Count('*')).order_by('s', 'm')",
+        "M.objects.filter(<narrow>).datetimes('at', <period>)", "M.objects.filter(<narrow>).dates('day', <period>, 'DESC')",
     ],
     "total": [
         "Sum(<number>)", "Avg(<number>)", "Min('<field>')", "Max('<field>')", "Max(<text>)", "Count('*')",

@@ -9,10 +9,12 @@ import random
 import re
 from collections.abc import Iterator
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.core.cache import caches
 from django.core.exceptions import MultipleObjectsReturned, ObjectDoesNotExist, ValidationError
 from django.db import DatabaseError, IntegrityError, connection, models, transaction
 from django.db.models import functions, lookups
@@ -20,8 +22,9 @@ from django.db.models.fields.json import KT
 
 from django_keyspace import kv
 from django_keyspace.kv import registry
-from django_keyspace.kv.queries import cursor, offsets
+from django_keyspace.kv.queries import counting, cursor, distinct_values, offsets
 from tests.kv.drift import drift
+from tests.kv.other_client import between_calls
 from tests.kv.programs import generate
 from tests.waiting import await_condition
 
@@ -123,6 +126,9 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"_FIRST_ROWS": 1, "_FEW": 1, "_PROBES": (2, 6), "PAGE_ROWS_MAX": 3, "_SKIPPED_MIN": 1}.items():
         monkeypatch.setattr(cursor, name, value)
     monkeypatch.setattr(offsets, "PAGE_ROWS_MAX", 3)
+    monkeypatch.setattr(counting, "_LISTED_KEYS", 2)
+    for name, value in {"_FEW_OBJECTS": 1, "_OBJECTS_PER_STEP": 1, "_FILTERED_ROWS": 2, "_ROWS_PER_VALUE": 2}.items():
+        monkeypatch.setattr(distinct_values, name, value)
     monkeypatch.setattr("django_keyspace.store.queries.COUNT_SLICE_ROWS", 3)
     monkeypatch.setattr("django_keyspace.store.queries._FAST_COUNT_ROWS", 5)
 
@@ -135,6 +141,8 @@ LONG = [pytest.mark.exhaustive, pytest.mark.slow]
 def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     if seed % 2:
         shrink_pages(monkeypatch)
+    if seed % 3:
+        between_calls(monkeypatch, Ours, partial(caches["default"].set, "unrelated", 1))
     chance = random.Random(seed)
     program = [f"M.objects.create(code='k{number}', {generate(chance, 'values')})" for number in range(24)]
     for statement in program + [generate(chance, "statement") for _ in range(250)]:
@@ -149,7 +157,7 @@ def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::6])
-@pytest.mark.parametrize("state", ["live", "expired", "unbuilt"])
+@pytest.mark.parametrize("state", ["live", "written", "expired", "unbuilt"])
 def test_offsets_and_distinct_values(tables: None, monkeypatch: pytest.MonkeyPatch, state: str, seed: int) -> None:
     shrink_pages(monkeypatch)
     chance, writer = random.Random(seed), Ours
@@ -165,7 +173,9 @@ def test_offsets_and_distinct_values(tables: None, monkeypatch: pytest.MonkeyPat
             Table.objects.create(**values)
     await_condition(lambda: Ours.objects.count() == Table.objects.count())
     assert ("scan" in Ours.objects.filter(n=1).explain()) == (state == "unbuilt")
-    for statement in (generate(chance, "skipping") for _ in range(250)):
+    if state == "written":  # a new timeout rewrites an object and its entries
+        between_calls(monkeypatch, Ours, lambda: Ours(pk=chance.randrange(40)).touch(3600))
+    for statement in (generate(chance, "skipping") for _ in range(100 if state == "written" else 250)):
         assert outcome(Ours, statement) == outcome(Table, statement), statement
 
 

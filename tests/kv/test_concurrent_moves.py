@@ -6,8 +6,6 @@ The writes are made between the reads of a query, so each seed repeats one inter
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 from django.db import models as f
@@ -16,6 +14,7 @@ from django.db.models import F, Q
 from django_keyspace import kv
 from django_keyspace.kv import registry
 from django_keyspace.kv.queries import cursor
+from tests.kv.other_client import between_calls
 
 pytestmark = pytest.mark.usefixtures("alias")
 STAYING = list(range(1, 13))
@@ -60,21 +59,6 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(cursor, name, value)
 
 
-def between_reads(monkeypatch: pytest.MonkeyPatch, write: Callable[[], object]) -> None:
-    storage = Mover._storage()
-    execute = storage._send_operation
-
-    def do(*call: Any) -> Any:
-        answer = execute(*call)
-        if call[0] != "atomic":
-            storage._send_operation = execute
-            write()
-            storage._send_operation = do
-        return answer
-
-    monkeypatch.setattr(storage, "_send_operation", do)
-
-
 def start_moving(monkeypatch: pytest.MonkeyPatch, cities: str, seed: int) -> None:
     chance = random.Random(seed)
     Mover.objects.bulk_create(
@@ -88,7 +72,7 @@ def start_moving(monkeypatch: pytest.MonkeyPatch, cities: str, seed: int) -> Non
             city=chance.choice(cities), score=chance.randrange(5), seat=pk + 20 * chance.randrange(9), flag=~F("flag")
         )
 
-    between_reads(monkeypatch, move)
+    between_calls(monkeypatch, Mover, move)
 
 
 @pytest.mark.parametrize("name", CONDITIONS)
@@ -124,7 +108,7 @@ def test_writes(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
 def test_a_slice_that_ends_among_equal_values(monkeypatch: pytest.MonkeyPatch) -> None:
     Mover.objects.bulk_create(Mover(pk=pk, city="a", score=1, seat=-pk) for pk in range(1, 41))
     chance = random.Random(0)
-    between_reads(monkeypatch, lambda: Mover.objects.filter(pk=40).update(score=chance.randrange(2)))
+    between_calls(monkeypatch, Mover, lambda: Mover.objects.filter(pk=40).update(score=chance.randrange(2)))
     for _ in range(20):
         assert [each.pk for each in Mover.objects.order_by("score", "seat")[:3]] == [40, 39, 38]
 
@@ -132,7 +116,7 @@ def test_a_slice_that_ends_among_equal_values(monkeypatch: pytest.MonkeyPatch) -
 def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     Mover.objects.create(city="a", score=0, seat=1)
     Mover.objects.exists()
-    between_reads(monkeypatch, lambda: Mover.objects.update(city="b"))
+    between_calls(monkeypatch, Mover, lambda: Mover.objects.update(city="b"))
     assert not list(Mover.objects.filter(city="a"))
 
 
@@ -148,7 +132,7 @@ def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str], is_d
     chance, keys = random.Random(0), Mover.objects.order_by(*order).values_list("pk", flat=True)
     before = list(keys.all())
     scores = [pk // 3 for pk in before[:12]]
-    between_reads(monkeypatch, lambda: Mover(pk=before[0]).update(score=chance.choice(scores)))
+    between_calls(monkeypatch, Mover, lambda: Mover(pk=before[0]).update(score=chance.choice(scores)))
     for low in range(17, 27):
         shifts = range(-3, 4) if is_deep else [0]  # each page that is skipped may have the moving object
         assert list(keys[low : low + 5]) in [before[low + shift :][:5] for shift in shifts]
@@ -159,7 +143,7 @@ def test_distinct_values(monkeypatch: pytest.MonkeyPatch, moving: int) -> None:
     Mover.objects.bulk_create(Mover(pk=pk, score=pk // 10, seat=pk) for pk in range(31))
     chance = random.Random(0)
     scores = [-1, 3] if moving == 30 else [0, 1, 2]
-    between_reads(monkeypatch, lambda: Mover(pk=moving).update(score=chance.choice(scores)))
+    between_calls(monkeypatch, Mover, lambda: Mover(pk=moving).update(score=chance.choice(scores)))
     for _ in range(20):
         found = Mover.objects.values_list("score", flat=True).distinct().order_by("score")
         assert list(found) in ([0, 1, 2, 3], [-1, 0, 1, 2])

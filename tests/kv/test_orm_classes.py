@@ -10,10 +10,11 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from django.core.exceptions import ValidationError
+from django.core.cache import cache
+from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db import models as f
 from django.db import transaction
-from django.db.models.functions import Power
+from django.db.models.functions import Lower, Power
 from django.db.models.query_utils import DeferredAttribute
 
 from django_keyspace import kv
@@ -183,3 +184,18 @@ async def test_asave_calls_a_save_that_is_patched_after_the_class_was_created(de
     assert thing.pk is None
     await thing.asave()
     assert thing.pk is not None
+
+
+def test_errors_name_the_remedy(define: Define, caplog: pytest.LogCaptureFixture) -> None:
+    model = define(n=f.TextField())
+    with pytest.raises(ConfigurationError, match="'once' can have only fields and a name, not expressions"):
+        define(meta={"constraints": [f.UniqueConstraint(Lower("n"), name="once")]}, n=f.TextField())
+    with pytest.raises(kv.NotSupported, match=r"update\(\) with F\(\), or hold a cache.lock"):
+        model.objects.select_for_update()
+    with pytest.raises(AttributeError, match=r"Use django\.db\.models\.CharField"):
+        kv.CharField()
+    with pytest.raises(FieldDoesNotExist) as caught:
+        model.objects.filter(m=1)
+    assert caught.type is kv.UnknownField
+    cache.set("page", 1, tags=[model])
+    assert "Pass it to tags.register()" in caplog.text

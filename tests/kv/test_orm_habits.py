@@ -180,7 +180,7 @@ def test_a_loop_does_not_meet_its_copies() -> None:
 
 
 def test_malformed_input_is_a_validation_error() -> None:
-    with pytest.raises(ValidationError, match="born cannot (store|be compared with)") as caught:
+    with pytest.raises(ValidationError, match="born cannot be compared with") as caught:
         Person.objects.get(born="never")
     assert pickle.loads(pickle.dumps(caught.value)).field == "born"
 

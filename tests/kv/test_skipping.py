@@ -26,7 +26,7 @@ def alone(only_models: Any) -> None:
 def work(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Counts the pages and the records that queries read."""
     counts, records_of, list_page = Counter[str](), Walk._records_of, Walk._list
-    monkeypatch.setattr(Walk, "_list", lambda walk: counts.update(pages=1) or list_page(walk))
+    monkeypatch.setattr(Walk, "_list", lambda walk, *more: counts.update(pages=1) or list_page(walk, *more))
     monkeypatch.setattr(
         Walk, "_records_of", lambda walk, rows: counts.update(records=len(rows)) or records_of(walk, rows)
     )
@@ -71,7 +71,7 @@ def test_pages_stay_small_while_each_has_one_value(monkeypatch: pytest.MonkeyPat
     model = define(x=f.IntegerField(db_index=True))
     model.objects.bulk_create(model(x=n % 50) for n in range(7500))
     sizes, list_page = [], Walk._list
-    monkeypatch.setattr(Walk, "_list", lambda walk: sizes.append(walk._rows) or list_page(walk))
+    monkeypatch.setattr(Walk, "_list", lambda walk, *more: sizes.append(walk._rows) or list_page(walk, *more))
     assert model.objects.values("x").distinct().count() == 50
     assert 0 < sum(sizes) < 2500
 

@@ -180,7 +180,7 @@ class Walk:
             self.moves.remember(call, rows, None, self._drops_results)
         return rows
 
-    def _list(self) -> Steps[list[Found] | None]:
+    def _list(self, with_values: bool = True) -> Steps[list[Found] | None]:
         """Read one page of a range; the next range begins when one is at its end."""
         if self._position >= len(self.plan.ranges):
             return None
@@ -189,9 +189,9 @@ class Walk:
             start, skip = self._start, self._skip
         else:
             start, skip = wanted.start if forward else wanted.end
-        rows: list[Found]
-        call = "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, True
-        rows, more = (yield from self.moves.read(*call)) if self.moves else (yield call)
+        call = "list", self.storage.database, wanted.prefix, start, skip, forward, self._rows, with_values
+        listed, more = (yield from self.moves.read(*call)) if self.moves else (yield call)
+        rows: list[Found] = listed if with_values else [(key, b"") for key in listed]
         if rows:
             (self._start, _), self._skip = rows[-1], AFTER
             if forward and wanted.high is not None and self._start >= wanted.high:

@@ -106,7 +106,9 @@ def grouped_counts(storage: Storage, where: Term, terms: Sequence[Term]) -> Step
         return None
     for plan, grouping in (yield from _groupings(storage, where, terms))[:1]:
         for _ in range(ATTEMPTS if plan.is_exact else 0):
-            if (firsts := (yield from _SteppingWalk(storage, plan, where).first_rows(grouping))) is None:
+            if (
+                firsts := (yield from _SteppingWalk(storage, plan, where).first_rows(grouping, with_values=False))
+            ) is None:
                 break
             runs = [_within(plan, grouping.run_of(key), key) for key, _ in firsts]
             numbers = yield from KeyCounter(MoveTracker(storage), [*runs, *plan.ranges]).exact_count()
@@ -126,10 +128,10 @@ def _within(plan: QueryPlan, run: Range, key: bytes) -> Range:
 
 
 class _SteppingWalk(Walk):
-    def first_rows(self, grouping: _Grouping) -> Steps[list[Found] | None]:
+    def first_rows(self, grouping: _Grouping, with_values: bool = True) -> Steps[list[Found] | None]:
         """Return the first row of each run; None if a scan is better."""
         firsts, listed, lone_pages = list[Found](), 0, 0
-        while (rows := (yield from self._list())) is not None:
+        while (rows := (yield from self._list(with_values))) is not None:
             position, known = 0, len(firsts)
             while position < len(rows):
                 key, _ = rows[position]

@@ -1,0 +1,145 @@
+"""``Meta.merge_saves``, and the pauses of a writer that keeps losing."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import itertools
+from typing import Any
+
+import pytest
+from django import forms
+from django.db import models as f
+from django.db.models import F
+from django.views.generic import UpdateView
+from rest_framework.serializers import ModelSerializer
+
+from django_keyspace import kv
+from django_keyspace.backend.effects import Sleep
+from tests.kv.drift import drift
+from tests.kv.other_client import between_calls
+from tests.kv.test_orm_classes import Define
+from tests.kv.test_orm_classes import define as define
+
+
+@pytest.fixture
+def model(define: Define) -> Any:
+    made = define(
+        meta={"merge_saves": True},
+        title=f.TextField(db_index=True),
+        views=f.IntegerField(default=0, db_index=True),
+        tags=f.JSONField(default=list, blank=True),
+        changed=f.DateTimeField(auto_now=True),
+    )
+    made.objects.create(title="old")
+    return made
+
+
+def stored(model: Any) -> Any:
+    assert drift(model._storage().runtime.engine, model) == []
+    return model.objects.values_list("title", "views").get()
+
+
+@pytest.mark.parametrize("way", ["view", "formset", "serializer", "own form"])
+def test_edits_succeed_beside_a_counter(model: Any, rf: Any, way: str) -> None:
+    def count(**sent: Any) -> None:
+        model.objects.update(views=F("views") + 1)
+
+    kv.pre_save.connect(count, model)
+    new, options = {"title": "new"}, {"model": model, "fields": ["title"]}
+    if way == "view":
+        UpdateView.as_view(**options, success_url="/")(rf.post("/", new), pk=1)
+    elif way == "formset":
+        rows = {"form-TOTAL_FORMS": 1, "form-INITIAL_FORMS": 1, "form-0-id": 1, "form-0-title": "new"}
+        forms.modelformset_factory(**options)(rows).save()
+    elif way == "serializer":
+        serializer = type("S", (ModelSerializer,), {"Meta": type("Meta", (), options)})(model.objects.get(), new)
+        assert serializer.is_valid() and serializer.save()
+    else:
+        kv.modelform_factory(**options)(new, instance=model.objects.get()).save()
+    assert stored(model) == ("new", 1)
+
+
+def test_assignments_and_changes_in_place_are_written_once(model: Any, ask: Any) -> None:
+    obj = model.objects.get()
+    model.objects.update(title="theirs", views=1)
+    obj.title = "old"
+    obj.tags.append("a")
+    obj.full_clean()
+    ask(obj := copy.copy(obj), "save")
+    assert (stored(model), model.objects.get().tags, obj.views) == (("old", 1), ["a"], 1)
+    model.objects.update(title="theirs", views=2, tags=[])
+    ask(obj, "save")
+    assert (stored(model), model.objects.get().tags) == (("theirs", 2), [])
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+@pytest.mark.parametrize(
+    "step",
+    [
+        "obj.incr('views')",
+        "obj.update(views=3)",
+        "obj.views = 3; obj.refresh(['views'])",
+        "obj.views = F('views') + 1; obj.save(update_fields=['views'])",
+        "obj.views = 3; type(obj).objects.bulk_update([obj], ['views'])",
+        "del obj.views; obj.views",
+    ],
+)
+def test_a_save_does_not_rewind_a_counter(model: Any, step: str, is_outdated: bool) -> None:
+    obj = model.objects.get()
+    obj.title = "old"
+    if is_outdated:
+        model.objects.update(views=1, tags=["a"])
+    exec(step)
+    model.objects.update(title="theirs", views=9)
+    obj.save()
+    assert stored(model) == ("old", 9)
+
+
+def test_a_field_that_is_stored_differently_each_time(define: Define) -> None:
+    salts = itertools.count()
+
+    class Salted(f.TextField):
+        def get_prep_value(self, value: str) -> str:
+            return f"{next(salts)}:{value}"
+
+        def from_db_value(self, value: str, *_: Any) -> str:
+            return value.split(":")[1]
+
+    model = define(meta={"merge_saves": True, "orm_hooks": True}, secret=Salted())
+    obj = model.objects.create(secret="old")
+    model.objects.update(secret="theirs")
+    obj.save()
+    assert model.objects.get().secret == "theirs"
+
+
+def test_what_still_conflicts(model: Any) -> None:
+    obj = model.objects.get()
+    form = kv.modelform_factory(model, fields=["title"])({"title": "new"}, instance=model.objects.get())
+    model.objects.update(title="theirs")
+    with pytest.raises(kv.Conflict, match="was changed"):
+        form.save()
+    model.objects.all().delete()
+    with pytest.raises(kv.Conflict, match="was deleted"):
+        obj.save()
+
+
+def test_a_conflict_names_the_option(define: Define) -> None:
+    obj = define(views=f.IntegerField()).objects.create(views=0)
+    type(obj).objects.update(views=1)
+    with pytest.raises(kv.Conflict, match=r"Meta\.merge_saves"):
+        obj.save()
+
+
+@pytest.mark.parametrize(("losses", "pauses"), [(1, 0), (3, 2), (20, 8)])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_writer_that_keeps_losing_pauses(
+    define: Define, monkeypatch: pytest.MonkeyPatch, losses: int, pauses: int, is_async: bool
+) -> None:
+    model, blocking, awaited = define(views=f.IntegerField()), [], []
+    obj, rivals = model.objects.create(views=0), iter([True] * losses)
+    monkeypatch.setattr(Sleep, "perform", lambda sleep: blocking.append(sleep.seconds))
+    monkeypatch.setattr(Sleep, "aperform", lambda sleep: asyncio.sleep(0, awaited.append(sleep)))
+    between_calls(monkeypatch, model, lambda: next(rivals, False) and model(pk=1).incr("views"))
+    assert (asyncio.run(obj.aincr("views")) if is_async else obj.incr("views")) == losses + 1
+    assert (len(blocking), len(awaited)) == ((0, pauses) if is_async else (pauses, 0))

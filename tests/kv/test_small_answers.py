@@ -1,0 +1,161 @@
+"""Counts, pages and periods load few objects and stay exact while another client writes."""
+
+from __future__ import annotations
+
+import datetime
+import random
+import warnings
+from collections import Counter
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import msgpack
+import pytest
+from django.core.cache import cache
+from django.db import models as f
+from django.db.models import Count, Q
+from django.utils import timezone
+
+from django_keyspace import kv
+from django_keyspace.kv.queries import cursor
+from tests.kv.other_client import between_calls
+from tests.kv.test_against_orm import SEEDS, shrink_pages
+from tests.kv.test_orm_classes import Define
+from tests.kv.test_orm_classes import define as define
+
+START, HOUR = datetime.datetime(2023, 6, 1, tzinfo=datetime.UTC), datetime.timedelta(hours=1)
+QUERIES = [
+    "T.filter(status='open').count()",
+    "T.filter(at__lt=START + 19_000 * HOUR).count()",
+    "T.exclude(status='open').count()",
+    "T.exclude(owner__in=[1, 5]).exclude(owner__gt=30).count()",
+    "T.exclude(pk=7).count()",
+    "T.exclude(at__year=2024).count()",
+    "T.filter(Q(owner=1) | Q(owner__gt=9)).count()",
+    "T.filter(at__year=2024).count()",
+    "T.filter(at__year__gte=2024).count()",
+    "T.filter(at__year=2024, at__month=2).count()",
+    "list(T.values('owner').annotate(Count('pk')))",
+    "list(T.values('status').annotate(Count('status')))",
+    "list(T.values('at__year').annotate(n=Count('*')))",
+    "list(T.filter(status='open').order_by('-at')[:20])",
+    "list(T.order_by('-at')[3100:3120])",
+    "list(T.order_by('at', '-pk')[3100:3120])",
+    "list(T.order_by('status', '-pk')[1100:1120])",
+    "list(T.datetimes('at', 'month'))",
+    "list(T.filter(status='open').dates('at', 'year'))",
+    "list(T.values('owner').distinct())",
+]
+
+
+def tickets(define: Define, number: int) -> Any:
+    model = define(
+        owner=f.IntegerField(db_index=True, default=0),
+        status=f.TextField(db_index=True, default="open"),
+        at=f.DateTimeField(db_index=True, null=True),
+        text=f.TextField(default="x" * 1000),
+    )
+    model.objects.bulk_create(
+        model(owner=n % 40, status="closed" if n % 7 else "open", at=START + 4 * n * HOUR) for n in range(number)
+    )
+    return model
+
+
+@pytest.mark.slow
+def test_bytes_received(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = tickets(define, 5000)
+    names = globals() | {"T": model.objects, "Q": Q}
+    quiet = {query: eval(query, names) for query in QUERIES}
+    for adds in (False, True):
+        with monkeypatch.context() as patch:
+            answers = between_calls(patch, model, lambda: model(at=START).save() if adds else cache.set("a", 1))  # noqa: B023
+            for query in QUERIES:
+                answers.clear()
+                assert eval(query, names) == quiet[query] or adds, query
+                assert len(msgpack.packb(answers)) < 200_000, (query, adds)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", SEEDS[::6])
+def test_an_answer_was_true_at_some_moment(define: Define, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    shrink_pages(monkeypatch)
+    monkeypatch.setattr("django_keyspace.store.queries.COUNT_SLICE_ROWS", 20)
+    monkeypatch.setattr("django_keyspace.store.queries._FAST_COUNT_ROWS", 50)
+    monkeypatch.setattr("django_keyspace.kv.queries.offsets.PAGE_ROWS_MAX", 20)
+    monkeypatch.setattr(cursor, "PAGE_ROWS_MAX", 20)
+    chance, model = random.Random(seed), define(x=f.IntegerField(db_index=True))
+    values = [-300, -1, 0, 5, 255, 256, 70_000]
+    states = [{pk: chance.choice(values) for pk in range(600)}]
+    model.objects.bulk_create(model(pk=pk, x=x) for pk, x in states[0].items())
+
+    def move() -> None:
+        pk, x = chance.randrange(600), chance.choice(values)
+        model(pk=pk).update(x=x)
+        states.append(states[-1] | {pk: x})
+
+    def check(found: object, truth: Any) -> None:
+        has_loaded_all = sum(loaded) > 100  # that sees each object once, but not all at one moment
+        outcomes[has_loaded_all] += 1
+        assert has_loaded_all or found in map(truth, states)
+        del states[:-1], loaded[:]
+
+    def ask(bound: int, low: int, sign: int) -> None:
+        objects = model.objects
+        check(objects.filter(x__lt=bound).count(), lambda state: sum(x < bound for x in state.values()))
+        check(objects.exclude(x=bound).count(), lambda state: sum(x != bound for x in state.values()))
+        check(dict(objects.values_list("x").annotate(Count("pk"))), lambda state: Counter(state.values()))
+        page = objects.order_by("x" if sign > 0 else "-x", "pk").values_list("pk", flat=True)[low : low + 3]
+        check(list(page), lambda state: sorted(state, key=lambda pk: sign * state[pk])[low : low + 3])
+
+    outcomes, loaded, count_examined = Counter[bool](), list[int](), cursor.Walk._count_examined
+    monkeypatch.setattr(cursor.Walk, "_count_examined", lambda walk, n: loaded.append(n) or count_examined(walk, n))
+    between_calls(monkeypatch, model, move)
+    for _ in range(25):
+        ask(chance.choice(values), chance.randrange(101, 610), chance.choice([1, -1]))
+    assert outcomes[True] < 15
+
+
+def test_a_period_keeps_an_object_that_moves(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    model, chance = tickets(define, 300), random.Random(0)
+    mover = model.objects.create(at=START.replace(2030))
+    between_calls(monkeypatch, model, lambda: mover.update(at=START.replace(chance.choice([2001, 2030]))))
+    for _ in range(20):
+        assert [each.year for each in model.objects.dates("at", "year")] in ([2001, 2023], [2023, 2030])
+
+
+def test_a_page_that_fills_up_causes_no_scan(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = tickets(define, 400)
+    arrivals = iter([[model(at=START, text="") for _ in range(60)]])
+    answers = between_calls(monkeypatch, model, lambda: model.objects.bulk_create(next(arrivals, [])))
+    assert len(model.objects.order_by("at")[:5]) == 5
+    assert len(msgpack.packb(answers)) < 100_000
+
+
+@pytest.mark.parametrize("zone", ["America/Havana", "America/Santiago", "Pacific/Kiritimati"])
+def test_days_begin_in_the_current_time_zone(define: Define, zone: str) -> None:
+    model = define(at=f.DateTimeField(db_index=True))
+    days = [datetime.datetime(2024, *day, tzinfo=datetime.UTC) for day in ((1, 1), (3, 10), (4, 7), (9, 8), (11, 3))]
+    moments = [day + hours * HOUR for day in days for hours in range(-30, 30)]
+    model.objects.bulk_create(model(at=each) for each in moments)
+    local = Counter(each.astimezone(ZoneInfo(zone)).date() for each in moments)
+    queries = {day: model.objects.filter(at__date=day) for day in local}
+    with timezone.override(zone):
+        assert {day: query.count() for day, query in queries.items()} == local
+        assert not any("filter" in query.explain() for query in queries.values())
+        assert dict(model.objects.values_list("at__date").annotate(Count("pk"))) == local
+        assert [each.date() for each in model.objects.datetimes("at", "day")] == sorted(local)
+
+
+def test_warnings_advise_only_a_missing_index(define: Define, settings: Any) -> None:
+    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"scan_warning_keys": 20}}}
+    objects = tickets(define, 50).objects
+    for query, advice in [
+        (objects.filter(text=""), "Add text to Meta.indexes"),
+        (objects.exclude(status="open"), "cannot serve"),
+        (objects.filter(at__month=3), "cannot serve"),
+        (objects.values("status", "owner").annotate(Count("pk")), "group by status, owner. Its indexes cannot"),
+        (define(text=f.TextField(db_index=True)).objects.filter(text=""), "build the index on text"),
+    ]:
+        with warnings.catch_warnings(record=True, action="always", category=kv.ScanWarning) as caught:
+            list(query)
+        assert [advice in str(each.message) for each in caught] == [True]
