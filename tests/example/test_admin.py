@@ -7,7 +7,9 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -23,24 +25,49 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromedrive
 SERVE = """
 from django.contrib.auth.models import User
 from django.core.management import call_command
-from reader.models import Bookmark
 call_command("migrate", verbosity=0)
 User.objects.create_superuser("ada", password="only for this test")
-for name in ("json", "csv", "enum"):
-    Bookmark.objects.create(visitor="v", module=name)
-call_command("demo", port=0)
+call_command("demo", port=0, cluster={cluster})
 """
 
 
-@pytest.fixture
-def address(tmp_path: Path) -> Iterator[str]:
-    command = [sys.executable, PROJECT / "manage.py", "shell", "--settings=docsite.with_admin", "-c", SERVE]
-    environment = os.environ | {"DEMO_CACHE": str(tmp_path / "cache")}
+@pytest.fixture(params=["folder", pytest.param("cluster", marks=pytest.mark.exhaustive)])
+def address(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    code = SERVE.format(cluster=request.param == "cluster")
+    command = [sys.executable, PROJECT / "manage.py", "shell", "--settings=docsite.with_admin", "-c", code]
+    environment = os.environ | {"DEMO_CACHE": str(tmp_path / "cache"), "DEMO_CLUSTER_DATA": str(tmp_path / "cluster")}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as server:
         try:
             yield next(line.split()[2] for line in server.stdout if line.startswith("Serving at "))
         finally:
             server.terminate()
+
+
+@pytest.fixture
+def visitors(address: str) -> Iterator[None]:
+    """Store three bookmarks. Two more visitors then keep editing their own."""
+    from demo.browser import Browser
+    from demo.walk_bookmarks import NEW, BookmarkWalk
+
+    def send(walk: BookmarkWalk, path: str, **fields: str) -> None:
+        assert walk.send(path, walk.visitor.get(path), **fields).status == 200
+
+    def keep_editing(walk: BookmarkWalk) -> None:
+        send(walk, NEW, module="abc", shelf="now")
+        ((path, _),) = walk.listed()
+        for number in range(1000):
+            send(walk, path, module="abc", shelf="now", stars=str(number % 5 + 1))
+            if done.wait(0.1):
+                break
+
+    done, (first, *others) = threading.Event(), [BookmarkWalk(Browser(address), address) for _ in range(3)]
+    for name in ("json", "csv", "enum"):
+        send(first, NEW, module=name)
+    with ThreadPoolExecutor() as pool:
+        results = pool.map(keep_editing, others)
+        yield
+        done.set()
+        list(results)
 
 
 @pytest.fixture
@@ -54,7 +81,7 @@ def chrome(tmp_path: Path) -> Iterator[webdriver.Chrome]:
         yield driver
 
 
-def test_search_action_conflict_and_history(address: str, chrome: webdriver.Chrome) -> None:
+def test_search_action_conflict_and_history(address: str, chrome: webdriver.Chrome, visitors: None) -> None:
     def named(name: str):
         return chrome.find_element("name", name)
 
@@ -74,6 +101,10 @@ def test_search_action_conflict_and_history(address: str, chrome: webdriver.Chro
     Select(named("action")).select_by_value("mark_read")
     named("index").click()
     sees("Marked 1 as read.")
+    chrome.get(f"{bookmarks}?o=4")
+    Select(named("form-0-stars")).select_by_value("5")
+    named("_save").click()
+    sees("1 bookmark was changed successfully")
 
     chrome.get(f"{bookmarks}1/change/")
     first_tab = chrome.current_window_handle

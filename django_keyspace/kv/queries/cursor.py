@@ -108,6 +108,10 @@ class Walk:
         self._is_done = True
         return (yield from self.moved()) or None
 
+    def expect(self, rows: int) -> None:
+        """Limit the next page to the number of rows that will probably be enough."""
+        self._rows = min(self._rows, max(rows, _FIRST_ROWS))
+
     def moved(self) -> Steps[list[Found]]:
         """Return the records that match, but were missed so far because they moved."""
         found = (yield from self.moves.missed(self._where, self._seen)) if self.moves else []
@@ -244,6 +248,8 @@ class _Top:
                     return (yield from self._split_tie(most))
                 if len(rows) > 2 * most + PAGE_ROWS_MAX:
                     self._rows = heapq.nsmallest(most, rows, key=itemgetter(0, 1))
+            elif most and rows and (plan.presorted or not plan.sort):
+                self.walk.expect((most + _FEW - len(rows)) * self.walk.examined // len(rows))
             if self.walk.examined >= examined_max:
                 return None
         return (yield from self._with_moved(self._sorted()[:most]))

@@ -168,7 +168,7 @@ class Tools(TestCase):
 
     def test_the_documented_handler_of_conflicts(self):
         api = types.ModuleType("shop.api")
-        for block in blocks(read("docs/models.md")):
+        for block in blocks(read("docs/reference/model-rules.md")):
             if "exception_handler" in block.text:
                 exec(block.text, vars(api))
         self.enterContext(mock.patch.dict(sys.modules, {"shop.api": api}))
