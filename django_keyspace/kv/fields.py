@@ -575,9 +575,9 @@ class OrmFieldPlan(CustomFieldPlan):
         adapted = adapt(value)
         if self.kind is Json and isinstance(self.field, models.JSONField) and isinstance(adapted, str):
             return json.loads(adapted)
-        # Django leaves it to the database to check a duration.
+        # Django 5.2 passes a duration on unchanged, and leaves its check to the database.
         is_duration = isinstance(self.field, models.DurationField) and self.kind is datetime.timedelta
-        if is_duration and not self._hooks.adapts and not isinstance(adapted, datetime.timedelta | None):
+        if is_duration and adapted is value and not isinstance(adapted, datetime.timedelta | None):
             raise TypeError("it is not a timedelta")
         return adapted
 

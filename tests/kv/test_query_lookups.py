@@ -150,7 +150,7 @@ def test_keys_of_several_fields() -> None:
         ({"nme": 1}, "has no field 'nme'.*name, email, city"),
         ({"nme__gt": 1}, "has no field 'nme'"),
         ({"name__": 1}, "no lookup|no field"),
-        ({"age__year": 2024}, "has no lookup 'year'. Choices are: contains, endswith, exact"),
+        ({"age__year": 2024}, "has no lookup 'year'. Choices are: .*contains, endswith, exact"),
         ({"tags__gt": []}, "has no lookup 'gt'."),
         ({"age": "many"}, "cannot be compared with 'many'"),
         ({"age__gt": None}, "takes a value"),

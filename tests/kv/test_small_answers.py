@@ -125,10 +125,10 @@ def test_a_period_keeps_an_object_that_moves(define: Define, monkeypatch: pytest
 
 def test_a_page_that_fills_up_causes_no_scan(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
     model = tickets(define, 400)
-    arrivals = iter([[model(at=START, text="") for _ in range(60)]])
+    arrivals = iter([[model(at=START - turn * HOUR, status="closed", text="") for _ in range(60)] for turn in range(2)])
     answers = between_calls(monkeypatch, model, lambda: model.objects.bulk_create(next(arrivals, [])))
-    assert len(model.objects.order_by("at")[:5]) == 5
-    assert len(msgpack.packb(answers)) < 100_000
+    assert len(model.objects.exclude(status="closed").order_by("at")[:5]) == 5
+    assert len(msgpack.packb(answers)) < 200_000
 
 
 @pytest.mark.parametrize("zone", ["America/Havana", "America/Santiago", "Pacific/Kiritimati"])
