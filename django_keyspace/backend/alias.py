@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from django_keyspace.backend.add_hints import AddHints
 from django_keyspace.backend.bypass import bypass_of
 from django_keyspace.backend.conf import REQUEST, Config, make_config
 from django_keyspace.backend.fallbacks import OutageLog
@@ -49,6 +50,7 @@ class AliasState:
         replica: the node on this host whose store the alias reads: see the option of this name.
         revalidate_from_s: when to try conditional reads again, after an older node has refused one.
         scripts: the Lua sources from ``load_script``, by name.
+        add_hints: which ``add`` calls should read first; None for a folder, where a refusal costs little.
     """
 
     def __init__(self, config: Config) -> None:
@@ -58,6 +60,7 @@ class AliasState:
         self.last_read: ContextVar[ReadNote | None] = ContextVar("django_keyspace_last_read", default=None)
         self.revalidate_from_s = 0.0
         self.scripts: dict[str, str] = {}
+        self.add_hints = AddHints() if config.is_remote else None
         self.store_id = (config.location, config.database)
         base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)
         if self.replica is not None:

@@ -201,11 +201,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
 
     def _plan(self, call: Call) -> Steps[Any]:
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
-        codec = self._alias_state.codec
-        plan = Planner(codec, self._database, entry_limit, self._alias_state.config.node_level).steps
+        state = self._alias_state
+        plan = Planner(state.codec, self._database, entry_limit, state.config.node_level, state.add_hints).steps
         if call[0] in ("delete_range", "invalidate"):
-            return self._alias_state.pending.overtaking(plan(call))
-        return DestructiveReads(codec, self._database, plan).steps(call) if has_pops(call) else plan(call)
+            return state.pending.overtaking(plan(call))
+        return DestructiveReads(state.codec, self._database, plan).steps(call) if has_pops(call) else plan(call)
 
     def _checked(self, call: Call, answer: Any) -> Steps[Any]:
         return checking.checked(self._database, call, answer, self._alias_state.config.consistency)

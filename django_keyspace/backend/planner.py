@@ -18,10 +18,12 @@ from time import monotonic
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from django_keyspace.backend.tagging import tag_store
+from django_keyspace.backend.add_hints import AddHints
+from django_keyspace.backend.tagging import computations, tag_store
 from django_keyspace.backend.tagging.checking import checked
 from django_keyspace.backend.tagging.computations import Dependencies
 from django_keyspace.backend.values.codec import Codec, Unreadable
+from django_keyspace.client import own_writes
 from django_keyspace.exceptions import NotANumber, NotSupported, UnknownOperation, WrongType, error_from_code
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, Value, created_keys, ops, presence_of
 from django_keyspace.operations.range_scans import delete_range
@@ -74,9 +76,18 @@ class Planner:
         codec, database: the alias's codec and database.
         entry_limit: ``(MAX_ENTRIES, CULL_FREQUENCY)``, or None for no limit.
         level: the alias's ``consistency``.
+        add_hints: the alias's hints, or None if every ``add`` should write first.
     """
 
-    def __init__(self, codec: Codec, database: int, entry_limit: tuple[int, int] | None, level: str = "safe") -> None:
+    def __init__(
+        self,
+        codec: Codec,
+        database: int,
+        entry_limit: tuple[int, int] | None,
+        level: str = "safe",
+        add_hints: AddHints | None = None,
+    ) -> None:
+        self._add_hints = add_hints
         self._level = level
         self._codec = codec
         self._database = database
@@ -99,8 +110,10 @@ class Planner:
             return self._cas(call)
         if name == "script":
             return self._script(call)
-        if name in _UPDATES or presence_of(call) == "absent":
+        if name in _UPDATES:
             return self._write_or_discard(call)
+        if presence_of(call) == "absent":
+            return self._add(call, self._add_hints) if self._add_hints else self._write_or_discard(call)
         return self._discard_and_write(call) if _depends_on_record(call) else self._write(call)
 
     # ------------------------------------------------------------------------------------------- single calls
@@ -175,6 +188,19 @@ class Planner:
         if answer is False and not (yield from self._discard_unreadable([_key_of(call)])):
             return (yield from self._write(call))
         return answer
+
+    def _add(self, call: Call, hints: AddHints) -> Steps[Any]:
+        """Read first if a refusal is likely. A safe read that finds the key is the call's linearization point."""
+        key, computation = _key_of(call), computations.current()
+        if computation is not None and computation.is_storing:  # get_or_set has just missed the key
+            return (yield from self._write_or_discard(call))
+        if hints.expects_refusal(key) and (yield from self._discard_unreadable([key])):
+            own_writes.note()  # later reads, in any alias, must see what was written before the key
+            is_stored = False
+        else:
+            is_stored = yield from self._write_or_discard(call)
+        hints.note(key, not is_stored)
+        return is_stored
 
     def _ttl(self, call: Call) -> Steps[int | None]:
         _, database, key = call

@@ -16,6 +16,8 @@ A request's write takes the position along, and its reply lists the changes. Tha
 the write, which therefore does not count as the last write for this alias. Inside a database transaction, the next read still
 asks, since the request may have locked a row after the write.
 
+Changed keys arrive as digests, so each record is held under its key's digest. Keys with the same digest displace each other.
+
 With the ``request_check`` option, a request's fetches trust the leader's lease in place of a majority.
 
 No call waits for a lock or for its own thread, because a signal handler may use the cache at any line.
@@ -39,6 +41,7 @@ from django_keyspace.client.embedded import Engine
 from django_keyspace.client.own_writes import ListingWrite, last_write, note_now
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import WRITES, Call, ops
+from django_keyspace.operations.change_digests import asking_for_digests, digest_of, digests_in
 from django_keyspace.operations.results import Changes
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.protocol.frames import CHANGES_EXTRA
@@ -78,15 +81,16 @@ class _Copy:
     """A position in one node's list of changes. The read cache has the records under this object.
 
     Attributes:
+        asked_as: the ``identity`` argument of its fetches.
         confirmed_ns: the records include every write that had finished at this moment.
         log_offset_ms: added to the host's steady clock, it is no earlier than the node's log time.
         written_ns: when a write's reply last updated it.
     """
 
-    __slots__ = ("confirmed_ns", "identity", "log_offset_ms", "node", "position", "written_ns")
+    __slots__ = ("asked_as", "confirmed_ns", "identity", "log_offset_ms", "node", "position", "written_ns")
 
     def __init__(self, identity: bytes = b"", node: str = "") -> None:
-        self.identity, self.node = identity, node
+        self.identity, self.asked_as, self.node = identity, asking_for_digests(identity), node
         self.position = self.confirmed_ns = self.log_offset_ms = self.written_ns = 0
 
 
@@ -166,7 +170,7 @@ class RequestEngine:
         copy, sent_ns, name, is_listed = self._copy, boot_ns(), ListingWrite(call[0]), False
         hits, misses, used = self._report(sent_ns)
         name.extra = extra = Extra(
-            CHANGES_EXTRA, self._database, copy.identity, copy.position, (), (hits, misses, used)
+            CHANGES_EXTRA, self._database, copy.asked_as, copy.position, (), (hits, misses, used)
         )
         try:
             result = yield (name, *call[1:])
@@ -219,7 +223,8 @@ class RequestEngine:
 
     def _has_current_tags(self, record: bytes) -> bool:
         """Return whether a tagged value, of which the start is enough, is a hit by the tags that are held."""
-        return is_current(record, [self._held.use((self._copy, key)) or None for key in tag_keys(record)])
+        use = self._held.use_by_digest
+        return is_current(record, [use((self._copy, digest_of(key)), key) or None for key in tag_keys(record)])
 
     def _checked(self, keys: Sequence[bytes], needed_ns: int) -> Steps[_Records | None]:
         """Return the records after the check of another read, or else after a fetch of its own."""
@@ -280,11 +285,11 @@ class RequestEngine:
 
     def _held_records(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> tuple[_Records, set[bytes]]:
         """Return the records as ``get_many`` does, and the keys that are not held or may have expired."""
-        log_ms, use = now_ns // _MS + copy.log_offset_ms, self._held.use
+        log_ms, use = now_ns // _MS + copy.log_offset_ms, self._held.use_by_digest
         records: _Records = []
         lacking = set()
         for key in keys:
-            if record := use((copy, key)):
+            if record := use((copy, digest_of(key)), key):
                 (deadline_ms,) = deadline_of(record)
                 if deadline_ms > log_ms or not deadline_ms:
                     records.append(record)
@@ -322,7 +327,7 @@ class RequestEngine:
         if not copy.confirmed_ns:  # without the node's log time, any record may have expired
             lacking = set(keys)
         wanted = [(key, key not in lacking) for key in keys]
-        call = ("changes", self._database, copy.identity, position, wanted, self._report(sent_ns))
+        call = ("changes", self._database, copy.asked_as, position, wanted, self._report(sent_ns))
         try:
             # Once the copy is confirmed, its node need not ask a majority for each further record.
             is_safe = copy.confirmed_ns <= needed_ns
@@ -389,10 +394,12 @@ class RequestEngine:
         if changed is None or was_interrupted:
             self._copy = copy = _Copy(identity, node)
             self._held.forget(asked)
-        for key in (*(changed or ()), *fetched):
-            self._held.discard((copy, key))
+        elif changed:
+            self._held.discard_digests(copy, digests_in(changed))
         for key, record in fetched.items():
-            self._held.offer((copy, key), record, memoryview(_ABSENT))
+            address = copy, digest_of(key)
+            self._held.discard(address)
+            self._held.offer(address, record, key)
         copy.position = revision
         self._updates += 1
         return copy

@@ -368,7 +368,8 @@ _OPERATIONS: Sequence[Operation] = (
         ],
         Bounds("records", "nothing", "records"),
         "What has changed since a position: (identity, revision, log time, keys or None for any, records). wanted has pairs of "
-        "a key and whether the client holds it; records has (index, record or None) for the others and the changed ones.",
+        "a key and whether the client holds it; records has (index, record or None) for the others and the changed ones. "
+        "The keys may come as digests: see ``change_digests.py``.",
         of_node=True,
     ),
     _read(

@@ -7,7 +7,7 @@ from typing import Literal, TypedDict
 
 Role = Literal["voter", "learner", "node"]
 """A member's role. ``node`` stands for a member whose log is in etcd, where members do not vote."""
-Changes = tuple[bytes, int, int, Sequence[bytes] | None, Sequence[tuple[int, bytes | None]]]
+Changes = tuple[bytes, int, int, bytes | Sequence[bytes] | None, Sequence[tuple[int, bytes | None]]]
 """The result of ``changes``."""
 
 

@@ -425,13 +425,14 @@ def prune(context: WriteContext, database: int, prefix: bytes) -> int:
     live, paged = 0, []
     found = cursor.set_range(prefix) if prefix else cursor.first()
     while found and (end is None or cursor.key() < end):
-        record = cursor.value()
+        key, record = cursor.item()
+        context.note_change(database, key)
         (deadline_ms,) = deadline_of(record)
         live += not deadline_ms or deadline_ms > context.log_time_ms
         if record[FLAGS_AT] >= _PAGED:
-            paged.append((cursor.key(), record))
+            paged.append((key, record))
         else:
-            context.account_drop(database, cursor.key(), record)
+            context.account_drop(database, key, record)
         found = cursor.delete() and cursor.key() != b""
     pages.read_ahead(context.environment, database, [record for _, record in paged])
     for key, record in paged:
@@ -446,6 +447,8 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
     kept = store.kept_records(txn, database) + context.kept.get(database, 0)
     context.changed = True
     if everything or not kept:
+        if records:
+            store.changes.note_keys(context.revision, database, None)
         store.read_ahead_drop(txn, database)
         shared_table.forget_database(context, database)
         txn.drop(handle, delete=False)
@@ -468,6 +471,7 @@ def _clear_evictable(context: WriteContext, database: int) -> int:
         _, flags, _, _, _, _ = unpack_header(record)
         if flags & _EVICTABLE:
             records += 1
+            context.note_change(database, cursor.key())
             context.account_drop(database, cursor.key(), record)
             found = cursor.delete() and cursor.key() != b""
         else:
@@ -490,7 +494,7 @@ def cull(context: WriteContext, database: int, keys: Sequence[bytes], records_ma
     rows.sort()  # expired ones first, then those written longest ago
     wanted = records // frequency if frequency else records
     addresses = [(database, key) for _, _, key in rows[: max(wanted, records + new - records_max)]]
-    return evict(context, addresses)
+    return int(apply(context, ("evict", addresses)))  # reported to clients as changes
 
 
 def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:

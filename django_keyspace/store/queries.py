@@ -19,6 +19,7 @@ import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge, WrongType
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED, Call
+from django_keyspace.operations.change_digests import digest_of
 from django_keyspace.operations.results import Changes, Members, StoreStatus
 from django_keyspace.store import collections, pieces, search
 from django_keyspace.store.key_walk import count_keys, spans_reserved, walk
@@ -386,9 +387,10 @@ def changes(
     if usage.scores is not None:
         for key in used_keys:
             usage.note_read(database, key)
-    changed = store.changes.since(identity, position, revision, database)
-    outdated = set(changed or ())
-    lacking = [at for at, (key, is_held) in enumerate(wanted) if not is_held or changed is None or key in outdated]
+    changed, outdated = store.changes.since(identity, position, revision, database)
+    lacking = [
+        at for at, (key, is_held) in enumerate(wanted) if not is_held or changed is None or digest_of(key) in outdated
+    ]
     records = (
         get_many(txn, store, now_ms, database, [*(wanted[at][0] for at in lacking), UNCOUNTED_KEY]) if lacking else []
     )

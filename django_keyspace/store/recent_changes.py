@@ -9,20 +9,36 @@ The writer notes keys inside its transaction, so a reader in another thread find
 from __future__ import annotations
 
 import secrets
-from bisect import bisect_left
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django_keyspace.operations import BLOCKS, MODELS_BASE, WRITES, Call, named_keys
+from django_keyspace.operations.change_digests import IDENTITY_BYTES, asking_for_digests, digest_of, pack_digests
 
 CHANGES_MAX: Final = 10_000
-"""The list has between this many entries and twice as many."""
+"""A database's list keeps between this many entries and twice as many."""
 _CHANGE_NO_LIVE_RECORD: Final = BLOCKS | {"once", "sweep", "expire_sessions"}
 """Operations that only contain others, or delete what has expired."""
-_REVISION: Final = itemgetter(0)
+_NOTE_THEIR_KEYS: Final = frozenset({"prune", "clear", "clear_expiries", "cull"})
+"""Operations that find their keys while they run."""
+_NOTED_IN_ADVANCE: Final = WRITES - _CHANGE_NO_LIVE_RECORD - _NOTE_THEIR_KEYS
 
-_Entry = tuple[int, int, bytes | None]
-"""Revision, database and key. None stands for any key."""
+
+class _Entries(NamedTuple):
+    """The changes of one database, in columns. Readers take no lock, so committed entries never move within these."""
+
+    complete_after: int
+    revisions: array[int]
+    digests: array[int]
+    keys: list[bytes]
+
+
+def _no_entries(complete_after: int = 0) -> _Entries:
+    return _Entries(complete_after, array("q"), array("I"), [])
 
 
 class RecentChanges:
@@ -34,34 +50,44 @@ class RecentChanges:
     """
 
     def __init__(self) -> None:
-        self.identity = secrets.token_bytes(8)
+        self.identity = secrets.token_bytes(IDENTITY_BYTES)
         self.is_wanted = False
-        self._entries: list[_Entry] = []
+        self._digest_identity = asking_for_digests(self.identity)
+        self._by_database: dict[int, _Entries] = {}
         self._complete_after = 0
         self._revision: int | None = None  # of the last commit that was noted
 
     def note(self, revision: int, call: Call) -> None:
         """Note an operation that is about to be applied."""
         name = call[0]
-        if (
-            not revision or name not in WRITES or name in _CHANGE_NO_LIVE_RECORD
-        ):  # scripts try their writes at revision 0
-            return
-        entries = self._entries
-        if entries and _REVISION(entries[-1]) > revision:  # their transaction was aborted
-            entries = self._entries = entries[: bisect_left(entries, revision, key=_REVISION)]
         # Evictions count, too: a later delete of the key changes nothing, so it may have no revision.
         if name == "evict":
-            entries += [(revision, database, key) for database, key in call[1]]
-        elif (database := call[1]) < MODELS_BASE:
-            keys = named_keys(call)
-            if keys is None or len(keys) > CHANGES_MAX:
-                entries.append((revision, database, None))
-            else:
-                entries += [(revision, database, key) for key in keys]
-        if len(entries) > 2 * CHANGES_MAX:
-            self._complete_after = max(self._complete_after, _REVISION(entries[-CHANGES_MAX - 1]))
-            self._entries = entries[-CHANGES_MAX:]
+            for database, addresses in groupby(call[1], itemgetter(0)):
+                self.note_keys(revision, database, [key for _, key in addresses])
+        elif name in _NOTED_IN_ADVANCE and (database := call[1]) < MODELS_BASE:
+            self.note_keys(revision, database, named_keys(call))
+
+    def note_keys(self, revision: int, database: int, changed: Sequence[bytes] | None) -> None:
+        """Note keys that a transaction changes. None stands for any key."""
+        if not self.is_wanted or not revision or database >= MODELS_BASE:  # scripts try their writes at revision 0
+            return
+        lists = self._by_database
+        complete_after, revisions, digests, keys = lists.get(database) or lists.setdefault(database, _no_entries())
+        if revision <= complete_after:
+            return
+        if changed is None or len(changed) > CHANGES_MAX:
+            lists[database] = _no_entries(revision)
+            return
+        if revisions and revisions[-1] > revision:  # their transaction was aborted
+            end = bisect_left(revisions, revision)
+            del revisions[end:], digests[end:], keys[end:]
+        for key in changed:
+            digests.append(digest_of(key))
+            keys.append(key)
+            revisions.append(revision)
+        if len(revisions) > 2 * CHANGES_MAX:
+            kept = slice(-CHANGES_MAX, None)
+            lists[database] = _Entries(revisions[-CHANGES_MAX - 1], revisions[kept], digests[kept], keys[kept])
 
     def commit(self, txn: Any, revision: int, is_only_writer: bool) -> None:
         """Commit a transaction. A gap in the revisions means that another process has written."""
@@ -74,19 +100,22 @@ class RecentChanges:
             self._revision = None
             raise
 
-    def since(self, identity: bytes, position: int, revision: int, database: int) -> list[bytes] | None:
-        """Return the keys of a database that were written after ``position``, up to ``revision``; None if that is unknown."""
+    def since(
+        self, identity: bytes, position: int, revision: int, database: int
+    ) -> tuple[bytes | list[bytes] | None, set[int]]:
+        """Return the keys of a database that were written after ``position``, up to ``revision``.
+
+        Returns:
+            The keys in the form that ``identity`` asks for, or None if they are unknown; and their digests.
+        """
         self.is_wanted = True
-        if identity != self.identity or position > revision:
-            return None
-        if position == revision:
-            return []
-        entries = self._entries  # read first: the writer raises the limit before it drops entries
-        if revision > (self._revision or 0) or position < self._complete_after:
-            return None
-        start, end = (
-            bisect_left(entries, position + 1, key=_REVISION),
-            bisect_left(entries, revision + 1, key=_REVISION),
-        )
-        keys = {key for _, number, key in entries[start:end] if number == database}
-        return None if None in keys else [key for key in keys if key is not None]
+        if identity not in (self._digest_identity, self.identity) or position > revision:
+            return None, set()
+        complete_after, revisions, digests, keys = self._by_database.get(database) or _no_entries()
+        if position < revision and (
+            revision > (self._revision or 0) or position < max(complete_after, self._complete_after)
+        ):
+            return None, set()
+        span = slice(bisect_right(revisions, position), bisect_right(revisions, revision))
+        distinct = set(digests[span])  # a busy counter is listed once
+        return list(set(keys[span])) if identity == self.identity else pack_digests(distinct), distinct

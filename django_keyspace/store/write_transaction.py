@@ -201,6 +201,11 @@ class WriteContext:
         self.touched += 1
         self.changed = True
 
+    def note_change(self, database: int, key: bytes) -> None:
+        """List a key that the operation changes without naming it: see ``recent_changes.py``."""
+        if self.environment.changes.is_wanted:
+            self.environment.changes.note_keys(self.revision, database, (key,))
+
     def dirtied_bytes(self) -> int:
         """Estimate the size of the pages that the commit writes."""
         return self.written_bytes + (_PAGES_PER_COMMIT + self.touched) * self.environment.page_bytes

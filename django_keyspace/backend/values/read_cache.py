@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
+from collections.abc import Iterable
+from itertools import repeat
 from sys import getsizeof
 from typing import Any, Final
 
 from django_keyspace.store.record import HEADER_BYTES, same_signature
 
-Address = tuple[object, bytes]
-"""The owner of an entry, such as the codec that has accepted the record, and the record's key."""
+Address = tuple[object, bytes | int]
+"""The owner of an entry, such as the codec that has accepted the record, and the record's key or that key's digest."""
 Payload = bytes | memoryview
 Held = Payload | dict[Any, Any]
 Entry = tuple[bytes, Held, int]
@@ -64,6 +66,15 @@ class ReadCache:
         except KeyError:
             return None
 
+    def use_by_digest(self, address: Address, key: bytes) -> bytes | None:
+        """Like :meth:`use`, for an entry that has its key as the payload. Returns None if another key has the address."""
+        try:
+            self._entries.move_to_end(address)
+            record, held_key, _ = self._entries[address]
+        except KeyError:
+            return None
+        return record if held_key == key else None
+
     def use_all(self, addresses: list[Address]) -> None:
         """Count entries as recently used. Fast path: their order does not matter while the cache is half empty."""
         if 2 * self.used_bytes > self._max_bytes:
@@ -74,6 +85,11 @@ class ReadCache:
         """Drop an entry, if it is held."""
         if (entry := self._entries.pop(address, None)) is not None:
             self._release(address, entry)
+
+    def discard_digests(self, owner: object, digests: Iterable[int]) -> None:
+        """Drop an owner's entries with these digests. Fast path: those that are not held run no Python code."""
+        for address in filter(self.entry_at, zip(repeat(owner), digests)):
+            self.discard(address)
 
     def forget(self, owner: object) -> None:
         """Drop all entries of an owner."""
@@ -103,7 +119,8 @@ class ReadCache:
 
     def offer(self, address: Address, record: bytes, payload: Payload) -> None:
         """Keep a payload if there is room, or if it is this record's turn."""
-        own_bytes, new_bytes = _ENTRY_BYTES + len(address[1]), 0
+        _, key = address
+        own_bytes, new_bytes = _ENTRY_BYTES + (len(key) if isinstance(key, bytes) else 0), 0
         for part in (record, payload) if isinstance(payload, bytes) else (record,):
             if len(part) < _SHARED_BYTES_MIN:
                 own_bytes += len(part)

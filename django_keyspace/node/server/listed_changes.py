@@ -17,7 +17,7 @@ from django_keyspace.operations.results import Changes
 from django_keyspace.protocol.frames import CHANGES_EXTRA
 
 KEYS_MAX: Final = 1_000
-"""Nothing reserves memory for the list, so a longer one is left to a read."""
+"""Nothing reserves memory for the list, so more whole keys are left to a read. Digests take 80 kB at most."""
 
 
 def listed_changes(service: Service, extra: Call) -> Changes | None:
@@ -27,5 +27,5 @@ def listed_changes(service: Service, extra: Call) -> Changes | None:
             with suppress(KeyspaceError):
                 changes: Changes = service.store.read(*extra)
                 _, _, _, keys, _ = changes
-                return changes if len(keys or ()) <= KEYS_MAX else None
+                return changes if not isinstance(keys, list) or len(keys) <= KEYS_MAX else None
     return None

@@ -1,0 +1,36 @@
+"""The short form in which ``changes`` lists keys: their CRC-32s in one string, four bytes each, little-endian.
+
+A node offers this form by the length of its list's identity, and a client accepts by adding a suffix to that identity. Clients
+and nodes up to 0.9.0 do neither, and exchange whole keys. A node lists nothing for another node's identity, so a client needs
+no further round trip when a node of another release takes over.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from django_keyspace._utils.checksum import crc32
+
+IDENTITY_BYTES: Final = 9
+"""The length of an identity that offers digests."""
+_ACCEPTED: Final = b"#"
+
+digest_of: Final = crc32
+"""Returns a key's digest. Different keys may have the same one."""
+
+
+def asking_for_digests(identity: bytes) -> bytes:
+    """Return the ``identity`` argument that gets digests from a node, if it offers them."""
+    return identity + _ACCEPTED if len(identity) == IDENTITY_BYTES else identity
+
+
+def pack_digests(digests: Collection[int]) -> bytes:
+    """Return digests as they travel."""
+    return struct.pack(f"<{len(digests)}I", *digests)
+
+
+def digests_in(changed: bytes | Sequence[bytes]) -> Iterable[int]:
+    """Return the digests of the keys that a node has listed in either form."""
+    return struct.unpack(f"<{len(changed) // 4}I", changed) if isinstance(changed, bytes) else map(digest_of, changed)
