@@ -8,7 +8,9 @@ no further round trip when a node of another release takes over.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Sequence
+import sys
+from array import array
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from django_keyspace._utils.checksum import crc32
@@ -16,6 +18,7 @@ from django_keyspace._utils.checksum import crc32
 IDENTITY_BYTES: Final = 9
 """The length of an identity that offers digests."""
 _ACCEPTED: Final = b"#"
+_SAMPLE: Final = 32
 
 digest_of: Final = crc32
 """Returns a key's digest. Different keys may have the same one."""
@@ -26,9 +29,14 @@ def asking_for_digests(identity: bytes) -> bytes:
     return identity + _ACCEPTED if len(identity) == IDENTITY_BYTES else identity
 
 
-def pack_digests(digests: Collection[int]) -> bytes:
-    """Return digests as they travel."""
-    return struct.pack(f"<{len(digests)}I", *digests)
+def pack_digests(digests: array[int]) -> bytes:
+    """Return digests as they travel. Some may be repeated."""
+    # Fast path: removing repeats takes far longer than sending them, unless a few keys get most of the writes.
+    is_repetitive = len(digests) > _SAMPLE and len(set(digests[-_SAMPLE:])) < _SAMPLE * 3 // 4
+    packed = array("I", set(digests) if is_repetitive else digests)
+    if sys.byteorder == "big":
+        packed.byteswap()
+    return packed.tobytes()
 
 
 def digests_in(changed: bytes | Sequence[bytes]) -> Iterable[int]:

@@ -387,7 +387,10 @@ def changes(
     if usage.scores is not None:
         for key in used_keys:
             usage.note_read(database, key)
-    changed, outdated = store.changes.since(identity, position, revision, database)
+    changed, digests = store.changes.since(identity, position, revision, database)
+    if not wanted:  # Fast path: the reply to a write needs no pass over the digests.
+        return store.changes.identity, revision, now_ms, changed, []
+    outdated = {digest_of(key) for key, _ in wanted}.intersection(digests)
     lacking = [
         at for at, (key, is_held) in enumerate(wanted) if not is_held or changed is None or digest_of(key) in outdated
     ]

@@ -102,7 +102,7 @@ class RecentChanges:
 
     def since(
         self, identity: bytes, position: int, revision: int, database: int
-    ) -> tuple[bytes | list[bytes] | None, set[int]]:
+    ) -> tuple[bytes | list[bytes] | None, Sequence[int]]:
         """Return the keys of a database that were written after ``position``, up to ``revision``.
 
         Returns:
@@ -110,12 +110,12 @@ class RecentChanges:
         """
         self.is_wanted = True
         if identity not in (self._digest_identity, self.identity) or position > revision:
-            return None, set()
+            return None, ()
         complete_after, revisions, digests, keys = self._by_database.get(database) or _no_entries()
         if position < revision and (
             revision > (self._revision or 0) or position < max(complete_after, self._complete_after)
         ):
-            return None, set()
+            return None, ()
         span = slice(bisect_right(revisions, position), bisect_right(revisions, revision))
-        distinct = set(digests[span])  # a busy counter is listed once
-        return list(set(keys[span])) if identity == self.identity else pack_digests(distinct), distinct
+        found = digests[span]
+        return list(set(keys[span])) if identity == self.identity else pack_digests(found), found

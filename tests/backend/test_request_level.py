@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import django
@@ -37,6 +38,7 @@ from django_keyspace.client import own_writes
 from django_keyspace.exceptions import KeyspaceError, NoConnection, UnknownOperation
 from django_keyspace.keyspace import Client
 from django_keyspace.kyoto import KyotoTycoon
+from django_keyspace.operations.change_digests import digest_of
 from django_keyspace.store import forget_store, open_store, recent_changes
 from django_keyspace.testing import running_cluster, running_node
 from tests.backend.lines import Interrupted, at_line, interrupt
@@ -158,7 +160,7 @@ def test_the_next_read_asks_if_a_writes_reply_has_no_list(address: str) -> None:
         with pytest.raises(ValueError, match="no-counter"):
             cache.incr("no-counter")
 
-    for write in (fail, lambda: cache.set_many(dict.fromkeys(range(2000), 1)), lambda: [*map(cache.delete, range(20))]):
+    for write in (fail, lambda: [*map(cache.delete, range(20))]):
         assert_refreshed_by(write, cache, other)
         write()
         trips.clear()
@@ -270,6 +272,70 @@ def test_a_write_is_seen_by_the_next_request_and_at_once_by_its_process(address:
             begin_request()
             cache.get("asks")
         assert cache.get("k") == other.get("k") != 1
+
+
+@pytest.mark.parametrize("write", ["prune", "delete_pattern", "many keys"])
+def test_a_write_leaves_the_other_records_in_memory(address: str, write: str) -> None:
+    (cache, trips), other = connect(address), OtherProcess(address)
+    other.set_many({"k": 1, "menu": 1})
+    cache.get_many(["k", "menu"])
+    if write == "many keys":
+        other.delete_many(["k", *range(2000)])
+    else:
+        WRITES[write](other)
+    begin_request()
+    trips.clear()
+    cache.incr("visits", default=0)
+    assert (cache.get("menu"), trips) == (1, ["incr"])
+    assert cache.get("k") is None
+
+
+@pytest.mark.parametrize("form", ["digests", "whole keys"])
+def test_keys_with_the_same_digest_keep_their_own_values(
+    address: str, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    if form == "whole keys":
+        monkeypatch.setattr(request_reads, "asking_for_digests", lambda identity: identity)
+    (cache, _), other, random = connect(address), OtherProcess(address), Random(1)
+    keys = ["".join(words) for words in itertools.product(["plumless", "buckeroo"], repeat=2)]
+    assert len({digest_of(cache.make_key(key).encode()) for key in keys}) == 1
+    values = {}
+    for number in range(100):
+        key = random.choice(keys)
+        if number % 3:
+            other.set(key, number)
+            values[key] = number
+        else:
+            other.delete(key)
+            values.pop(key, None)
+        begin_request()
+        if number % 2:
+            cache.incr("visits", default=0)
+        assert all(cache.get(key) == values.get(key) for key in random.choices(keys, k=2))
+        assert number % 5 or cache.get_many(keys) == values
+
+
+def test_checks_and_writes_receive_four_bytes_for_a_change(address: str) -> None:
+    (cache, _), other, sizes = connect(address), OtherProcess(address), []
+    engine, update = cache._alias_state.engine, cache._alias_state.engine._update
+    cache.get("k")
+    engine._update = lambda copy, answer, *more: sizes.append(len(answer[3])) or update(copy, answer, *more)
+    for call in (cache.get, cache.delete):
+        other.set_many(dict.fromkeys(range(100), 1))
+        begin_request()
+        call("k")
+    assert sizes == [400, 400]
+
+
+@pytest.mark.parametrize("level", ["safe", "dirty", "request"])
+def test_an_add_that_only_reads_is_safe_and_refreshes_every_alias(address: str, level: str) -> None:
+    (cache, _), other = connect(address), OtherProcess(address)
+    claims = KeyspaceCache(address, {"OPTIONS": {"consistency": level}})
+    assert claims.add("claim", 1) and not claims.add("claim", 1)
+    assert_refreshed_by(lambda: claims.add("claim", 1), cache, other)
+    assert claims.get("claim") == 1
+    other.delete("claim")
+    assert claims.add("claim", 2)
 
 
 def in_block(cache: KeyspaceCache) -> None:

@@ -56,6 +56,11 @@ def test_tags(tmp_path: Path) -> None:
     assert all(figure > 0 for row in found.values() for figure in row.values())
 
 
+def test_many_workers(tmp_path: Path) -> None:
+    found = run("many_workers.py", tmp_path, "--only=request", "--workers=2", "--pages=4")
+    assert min(found["Node, `request`"].values()) > 0
+
+
 def test_a_whole_site(tmp_path: Path) -> None:
     found = run("whole_site.py", tmp_path, "--only=request", "--servers=gunicorn", *SHORT)
     assert min(found["gunicorn"]["request"].values()) > 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
@@ -154,3 +155,49 @@ def test_members_of_this_release_and_the_last_elect_each_other(tmp_path: Path, m
                 assert cache.incr("visits", default=0) == next(visits)
                 cluster.nodes[leader].start()
                 await_caught_up(cluster, leader)
+
+
+WORKER = """
+import sys
+from django.conf import settings
+settings.configure(SECRET_KEY="x" * 50)
+from django.core.signals import request_started
+from django_keyspace.backend import KeyspaceCache
+
+cache = KeyspaceCache(sys.argv[1], {"OPTIONS": {"timeout_ms": 60_000, "consistency": "request"}})
+engine, forms = cache._alias_state.engine, []
+update = engine._update
+engine._update = lambda copy, answer, *more: forms.append(type(answer[3]).__name__) or update(copy, answer, *more)
+for line in sys.stdin:
+    request_started.send(None)
+    if int(line) % 2:
+        cache.add("visits", 1) or cache.incr("visits")
+    print(cache.get("menu"), cache.get("user:7:name"), forms[-1], flush=True)
+"""
+
+
+def test_digests_and_whole_keys_mix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    earlier = release_source("fb753f4", tmp_path)
+    monkeypatch.setattr(node_process, "PACKAGE_ROOT", earlier)
+    monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
+    with running_cluster(3, secret=SECRET) as cluster, ExitStack() as stack:
+        restart(cluster, "n1", OURS)
+        editor = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 60_000}})
+        command = [sys.executable, "-P", "-c", WORKER, cluster.location]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        workers = [
+            stack.enter_context(subprocess.Popen(command, env=node_process.node_environment(root), **pipes))
+            for root in (earlier, OURS)
+        ]
+        for leader in ("n2", "n1", "n3", "n1"):
+            hand_over(cluster, leader)
+            for turn in range(6):
+                editor.set("user:7:name", turn) if turn % 3 else editor.prune("user:7:")
+                forms = []
+                for worker in workers:
+                    print(turn, file=worker.stdin, flush=True)
+                    _, name, form = worker.stdout.readline().split()
+                    assert name == str(turn if turn % 3 else None)
+                    forms.append(form)
+            assert forms == ["tuple", "bytes" if leader == "n1" else "tuple"]
+        assert editor.get("visits") == 24

@@ -100,4 +100,6 @@ def test_changes_names_the_keys_written_since_a_position(do: Do) -> None:
     do("batch", [("set", DB, b"b", val(b"x"), None, "always"), ("rename", DB, b"b", b"c")])
     assert ask([(b"a", True), (b"b", True), (b"d", False)]) == ([b"b", b"c"], {1: None, 2: None})
     do("prune", DB, b"c")
+    assert ask([])[0] == [b"c"]
+    do("clear", DB, True)
     assert ask([])[0] is None

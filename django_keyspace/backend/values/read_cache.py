@@ -75,7 +75,7 @@ class ReadCache:
             return None
         return record if held_key == key else None
 
-    def use_all(self, addresses: list[Address]) -> None:
+    def use_all(self, addresses: Iterable[Address]) -> None:
         """Count entries as recently used. Fast path: their order does not matter while the cache is half empty."""
         if 2 * self.used_bytes > self._max_bytes:
             for address in addresses:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from tests.sim.history import History, now_us
 
-LEVELS = ("safe", "lease", "session", "dirty")
+LEVELS = ("safe", "request", "lease", "session", "dirty")
 EPOCH_US = 1_500_000
 """How long the workers keep the same keys. The checker's search slows down with more calls per key."""
 PAUSE_S = 0.02
@@ -79,7 +79,7 @@ class Workload:
         self._began_us = began_us
         self._number = 0
         self._makers: dict[Callable[[], Wish], float] = {
-            self._once: 4, self._set: 4, self._add: 1, self._count: 3, self._total: 3, self._append: 2, self._cas: 2,
+            self._once: 4, self._set: 4, self._add: 2, self._count: 3, self._total: 3, self._append: 2, self._cas: 2,
             self._delete: 1, self._remove: 1, self._rename: 1, self._set_many: 1, self._batch: 0.7, self._prune: 0.3,
             self._get: 8, self._get_counter: 2, self._get_many: 2,
         }  # fmt: skip
@@ -114,7 +114,7 @@ class Workload:
         return Wish("safe", "set", (self._key(), self._value(), None))
 
     def _add(self) -> Wish:
-        return Wish("safe", "add", (self._key(), self._value(), None))
+        return Wish(self._random.choice(("safe", "request")), "add", (self._key(), self._value(), None))
 
     def _count(self) -> Wish:
         delta = self._random.choice((1, 10, 100, -1))
@@ -166,12 +166,14 @@ def configure(orders: Orders) -> Any:
     from django.conf import settings
 
     import django_keyspace.client.remote as transport
+    from django_keyspace.backend import request_reads
     from django_keyspace.protocol.security import make_security
 
-    from .recorder import RecordingEngine
+    from .recorder import RecordingEngine, RecordingRequestEngine
 
     # From now on, every engine for a location records its calls.
     transport.RemoteEngine = RecordingEngine  # type: ignore[misc]
+    request_reads.RequestEngine = RecordingRequestEngine  # type: ignore[misc]
     backend = {
         "BACKEND": "django_keyspace.backend.KeyspaceCache",
         "LOCATION": orders.location,

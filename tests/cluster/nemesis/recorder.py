@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
+from django_keyspace.backend import running_requests
+from django_keyspace.backend.request_reads import RequestEngine
 from django_keyspace.client.remote import RemoteEngine
 from tests.sim.history import History, now_us
 
@@ -35,6 +39,39 @@ class RecordingEngine(RemoteEngine):
             raise
         note.answered(answer)
         return answer
+
+
+class RecordingRequestEngine(RequestEngine):
+    """Makes each call in a request of its own. A read must then be linearizable, even if its records come from memory."""
+
+    def execute(self, name: str, *arguments: Any) -> Any:
+        """See :meth:`RequestEngine.execute`."""
+        with _request(name, arguments) as answers:
+            answers.append(super().execute(name, *arguments))
+        return answers.pop()
+
+    async def aexecute(self, name: str, *arguments: Any) -> Any:
+        """See :meth:`RequestEngine.aexecute`."""
+        with _request(name, arguments) as answers:
+            answers.append(await super().aexecute(name, *arguments))
+        return answers.pop()
+
+
+@contextmanager
+def _request(name: str, arguments: tuple[Any, ...]) -> Iterator[list[Any]]:
+    """Note a call in place of those that carry it out. The block adds the answer to the list."""
+    note, answers = _Note(name, arguments), list[Any]()
+    token = current.set(("discarded", History()))
+    running_requests._start()
+    try:
+        yield answers
+    except BaseException as error:
+        note.failed(error)
+        raise
+    finally:
+        running_requests._finish()
+        current.reset(token)
+    note.answered(*answers)
 
 
 class _Note:
