@@ -29,6 +29,7 @@ LISTS: dict[str, Collection[str]] = {
     "client/retries.py: does it run elsewhere than on the leader, or longer?": retries._OTHER_WAYS,
     "client/retry_limits.py: does its result contain a list?": retry_limits.SHAPES,
     "store/recent_changes.py: does it leave all live records unchanged?": recent_changes._CHANGE_NO_LIVE_RECORD,
+    "store/recent_changes.py: does it note the keys that it finds?": recent_changes._NOTE_THEIR_KEYS,
     "store/replies.py: is it a read that cannot fail?": replies._HARMLESS_READS,
 }
 
