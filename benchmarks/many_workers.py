@@ -15,6 +15,7 @@ import multiprocessing
 import os
 import random
 import resource
+import signal
 import socket
 import statistics
 import struct
@@ -200,6 +201,7 @@ def main() -> None:
     options = parser.parse_args()
     if options.beside and not (options.beside / "django_keyspace").is_dir():
         parser.error(f"--beside: {options.beside} is not a clone of this repository.")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stops the servers, and removes their files
     if options.site:
         run_site(options.site, options)
         return
