@@ -143,7 +143,7 @@ def _with_level(
     return LeveledEngine(safe, config.consistency, config.max_staleness_ms, note)
 
 
-_runtimes: dict[Config, AliasState] = {}
+_states: dict[Config, AliasState] = {}
 _by_identity: dict[tuple[Any, int], tuple[Any, AliasState]] = {}
 
 
@@ -160,28 +160,26 @@ def get_alias_state(location: Any, options: Mapping[str, Any]) -> AliasState:
     remembered = _by_identity.get(identity)
     if remembered is not None and remembered[0] is options:
         return remembered[1]
-    runtime = alias_state_for(make_config(location, options))
+    alias_state = alias_state_for(make_config(location, options))
     if len(_by_identity) >= _REMEMBERED_MAX:
         _by_identity.clear()
-    _by_identity[identity] = (options, runtime)
-    return runtime
+    _by_identity[identity] = (options, alias_state)
+    return alias_state
 
 
 def alias_state_for(config: Config) -> AliasState:
     """Return the shared state of the aliases with a configuration."""
     # No lock: a signal handler may reenter this function. A duplicate state is harmless, since stores and connections
     # are shared anyway.
-    return _runtimes.get(config) or _runtimes.setdefault(config, AliasState(config))
+    return _states.get(config) or _states.setdefault(config, AliasState(config))
 
 
 def states_at_level_request() -> list[AliasState]:
     """Return the states of the aliases that may answer a request's reads from memory."""
-    return [
-        state for state in list(_runtimes.values()) if state.config.is_remote and state.config.consistency == REQUEST
-    ]
+    return [state for state in list(_states.values()) if state.config.is_remote and state.config.consistency == REQUEST]
 
 
 def forget_alias_states() -> None:
     """Forget every alias, so that the next backend object creates new state. For tests and for changed settings."""
     _by_identity.clear()
-    _runtimes.clear()
+    _states.clear()

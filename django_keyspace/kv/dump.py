@@ -73,7 +73,7 @@ def dumped(storage: Storage) -> Iterator[list[str]]:
 
 def origin_of(storage: Storage) -> dict[str, str]:
     """Return the members with which a model's first line says where its objects came from."""
-    return {"alias": storage.alias, "model_prefix": storage.runtime.config.model_prefix or ""}
+    return {"alias": storage.alias, "model_prefix": storage.alias_state.config.model_prefix or ""}
 
 
 def line_of(obj: Model, **more: int | str) -> str:

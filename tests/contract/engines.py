@@ -147,11 +147,11 @@ class Beside:
 
     def await_copy(self) -> None:
         """Wait until reads are answered in this process."""
-        runtime, replica = self._alias_state, self._alias_state.replica
+        alias_state, replica = self._alias_state, self._alias_state.replica
         assert replica is not None
 
         def is_found() -> bool | None:
-            runtime.engine.execute(*NOTHING)
+            alias_state.engine.execute(*NOTHING)
             return replica.copy is not None or None
 
         assert await_found(is_found), replica.figures()

@@ -152,7 +152,7 @@ def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed:
         assert ours == theirs or refused_early, statement
         if re.search("create|update|delete|save", statement):
             assert list(Ours.objects.values_list()) == list(Table.objects.order_by("pk").values_list()), statement
-    assert drift(Ours._storage().runtime.engine, Ours) == []
+    assert drift(Ours._storage().alias_state.engine, Ours) == []
 
 
 @pytest.mark.slow
@@ -200,4 +200,4 @@ def test_objects_that_were_not_read(tables: None, is_async: bool) -> None:
         ours, theirs = outcome(Ours, statement, is_async), outcome(Table, statement)
         assert ours == theirs, statement
         assert list(Ours.objects.values_list()) == list(Table.objects.order_by("pk").values_list()), statement
-        assert drift(Ours._storage().runtime.engine, Ours) == []
+        assert drift(Ours._storage().alias_state.engine, Ours) == []

@@ -40,7 +40,7 @@ def reindex(model: Any, *flags: str, needed: bool = True) -> str:
     hints = [message.hint for message in checks.check_objects_on_migrate(databases=["default"])]
     assert ["keyspace_reindex changed.Item" in hint for hint in hints] == [True] * needed
     said = run(*flags)
-    assert checks.check_objects() == [] and drift(model._storage().runtime.engine, model) == []
+    assert checks.check_objects() == [] and drift(model._storage().alias_state.engine, model) == []
     return said
 
 

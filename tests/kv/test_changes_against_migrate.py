@@ -133,4 +133,4 @@ def test_generated_changes(states: list[ProjectState], seed: int) -> None:
             model.objects.create(**values)
         rows = [list(map(repr, model.objects.order_by("pk").values("pk", *fields))) for model in (ours, table)]
         assert rows[0] == rows[1], history[-2:]
-        assert checks.check_objects() == [] and drift(ours._storage().runtime.engine, ours) == []
+        assert checks.check_objects() == [] and drift(ours._storage().alias_state.engine, ours) == []

@@ -98,18 +98,18 @@ def orphan_of_a_former_index(raw: Raw) -> None:
 def test_drift_is_found_and_repaired(make: Callable[[Raw], None], kind: str, number: int, words: str) -> None:
     raw = Raw()
     make(raw)
-    before = listed(raw.storage.runtime.engine, raw.storage.database, b"")
+    before = listed(raw.storage.alias_state.engine, raw.storage.database, b"")
     said, error = check("samples.Person")
     assert words in said and f"{number} {kind}." in said
     assert (
         error
         == f"Problems that remain: {number}. Run keyspace_reindex if the model has changed, or this command with --fix."
     )
-    assert listed(raw.storage.runtime.engine, raw.storage.database, b"") == before  # checking writes nothing
+    assert listed(raw.storage.alias_state.engine, raw.storage.database, b"") == before  # checking writes nothing
     said, error = check("samples.Person", fix=True)
     assert f"{number} {kind}; {number} repaired." in said
     assert error is None
-    assert drift(raw.storage.runtime.engine, Person) == []
+    assert drift(raw.storage.alias_state.engine, Person) == []
     said, error = check("samples.Person")
     assert "no problems found" in said and error is None
 
@@ -128,7 +128,7 @@ def test_foreign_records_need_manual_repair(payload: bytes) -> None:
     said, error = check("samples.Person", fix=True)
     assert f"{'misplaced' if payload[0] == 0x81 else 'unreadable'}: 'p01'\n" in said  # 0x81 begins a map
     assert error is not None and error.endswith("Correct the listed objects, then run keyspace_reindex --all.")
-    assert len(listed(raw.storage.runtime.engine, raw.storage.database, raw.meta.record_prefix)) == 12
+    assert len(listed(raw.storage.alias_state.engine, raw.storage.database, raw.meta.record_prefix)) == 12
 
 
 def test_duplicates_need_manual_repair() -> None:
@@ -164,7 +164,7 @@ def test_json_lists_everything() -> None:
 
 def test_a_long_list_is_cut() -> None:
     raw = Raw()
-    raw.delete(*listed(raw.storage.runtime.engine, raw.storage.database, b"i" + f"{raw.meta.prefix}\0".encode()))
+    raw.delete(*listed(raw.storage.alias_state.engine, raw.storage.database, b"i" + f"{raw.meta.prefix}\0".encode()))
     said, _ = check("samples.Person")
     assert said.count("missing: ") == 10
     assert "and 38 more (--json lists all)" in said

@@ -62,7 +62,7 @@ def ready(model: Any) -> frozenset[str]:
 
 
 def is_sound(model: Any) -> bool:
-    return drift(model._storage().runtime.engine, model) == []
+    return drift(model._storage().alias_state.engine, model) == []
 
 
 def test_a_new_index_gets_all_objects() -> None:
@@ -252,7 +252,7 @@ def test_entries_of_removed_indexes_vanish(written: bool) -> None:
     book = define(meta={"indexes": [("pages", "title")]})
     if written:  # then the schema says nothing of the others any more
         book.objects.get(pk="b000").update(pages=8)
-    engine, database = book._storage().runtime.engine, book._storage().database
+    engine, database = book._storage().alias_state.engine, book._storage().database
     assert len(listed(engine, database, b"i")) == 50
     assert reindex() == "reindex.Book: nothing to build.\n"
     assert len(listed(engine, database, b"i")) == 25 and listed(engine, database, b"u") == {}

@@ -122,7 +122,7 @@ def test_every_field_round_trips(everything: Any, tmp_path: Path) -> None:
     assert [getattr(empty, name) or None for name in values] == [None] * len(values)
     assert {obj.pk: obj.touched for obj in (full, empty)} == touched  # stored as it was, without auto_now
     assert [obj.pk for obj in everything.objects.filter(moment=MOMENT)] == ["full"]
-    assert drift(everything._storage().runtime.engine, everything) == []
+    assert drift(everything._storage().alias_state.engine, everything) == []
 
 
 def test_lines_use_djangos_format() -> None:
@@ -167,7 +167,7 @@ def test_timeouts(written: Any) -> None:
     assert Note.objects.get(pk=1).ttl() is None
     assert 3500 < Note.objects.get(pk=2).ttl() <= 3600
     assert not Note.objects.filter(pk=3).exists() and Note.objects.get(pk=4).ttl() is None
-    assert drift(storage.runtime.engine, Note) == []
+    assert drift(storage.alias_state.engine, Note) == []
 
 
 def test_the_timeout_of_a_model() -> None:
@@ -363,7 +363,7 @@ def test_blocks_overwrite_existing_objects(written: Any) -> None:
     assert load(written(*lines), keep_existing=True) == f"Loaded 0 objects.\nLeft out {len(lines)}: there already.\n"
     assert Person.objects.filter(age=70).count() == len(lines)
     assert Person.objects.get(email="new@example.org").pk == lines[2]["pk"]
-    assert drift(Person._storage().runtime.engine, Person) == []
+    assert drift(Person._storage().alias_state.engine, Person) == []
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="symbolic links need a privilege")

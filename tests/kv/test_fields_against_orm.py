@@ -180,4 +180,4 @@ def test_every_combination_of_hooks(
         storage = ours._storage()
         storage._send_operation("clear", storage.database, True)
         assert observe(ours, base, is_boxed) == theirs, (hooks, is_boxed)
-        assert drift(storage.runtime.engine, ours) == []
+        assert drift(storage.alias_state.engine, ours) == []

@@ -36,7 +36,7 @@ def model(define: Define) -> Any:
 
 
 def stored(model: Any) -> Any:
-    assert drift(model._storage().runtime.engine, model) == []
+    assert drift(model._storage().alias_state.engine, model) == []
     return model.objects.values_list("title", "views").get()
 
 

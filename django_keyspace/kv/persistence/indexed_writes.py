@@ -82,7 +82,7 @@ def partial_write(storage: Storage) -> PartialWrite:
 
 def attempts(storage: Storage) -> Iterator[None]:
     """Allow retries for the alias's ``timeout_ms``, and at least 100 attempts, then raise Conflict."""
-    end_s, number = steady_s() + storage.runtime.config.timeout_ms / 1000, 0
+    end_s, number = steady_s() + storage.alias_state.config.timeout_ms / 1000, 0
     while number < _ATTEMPTS_MIN or steady_s() < end_s:
         yield
         number += 1

@@ -96,13 +96,13 @@ class Storage(EffectRunner):
 
     _thrown = (Exception,)  # steps also call user code
 
-    def __init__(self, model: type[Model], alias: str, runtime: AliasState) -> None:
-        self.model, self.alias, self.runtime = model, alias, runtime
-        self.meta = model._meta.under(runtime.config.model_prefix)
-        self.database = MODELS_BASE + runtime.config.database
+    def __init__(self, model: type[Model], alias: str, alias_state: AliasState) -> None:
+        self.model, self.alias, self.alias_state = model, alias, alias_state
+        self.meta = model._meta.under(alias_state.config.model_prefix)
+        self.database = MODELS_BASE + alias_state.config.database
         self.schema = Schema(self)
-        self._send_operation, self._asend_operation = runtime.safe_engine.execute, runtime.safe_engine.aexecute
-        self._value_bytes_max = runtime.config.store.value_bytes_max
+        self._send_operation, self._asend_operation = alias_state.safe_engine.execute, alias_state.safe_engine.aexecute
+        self._value_bytes_max = alias_state.config.store.value_bytes_max
         self._loading = Loading(model)
         self._warned: set[str] = set()
         self._names = frozenset(self.meta.plans)
@@ -703,16 +703,16 @@ def storage_of(model: type[Model], using: str | None = None) -> Storage:
     alias = model._meta.using if using is None else using
     made: dict[str, Storage] = model._meta.storages
     storage = made.get(alias)
-    runtime = _runtime_of(model, alias)
-    if storage is None or storage.runtime is not runtime:
+    alias_state = _alias_state_of(model, alias)
+    if storage is None or storage.alias_state is not alias_state:
         _refuse_unusable(model)
         if apps.is_installed("django.contrib.contenttypes"):
             support_generic_foreign_keys()
-        storage = made[alias] = Storage(model, alias, runtime)
+        storage = made[alias] = Storage(model, alias, alias_state)
     return storage
 
 
-def _runtime_of(model: type[Model], alias: str) -> AliasState:
+def _alias_state_of(model: type[Model], alias: str) -> AliasState:
     try:
         cache = caches[alias]
     except InvalidCacheBackendError as error:

@@ -64,7 +64,7 @@ def warn_of_scan(storage: Storage, how: object, names: list[str]) -> None:
     else:
         advice = "Its indexes cannot serve this query. Narrow it with a value or a range of an indexed field"
     warn(
-        f"A query for {meta.label} has looked at more than {storage.runtime.config.scan_warning_keys:,} objects: {how}. "
+        f"A query for {meta.label} has looked at more than {storage.alias_state.config.scan_warning_keys:,} objects: {how}. "
         f"{advice}, or raise the scan_warning_keys option.",
         ScanWarning,
     )
@@ -213,7 +213,7 @@ class Walk:
         return list(rows)
 
     def _count_examined(self, number: int) -> None:
-        most = self.storage.runtime.config.scan_warning_keys
+        most = self.storage.alias_state.config.scan_warning_keys
         self.examined += number
         if most and self.examined - number <= most < self.examined and self.plan.is_scan:
             warn_of_scan(self.storage, self.plan, fields_of([self.plan.rest]))

@@ -152,7 +152,7 @@ class Results:
             while (page := (yield from self.cursor.next_page())) is not None:
                 add(page)
                 loaded += len(page)
-        is_large = only_counts and 0 < self._storage.runtime.config.scan_warning_keys < loaded
+        is_large = only_counts and 0 < self._storage.alias_state.config.scan_warning_keys < loaded
         if is_large and self._indexed() & {*fields_of(keys)} and not (plan := (yield from self.cursor.plan())).is_scan:
             warn_of_scan(self._storage, f"{plan}; group by {', '.join(fields_of(keys))}", [])
         return [(row | totals.results(), found) for row, found, totals in groups.values()]
