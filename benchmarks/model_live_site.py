@@ -71,6 +71,8 @@ QUERIES: dict[str, Callable[[Any], object]] = {
         tickets.filter(created__year=2024, created__month=3), "day"
     ),
     "date_hierarchy of open tickets": lambda tickets: _date_hierarchy(tickets.filter(status="open"), "year"),
+    "a past year by date, page 1": lambda tickets: _page(tickets.filter(created__year=2024), 1, "-created", "-pk"),
+    "a past year by key, page 1": lambda tickets: _page(tickets.filter(created__year=2024), 1, "-pk"),
     "get": lambda tickets: tickets.get(pk=1),
     "get and save": _save,
     "create": lambda tickets: tickets.create(),

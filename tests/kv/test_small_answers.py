@@ -123,6 +123,24 @@ def test_a_period_keeps_an_object_that_moves(define: Define, monkeypatch: pytest
         assert [each.year for each in model.objects.dates("at", "year")] in ([2001, 2023], [2023, 2030])
 
 
+@pytest.mark.parametrize("order", ["pk", "-pk"])
+def test_a_range_in_the_order_of_the_key_loads_only_its_page(
+    define: Define, monkeypatch: pytest.MonkeyPatch, order: str
+) -> None:
+    model, chance, keys = tickets(define, 1000), random.Random(0), range(301, 701)
+    wanted = sorted(keys, reverse=order == "-pk")[:10]
+    period = START + 1200 * HOUR, START + 2799 * HOUR
+
+    def move_within_the_period() -> None:
+        model(pk=chance.choice(wanted)).update(at=START + chance.randrange(1200, 2800) * HOUR)
+
+    answers = between_calls(monkeypatch, model, move_within_the_period)
+    for _ in range(10):
+        answers.clear()
+        assert [each.pk for each in model.objects.filter(at__range=period).order_by(order)[:10]] == wanted
+        assert len(msgpack.packb(answers)) < 250_000
+
+
 def test_a_page_that_fills_up_causes_no_scan(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
     model = tickets(define, 400)
     arrivals = iter([[model(at=START - turn * HOUR, status="closed", text="") for _ in range(60)] for turn in range(2)])

@@ -219,6 +219,22 @@ class Walk:
             warn_of_scan(self.storage, self.plan, fields_of([self.plan.rest]))
 
 
+class _KeyOrderWalk(Walk):
+    """Lists all entries of a plan first, and sorts them by their objects' keys. It can then stop loading at a slice's end."""
+
+    _unread: list[Found] | None = None
+
+    def _list(self, with_values: bool = True) -> Steps[list[Found] | None]:
+        size = self._rows
+        if self._unread is None:
+            self._unread, self._rows = [], max(size, _FIRST_ROWS)
+            while (rows := (yield from super()._list())) is not None:
+                self._unread += rows
+            self._unread.sort(key=lambda row: row[1][HEADER_BYTES:], reverse=self.plan.key_order == "descending")
+        page, self._unread, self._rows = self._unread[:size], self._unread[size:], min(2 * size, self._rows_max)
+        return page or None
+
+
 class _Top:
     """Collects the first ``most`` records of a plan in the wanted order, and reads no further than necessary."""
 
@@ -226,7 +242,7 @@ class _Top:
         self, storage: Storage, plan: QueryPlan, where: Term, order: Order, most: int | None, moves: MoveTracker | None
     ) -> None:
         rows = most and (most + _FEW if plan.sort or plan.rest.children else most)
-        self.walk = Walk(storage, plan, where, rows, moves)
+        self.walk = (_KeyOrderWalk if plan.key_order else Walk)(storage, plan, where, rows, moves)
         self._storage, self._plan, self._where, self._order, self._most = storage, plan, where, order, most
         self._read = storage.row_reader(sort.term for sort in (*plan.presorted, *plan.sort))
         self._rows: list[tuple[bytes, bytes, Found]] = []
@@ -362,10 +378,14 @@ class Cursor:
             return (yield from self._top((yield from self._choose(plans))).advance(sys.maxsize))
         top, most = self._top(ordered[0]), max(_PROBES[0], _KEYS_PER_OBJECT * high)
         rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered[0] and ordered[0].rest.children]
+        rivals = [_sorting_entries(plan, ordered[0]) for plan in rivals]
         while True:
-            small, size = yield from self._smallest(rivals, most)
+            is_cheap = top.walk.examined and all(plan.key_order and plan.is_exact for plan in rivals)
+            keys_per_object = _KEYS_PER_OBJECT if is_cheap else 1
+            small, size = yield from self._smallest(rivals, most * keys_per_object)
             if small:
-                return (yield from top.finish(size)) or (yield from self._top(small).advance(sys.maxsize))
+                found = yield from top.finish(size // keys_per_object)
+                return found or (yield from self._top(small).advance(sys.maxsize))
             if (found := (yield from top.advance(most // _KEYS_PER_OBJECT))) is not None:
                 return found
             most *= 4
@@ -468,6 +488,14 @@ class Cursor:
             while number < most and (page := (yield from walk.next_page())) is not None:
                 number += len(page)
         return max(min(number, most) - self._low, 0)
+
+
+def _sorting_entries(plan: QueryPlan, ordered: QueryPlan) -> QueryPlan:
+    """Let a plan sort its index entries instead of its objects, if the order is that of the key."""
+    is_by_key = not (ordered.source.index or ordered.sort or ordered.is_narrowed)
+    if is_by_key and plan.source.index and plan.ranges and plan.sort:
+        return plan._replace(sort=(), presorted=(), key_order="ascending" if ordered.forward else "descending")
+    return plan
 
 
 def _equal_to(values: dict[str, object]) -> list[Condition]:

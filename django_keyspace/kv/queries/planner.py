@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.fields import FieldPlan
@@ -126,6 +126,7 @@ class QueryPlan(NamedTuple):
         sort: the remainder of that order, which needs sorting.
         branches: for an OR, the plans whose results are merged, instead of keys and ranges.
         prefilter: the prefix in another index under which each result has an entry; empty if there is none.
+        key_order: the direction in which the listed entries are sorted by their objects' keys; None for the source's order.
     """
 
     source: Source
@@ -138,6 +139,7 @@ class QueryPlan(NamedTuple):
     sort: Order = ()
     branches: tuple[QueryPlan, ...] = ()
     prefilter: bytes = b""
+    key_order: Literal["ascending", "descending"] | None = None
 
     @property
     def is_narrowed(self) -> bool:
