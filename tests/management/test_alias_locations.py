@@ -243,3 +243,9 @@ def test_the_cluster_advises_copying_what_the_development_node_holds(settings: A
 def test_a_site_on_the_cluster_has_left_the_development_node(settings: Any, nodes: str, has_left: bool) -> None:
     settings.CACHES = {"default": entry(f"keyspace://{nodes}")}
     assert has_left_single_node(NODE, site_configs()) is has_left
+
+
+def test_a_folder_that_the_node_replaces_is_named(settings: Any, tmp_path: Path) -> None:
+    settings.CACHES = {"default": entry(tmp_path)}
+    *_, command, note = copy_lines(site_configs(), "keyspace-node", {0})
+    assert "keyspace_copy keyspace-node" in command and f"leaves out {tmp_path}" in note

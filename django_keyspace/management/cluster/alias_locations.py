@@ -78,13 +78,15 @@ def copy_lines(configs: Mapping[str, Config], node_folder: str = "", on_node: Co
         node_folder: the folder of a node that the site has used since it left its own folders.
         on_node: the databases that have records there. They are copied from that folder.
     """
-    commands, notes = {}, []
+    commands, left_out = {}, set()
     for alias, database in _databases(configs).items():
         config = configs[alias]
+        has_folder = not config.is_remote and os.path.isdir(config.location)
         if database in on_node:
             folder, source_database = node_folder, database
-            notes = [f"To leave the development node's records out, rename {node_folder} and restart this command."]
-        elif not config.is_remote and os.path.isdir(config.location):
+            if has_folder:
+                left_out.add(config.location)
+        elif has_folder:
             folder, source_database = config.location, config.database
         else:
             continue
@@ -93,7 +95,13 @@ def copy_lines(configs: Mapping[str, Config], node_folder: str = "", on_node: Co
     if not commands:
         return []
     heading = "Existing records stay in their folders. Before you restart the site, copy them:"
-    return [heading, *commands.values(), *notes]
+    lines = [heading, *commands.values()]
+    if left_out:
+        lines.append(
+            f"This leaves out {' and '.join(sorted(left_out))}. If the node lacks records that are there, "
+            f"rename {os.path.basename(node_folder)} and restart this command."
+        )
+    return lines
 
 
 def has_left_single_node(location: str, configs: Mapping[str, Config]) -> bool:
