@@ -23,7 +23,7 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.django_internals import FormHooks
 from django_keyspace.kv.errors import Conflict, DuplicateValue
-from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, PartialSave
+from django_keyspace.kv.persistence.storage import ASSIGNED, PARTIAL_SAVE, PartialSave
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
@@ -45,8 +45,13 @@ class PartialSaveForm(FormHooks):
         ]
 
     def _update_instance(self, update: Callable[[], None]) -> None:
+        attributes = vars(self.instance)
+        assigned = attributes.get(ASSIGNED)
         update()
-        vars(self.instance)[PARTIAL_SAVE] = PartialSave(guarded=frozenset(self._own_fields()), assigned=frozenset())
+        attributes.pop(ASSIGNED, None)  # Django also assigns the disabled fields
+        if assigned:
+            attributes[ASSIGNED] = assigned
+        attributes[PARTIAL_SAVE] = PartialSave(guarded=frozenset(self._own_fields()), assigned=frozenset())
 
 
 class ModelForm(PartialSaveForm):

@@ -143,3 +143,48 @@ def test_a_writer_that_keeps_losing_pauses(
     between_calls(monkeypatch, model, lambda: next(rivals, False) and model(pk=1).incr("views"))
     assert (asyncio.run(obj.aincr("views")) if is_async else obj.incr("views")) == losses + 1
     assert (len(blocking), len(awaited)) == ((0, pauses) if is_async else (pauses, 0))
+
+
+def test_forms_and_update_or_create_write_no_more_than_without_the_option(model: Any) -> None:
+    form = kv.modelform_factory(model, fields=["title", "views"])({"title": "new"}, instance=model.objects.get())
+    form.fields["views"].disabled = True
+    model.objects.update(views=1)
+    form.save()
+    assert stored(model) == ("new", 1)
+
+    def normalize(instance: Any, **sent: Any) -> None:
+        instance.title = instance.title.strip()
+        model.objects.update(title="theirs")
+
+    kv.pre_save.connect(normalize, model)
+    model.objects.update_or_create(pk=1, defaults={"views": 2})
+    assert stored(model) == ("theirs", 2)
+
+
+def test_a_value_in_two_fields_is_written_whole(define: Define) -> None:
+    class Money:
+        """Like django-money's descriptor, it sets the currency only if that differs."""
+
+        def __init__(self, field: Any) -> None:
+            pass
+
+        def __get__(self, obj: Any, owner: Any = None) -> Any:
+            return self if obj is None else (vars(obj)["price"], obj.currency)
+
+        def __set__(self, obj: Any, value: Any) -> None:
+            vars(obj)["price"], *currency = value if isinstance(value, tuple) else [value]
+            if currency not in ([], [vars(obj).get("currency")]):
+                (obj.currency,) = currency
+
+    class MoneyField(f.IntegerField):
+        descriptor_class = Money
+
+        def get_prep_value(self, value: Any) -> Any:
+            return value[0] if isinstance(value, tuple) else value
+
+    model = define(meta={"merge_saves": True, "orm_hooks": True}, currency=f.TextField(), price=MoneyField())
+    obj = model.objects.create(price=10, currency="EUR")
+    model.objects.update(price=1500, currency="JPY")
+    obj.price = 12, "EUR"
+    obj.save()
+    assert obj.price == model.objects.get().price == (12, "EUR")

@@ -177,3 +177,20 @@ def test_warnings_advise_only_a_missing_index(define: Define, settings: Any) -> 
         with warnings.catch_warnings(record=True, action="always", category=kv.ScanWarning) as caught:
             list(query)
         assert [advice in str(each.message) for each in caught] == [True]
+
+
+def test_many_periods_take_few_calls(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = tickets(define, 1800)
+    answers = between_calls(monkeypatch, model, lambda: cache.set("a", 1))
+    assert len(model.objects.dates("at", "day")) >= 300 and len(answers) < 30
+
+
+def test_a_queue_of_open_tickets(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The newest tickets are the open ones, and a worker keeps closing the oldest of them."""
+    model, queue = tickets(define, 1200), iter(range(901, 1200))
+    model.objects.filter(pk__lte=900).update(status="closed")
+    model.objects.filter(pk__gt=900).update(status="open")
+    answers = between_calls(monkeypatch, model, lambda: model(pk=next(queue)).update(status="closed"))
+    assert sorted(model.objects.values_list("status", flat=True).distinct()) == ["closed", "open"]
+    assert len(model.objects.filter(status="closed").order_by("-at")[:20]) == 20
+    assert len(msgpack.packb(answers)) < 400_000

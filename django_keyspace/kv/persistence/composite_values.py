@@ -1,4 +1,4 @@
-"""Guards ``update()`` of a field that keeps a part of its value in another field, such as an amount with its currency.
+"""Guards partial writes of a field that keeps a part of its value in another field, such as an amount with its currency.
 
 ``update()`` writes only the fields that it names, so it would store the new amount with the old currency.
 """
@@ -23,12 +23,7 @@ def whole_value(model: Any, plan: FieldPlan, value: object, named: Collection[st
     """
 
     def checked(data: Data) -> object:
-        try:
-            others = _fields_with_parts(model, plan, value, data).difference(named)
-        except (*HOOK_ERRORS, ModelChanged) as error:  # the descriptor may need an object that __init__ has made
-            reraise_interrupt(error)
-            return value
-        if others:
+        if others := fields_with_parts(model, plan, value, data).difference(named):
             names = " and ".join(sorted(others))
             raise plan.refusal(value, f"a part of the value belongs in {names}. Pass {names} to update(), too")
         return value
@@ -36,8 +31,16 @@ def whole_value(model: Any, plan: FieldPlan, value: object, named: Collection[st
     return checked
 
 
-def _fields_with_parts(model: Any, plan: FieldPlan, value: object, data: Data) -> set[str]:
+def fields_with_parts(model: Any, plan: FieldPlan, value: object, data: Data) -> set[str]:
     """Return the other fields that assigning a value changes, if the field reads as another value without those changes."""
+    try:
+        return _try_assignment(model, plan, value, data)
+    except (*HOOK_ERRORS, ModelChanged) as error:  # the descriptor may need an object that __init__ has made
+        reraise_interrupt(error)
+        return set()
+
+
+def _try_assignment(model: Any, plan: FieldPlan, value: object, data: Data) -> set[str]:
     old = {each.attname: each.loaded(data[name]) for name, each in model._meta.plans.items()}
     assigned = _object_with(model, old)
     setattr(assigned, plan.attname, value)

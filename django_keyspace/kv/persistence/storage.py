@@ -38,7 +38,7 @@ from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.loading import Loading, has_setter
 from django_keyspace.kv.meta_options import VERSION_NAME
-from django_keyspace.kv.persistence.composite_values import whole_value
+from django_keyspace.kv.persistence.composite_values import fields_with_parts, whole_value
 from django_keyspace.kv.persistence.index_status import Schema
 from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer, make_record
 from django_keyspace.kv.persistence.key_layout import Index
@@ -479,7 +479,8 @@ class Storage(EffectRunner):
         yield from Writer(self, edit, lambda key: timeout, on_stored).run(dict.fromkeys(rows).items(), size)
 
     def _update(self, obj: Model, key: bytes, timeout: object) -> Steps[None]:
-        changes = yield from self.changes(self._values(obj))
+        values = self._values(obj)
+        changes = yield from self.changes(values)
         # Expressions and deferred fields build on what is stored, so they cannot undo another process's change.
         guarded = {name for name, value in changes.items() if not callable(value)}
         untouched: Data = {}
@@ -489,7 +490,7 @@ class Storage(EffectRunner):
         if partial is not None:
             loaded = self.current_data(obj._state.record)
             same = {name for name in guarded - partial.forced if self._is_same(name, changes[name], loaded[name])}
-            assigned = {*(partial.assigned or ()), *vars(obj).get(ASSIGNED, ())}
+            assigned = set() if partial.assigned is None else {*partial.assigned, *vars(obj).get(ASSIGNED, ())}
             untouched = {name: changes.pop(name) for name in same - assigned}
             automatic = {name for name in guarded if self.meta.plans[name].has_pre_save}
             guarded = guarded.difference(same, partial.forced, automatic) | partial.guarded
@@ -499,6 +500,10 @@ class Storage(EffectRunner):
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
             if old is None or data is None or not self.agree(obj._state.record, old, guarded):
                 raise self.conflict(obj, old)
+            if merges and old != obj._state.record:  # an amount must not get another process's currency
+                for name in [name for name in changes if has_setter(self.model, name) and not callable(changes[name])]:
+                    parts = fields_with_parts(self.model, self.meta.plans[name], values[name], data)
+                    changes.update({part: untouched.pop(part) for part in parts & untouched.keys()})
             return self.changed(data, changes)
 
         def on_stored(write: Write, record: bytes | None) -> None:

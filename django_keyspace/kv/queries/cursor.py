@@ -273,9 +273,11 @@ class _Top:
     def finish(self, cost_max: int) -> Steps[list[Found] | None]:
         """Return the result, if the matches so far suggest that this is cheaper than loading ``cost_max`` objects."""
         examined_max = self.walk.examined + cost_max * (_KEYS_PER_OBJECT if self._plan.prefilter else 1)
-        while (self._most or 0) * self.walk.examined < len(
-            self._rows
-        ) * examined_max and self.walk.examined < examined_max:
+        # Passing keys is cheap, so it pays even without a match so far, as when all the newest tickets are open.
+        unconditional_max = cost_max if self._plan.prefilter and self.walk.examined else 0
+        while (examined := self.walk.examined) < examined_max:
+            if examined >= unconditional_max and (self._most or 0) * examined >= len(self._rows) * examined_max:
+                break
             if (found := (yield from self.advance(0))) is not None:
                 return found
         return None

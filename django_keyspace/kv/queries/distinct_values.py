@@ -31,7 +31,10 @@ _SAMPLED_PAGES: Final = 32
 """While values have many objects, pages have one row. One page in this many is larger, to notice a change."""
 _OBJECTS_PER_STEP: Final = 4
 """Stepping to the next period pays if it skips this many objects."""
-_FEW_OBJECTS: Final = 64
+_FEW_STEPS: Final = 40
+_OBJECTS_PER_LATE_STEP: Final = 100
+"""Beyond a few steps, their round trips matter more than the bytes that they save."""
+_FEW_OBJECTS: Final = 160
 _FILTERED_ROWS: Final = 12
 """The first page of a period, if not all of its objects match."""
 
@@ -85,14 +88,14 @@ def _groupings(storage: Storage, where: Term, terms: Sequence[Term]) -> Steps[li
 def representatives(storage: Storage, where: Term, terms: Sequence[Term]) -> Steps[list[Found] | None]:
     """Return at least one record for each distinct row of some terms; None if all objects have to be read."""
     for plan, grouping in (yield from _groupings(storage, where, terms))[:1]:
-        if grouping.period:
-            return (yield from _SteppingWalk(storage, plan, where).first_matches(grouping))
         for _ in range(ATTEMPTS if plan.is_exact else 0):
             walk = _SteppingWalk(storage, plan, where)
             if (firsts := (yield from walk.first_rows(grouping))) is None:
-                break
+                return None
             if (found := (yield from walk.records(firsts))) is not None:
                 return found
+        if plan.is_exact or grouping.period:
+            return (yield from _SteppingWalk(storage, plan, where).first_matches(grouping))
     return None
 
 
@@ -166,7 +169,8 @@ class _SteppingWalk(Walk):
         first_rows = self._rows = 1 if plan.is_exact else _FILTERED_ROWS
         weight = 1 if plan.is_exact else 1 / _OBJECTS_PER_STEP if plan.prefilter else _OBJECTS_PER_STEP
         while True:
-            cost = max(int(weight * self.examined) + _OBJECTS_PER_STEP * steps, _FEW_OBJECTS)
+            stepping = _OBJECTS_PER_STEP * steps + _OBJECTS_PER_LATE_STEP * max(steps - _FEW_STEPS, 0)
+            cost = max(int(weight * self.examined) + stepping, _FEW_OBJECTS)
             if most <= size < cost:
                 size = yield from plan_size(storage, rival, most := 8 * cost)
             if size < cost:
