@@ -191,15 +191,15 @@ class Planner:
 
     def _add(self, call: Call, hints: AddHints) -> Steps[Any]:
         """Read first if a refusal is likely. A safe read that finds the key is the call's linearization point."""
-        key, computation = _key_of(call), computations.current()
+        (_, _, key, _, expire, *_), computation = call, computations.current()
         if computation is not None and computation.is_storing:  # get_or_set has just missed the key
             return (yield from self._write_or_discard(call))
-        if hints.expects_refusal(key) and (yield from self._discard_unreadable([key])):
+        if hints.expects_refusal(key, expire) and (yield from self._discard_unreadable([key])):
             own_writes.note()  # later reads, in any alias, must see what was written before the key
             is_stored = False
         else:
             is_stored = yield from self._write_or_discard(call)
-        hints.note(key, not is_stored)
+        hints.note(key, expire, not is_stored)
         return is_stored
 
     def _ttl(self, call: Call) -> Steps[int | None]:

@@ -42,6 +42,7 @@ from django_keyspace.operations import (
 from django_keyspace.store import collections, deduplication, key_limit, pieces, tag_records
 from django_keyspace.store.collections import pages
 from django_keyspace.store.queries import READS, end_of_prefix, range_digest
+from django_keyspace.store.recent_changes import CHANGES_MAX
 from django_keyspace.store.record import (
     COLLECTION_TYPES,
     FLAGS_AT,
@@ -422,11 +423,12 @@ def rename(context: WriteContext, database: int, key: bytes, new_key: bytes) -> 
 def prune(context: WriteContext, database: int, prefix: bytes) -> int:
     cursor = context.txn.cursor(db=context.databases[database])
     end = end_of_prefix(prefix)
-    live, paged = 0, []
+    live, paged, changed = 0, [], list[bytes]()
     found = cursor.set_range(prefix) if prefix else cursor.first()
     while found and (end is None or cursor.key() < end):
         key, record = cursor.item()
-        context.note_change(database, key)
+        if len(changed) <= CHANGES_MAX:  # more count as a change of any key
+            changed.append(key)
         (deadline_ms,) = deadline_of(record)
         live += not deadline_ms or deadline_ms > context.log_time_ms
         if record[FLAGS_AT] >= _PAGED:
@@ -434,6 +436,7 @@ def prune(context: WriteContext, database: int, prefix: bytes) -> int:
         else:
             context.account_drop(database, key, record)
         found = cursor.delete() and cursor.key() != b""
+    context.note_changes(database, changed)
     pages.read_ahead(context.environment, database, [record for _, record in paged])
     for key, record in paged:
         context.account_drop(database, key, record)
@@ -464,18 +467,20 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
 
 def _clear_evictable(context: WriteContext, database: int) -> int:
     cursor = context.txn.cursor(db=context.databases[database])
-    records = 0
+    records, changed = 0, list[bytes]()
     found = cursor.first()
     while found:
         record = cursor.value()
         _, flags, _, _, _, _ = unpack_header(record)
         if flags & _EVICTABLE:
             records += 1
-            context.note_change(database, cursor.key())
+            if len(changed) <= CHANGES_MAX:
+                changed.append(cursor.key())
             context.account_drop(database, cursor.key(), record)
             found = cursor.delete() and cursor.key() != b""
         else:
             found = cursor.next()
+    context.note_changes(database, changed)
     return records
 
 

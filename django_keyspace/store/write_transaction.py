@@ -201,10 +201,9 @@ class WriteContext:
         self.touched += 1
         self.changed = True
 
-    def note_change(self, database: int, key: bytes) -> None:
-        """List a key that the operation changes without naming it: see ``recent_changes.py``."""
-        if self.environment.changes.is_wanted:
-            self.environment.changes.note_keys(self.revision, database, (key,))
+    def note_changes(self, database: int, keys: list[bytes]) -> None:
+        """List keys that the operation changes without naming them: see ``recent_changes.py``."""
+        self.environment.changes.note_keys(self.revision, database, keys)
 
     def dirtied_bytes(self) -> int:
         """Estimate the size of the pages that the commit writes."""

@@ -74,5 +74,12 @@ def test_one_of_many_callers_wins(cache: KeyspaceCache) -> None:
 def test_the_hints_are_bounded() -> None:
     hints = add_hints.AddHints()
     for length in range(1000):
-        hints.note(b"x" * length, True)
+        hints.note(b"x" * length, None, True)
     assert len(hints._was_refused) <= add_hints._PATTERNS_MAX
+
+
+def test_the_rate_limits_of_one_view_have_their_own_hints() -> None:
+    hints = add_hints.AddHints()
+    hints.note(b"rl:1f", 86_400_000, True)
+    hints.note(b"rl:2e", 6_000, False)
+    assert hints.expects_refusal(b"rl:3d", 86_399_000) and not hints.expects_refusal(b"rl:4c", 6_000)

@@ -109,7 +109,7 @@ def clear_expiries(context: WriteContext, database: int) -> int:
     for key in _names(context, database):
         if context.partial_commits is not None:
             context.partial_commits.between_operations(context)
-        context.note_change(database, key)
+        context.note_changes(database, [key])
         removed += remove_expiry(context, database, key)
     return removed
 
