@@ -12,9 +12,9 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakValueDictionary, ref
 
 from django_keyspace._platform import steady_s
@@ -60,26 +60,29 @@ _UNANSWERED: Final = (TransportError, UnknownOutcome, LockTimeout)
 _HEALTH_CHECKS: Final = ("status", "members")
 
 _is_exempt: ContextVar[bool] = ContextVar("django_keyspace_never_bypassed", default=False)
-_is_catching_up: ContextVar[bool] = ContextVar("django_keyspace_catching_up", default=False)
-
-
-def never_bypassed() -> AbstractContextManager[None]:
-    """Send the calls of a block to the store even during an outage."""
-    return _set(_is_exempt)
-
-
-def catching_up() -> AbstractContextManager[None]:
-    """Mark the calls of a block as repairs. Like probes, they may be quick while the site's own calls time out."""
-    return _set(_is_catching_up)
+_repair: ContextVar[ref[Any] | None] = ContextVar("django_keyspace_repair", default=None)
+_Result = TypeVar("_Result")
 
 
 @contextmanager
-def _set(flag: ContextVar[bool]) -> Iterator[None]:
-    token = flag.set(True)
+def never_bypassed() -> Iterator[None]:
+    """Send the calls of a block to the store even during an outage."""
+    token = _is_exempt.set(True)
     try:
         yield
     finally:
-        flag.reset(token)
+        _is_exempt.reset(token)
+
+
+def as_repair(steps: Steps[_Result]) -> Steps[_Result]:
+    """Mark steps that clean up after failures. Like probes, they may be quick while the site's own calls time out."""
+    _repair.set(ref(steps))  # the mark ends with the steps, because an interrupt could skip a reset
+    return steps
+
+
+def _is_repairing() -> bool:
+    reference = _repair.get()
+    return bool(reference and (steps := reference()) and steps.gi_frame)
 
 
 class BypassEngine(EffectRunner):
@@ -213,7 +216,7 @@ class BypassEngine(EffectRunner):
         now_s, need, in_request = steady_s(), _need(call), serving.in_request()
         is_slow = monitor.blames_store(now_s - began_s) if monitor else now_s - began_s >= self._slow_answer_s
         if not is_slow or (is_answered and not in_request):
-            if (streak := self._streak()) and not (_is_exempt.get() or _is_catching_up.get()):
+            if (streak := self._streak()) and not (_is_exempt.get() or _is_repairing()):
                 streak.end(need)
         # During an outage, the probes decide about the calls that need what is missing.
         elif self._counts(call) and need <= self._available and not (self.is_down and _freshness(call)):

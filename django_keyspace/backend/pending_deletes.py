@@ -23,7 +23,7 @@ from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.backlog_sender import PATIENCE_S, BacklogSender
-from django_keyspace.backend.bypass import BypassEngine, catching_up, never_bypassed
+from django_keyspace.backend.bypass import BypassEngine, as_repair, never_bypassed
 from django_keyspace.backend.conf import Config
 from django_keyspace.backend.delete_backlog import Backlog, Failure
 from django_keyspace.backend.effects import EffectRunner
@@ -121,8 +121,7 @@ class InvalidatingEngine(EffectRunner):
     def execute(self, name: str, *arguments: Any) -> Any:
         """Run an operation. Raises KeyspaceError."""
         if self._keys or self._ranges or self._tags or name is _OVERTAKE:
-            with catching_up():
-                name, arguments = self._run(self._catch_up(name, arguments, is_blocking=True))
+            name, arguments = self._run(as_repair(self._catch_up(name, arguments, is_blocking=True)))
         began_ms = boot_ms()
         try:
             return self.engine.execute(name, *arguments)
@@ -133,8 +132,7 @@ class InvalidatingEngine(EffectRunner):
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
         if self._keys or self._ranges or self._tags or name is _OVERTAKE:
-            with catching_up():
-                name, arguments = await self._arun(self._catch_up(name, arguments, is_blocking=False))
+            name, arguments = await self._arun(as_repair(self._catch_up(name, arguments, is_blocking=False)))
         began_ms = boot_ms()
         try:
             return await self.engine.aexecute(name, *arguments)
@@ -297,8 +295,7 @@ class InvalidatingEngine(EffectRunner):
         self._repeat_invalidations()
         with never_bypassed():
             self._run(self._sender.flush(self._backlog.next_any, self._sender.slice_s_max))
-        with catching_up():
-            self._run(self._release_leases())
+        self._run(as_repair(self._release_leases()))
 
     def _release_leases(self) -> Steps[None]:
         for release, attempts in list(self._releases.items()):

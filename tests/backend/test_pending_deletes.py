@@ -17,7 +17,7 @@ import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import caches
 
-from django_keyspace.backend import KeyspaceCache, delete_backlog, pending_deletes
+from django_keyspace.backend import KeyspaceCache, bypass, delete_backlog, pending_deletes
 from django_keyspace.client.circuit_breaker import FAILURES_MAX
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, MissingKey
 from django_keyspace.testing import RunningNode, running_cluster, running_node
@@ -242,7 +242,7 @@ def test_an_interrupt_at_any_line_loses_no_delete(node: RunningNode) -> None:
                 cache.get("other")
             except Interrupted:
                 pass
-        assert cache.get("k") is None
+        assert cache.get("k") is None and not bypass._is_repairing()
 
 
 @pytest.mark.usefixtures("_no_retries")
