@@ -231,7 +231,7 @@ _ETCD: Final = (
     ),
     Flag(
         "etcd_quota_bytes",
-        "SIZE",
+        "BYTES",
         None,
         "etcd's --quota-backend-bytes, such as 4G. Used if the node cannot read the quota from etcd's client port.",
     ),

@@ -426,7 +426,7 @@ def prune(context: WriteContext, database: int, prefix: bytes) -> int:
     live, paged, changed = 0, [], list[bytes]()
     found = cursor.set_range(prefix) if prefix else cursor.first()
     while found and (end is None or cursor.key() < end):
-        key, record = cursor.item()
+        key, record = cursor.key(), cursor.value()
         if len(changed) <= CHANGES_MAX:  # more count as a change of any key
             changed.append(key)
         (deadline_ms,) = deadline_of(record)
