@@ -93,6 +93,25 @@ def test_a_write_does_not_wait_for_the_rest_of_the_backlog(store_folder: Path, m
 
 
 @pytest.mark.usefixtures("_no_retries")
+@pytest.mark.parametrize(("share_of_timeout", "left"), [(0.01, 0), (0.3, 4)])
+def test_a_call_leaves_the_backlog_after_half_of_its_timeout(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, share_of_timeout: float, left: int
+) -> None:
+    cache, other = folder_cache(store_folder), KeyspaceCache(str(store_folder), {})
+    keys = [f"k{number}" for number in range(12)]
+    cache.set_many(dict.fromkeys(keys, "old"))
+    with failing_writes(cache):
+        cache.delete_many(keys)
+    engine, calls = cache._alias_state.pending, []
+    send, call_s = engine._send_operation, share_of_timeout * engine._config.timeout_ms / 1000
+    monkeypatch.setattr(engine, "_send_operation", lambda *call: calls.append(call) or send(*call))
+    monkeypatch.setattr(backlog_sender, "steady_s", lambda: len(calls) * call_s)
+    assert cache.set("unrelated", 1)
+    assert len(other.get_many(keys)) == left
+    assert cache.get_many(keys) == {}
+
+
+@pytest.mark.usefixtures("_no_retries")
 def test_invalidations_go_before_skipped_writes(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache, other = folder_cache(store_folder), KeyspaceCache(str(store_folder), {})
     fills, outdated = [f"fill{number}" for number in range(50)], ["price", "page:1", "tagged"]
