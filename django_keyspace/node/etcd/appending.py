@@ -114,6 +114,7 @@ class Appender:
         self._leader = leader
         self._etcd = etcd
         self._keys = keys
+        self._head_and_lead = [Read(keys.head), Read(keys.lead)]
         self.term = won.term
         self._lead = won.lead
         self._head = won.head
@@ -209,9 +210,7 @@ class Appender:
             *self._last_piece,  # a restore may have lost it, and kept both lead and head
         ]
         reads = [Read(request.puts[0].key, is_keys_only=True)] if request.pieces else []
-        self._etcd.transact(
-            compares, [*request.puts, *reads], [Read(keys.head), Read(keys.lead)], partial(self._answered, request)
-        )
+        self._etcd.transact(compares, [*request.puts, *reads], self._head_and_lead, partial(self._answered, request))
 
     def _answered(self, request: _Request, answer: Done | EtcdError) -> None:
         if self._is_over:
@@ -221,20 +220,27 @@ class Appender:
             return
         self._set_quota_full(is_full=False)
         # A retry fails its comparison if an earlier attempt was applied.
-        was_applied = bool(request.entries) and list(map(value_of, answer.found)) == [
-            pack_head(request.head),
-            self._lead,
-        ]
-        if answer.succeeded or was_applied:
-            pieces = answer.found[0] if request.pieces else ()
-            self._last_piece = [Compare(piece.key, create_revision=piece.create_revision) for piece in pieces]
-            self._record(request)
-            self.flush()
+        if answer.succeeded or self._was_applied(request, answer):
+            self._advance(request, answer)
         else:
             self._leader.overtaken()
 
-    def _record(self, request: _Request) -> None:
-        """Record that a request was applied."""
+    def _outcome_read(self, request: _Request, answer: Done | EtcdError) -> None:
+        if self._is_over:
+            return
+        if not isinstance(answer, EtcdError) and self._was_applied(request, answer):
+            self._advance(request, answer)
+        else:
+            self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
+
+    def _was_applied(self, request: _Request, answer: Done) -> bool:
+        """Return whether ``head`` and ``lead`` show that an earlier attempt has committed the request's entries."""
+        return bool(request.entries) and list(map(value_of, answer.found)) == [pack_head(request.head), self._lead]
+
+    def _advance(self, request: _Request, answer: Done) -> None:
+        """Record that a request was applied, and send the next one."""
+        pieces = answer.found[0] if request.pieces else ()
+        self._last_piece = [Compare(piece.key, create_revision=piece.create_revision) for piece in pieces]
         if request.has_time:
             self._publish_at_ms = self._clock.monotonic_ms() + PUBLISH_MS
         self._request = None
@@ -245,14 +251,20 @@ class Appender:
             for _ in request.entries:
                 self._waiting.popleft()
             self._leader.committed(request.entries)
+        self.flush()
 
     def _failed(self, request: _Request, error: EtcdError) -> None:
         """Retry the request, split it, or give up."""
         if isinstance(error, EtcdFull):
+            is_retry = self._may_be_applied
             # etcd applies the transaction that crosses its quota, and still reports this error.
             self._may_be_applied, self._unanswered_since_ms = True, None
             self._set_quota_full(is_full=True)
-            self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
+            if is_retry and request.entries:
+                # A full etcd refuses a retry without comparing. If the entries are in the log, safe reads wait for them.
+                self._etcd.transact([], self._head_and_lead, [], partial(self._outcome_read, request))
+            else:
+                self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
         elif isinstance(error, EtcdUnknown):
             self._may_be_applied, now_ms = True, self._clock.monotonic_ms()
             if self._unanswered_since_ms is None:

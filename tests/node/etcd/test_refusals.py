@@ -73,6 +73,23 @@ def test_refused_retry_is_not_reported_as_unapplied(fleet: Fleet) -> None:
     assert isinstance(results[0], LeadershipLost) and leader.get(b"k") == b"x" * 10_000
 
 
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_reads_continue_after_the_write_that_crosses_the_quota(fleet: Fleet, is_applied: bool) -> None:
+    leader, etcd, value = fleet.leader(), fleet.etcd, b"x" * 10_000
+    leader.write(incr())
+    etcd.faults.applied_when_full, etcd.model.quota_bytes = float(is_applied), etcd.model.size_bytes + 5_000
+    results = leader.propose(put(b"k", value), incr())
+    fleet.until(lambda: leader.runtime.is_full)
+    assert {node.get(b"k") for node in fleet} == {value if is_applied else None}
+    fleet.run(1_000)
+    assert results == ([True, 2] if is_applied else []) and leader.runtime.is_full
+    etcd.model.quota_bytes = 2**31
+    etcd.model.defragment()
+    fleet.until(lambda: results and not leader.runtime.is_full and is_healthy(fleet), wait_ms=1_000)
+    assert leader.write(incr()) == [3]
+    fleet.settle()
+
+
 def test_a_write_that_is_never_answered_does_not_block_for_ever(fleet: Fleet) -> None:
     leader = fleet.leader()
     transact = leader.client.transact
