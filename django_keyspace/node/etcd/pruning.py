@@ -145,13 +145,14 @@ class Pruner:
         """Why writes are slowed down or refused, if they are. Only the leader knows."""
         if self._scaled_bytes <= LONG_BYTES or not self._driver.term:
             return None
+        writes = "all writes that add data" if self._exceeds(FULL_BYTES + RESERVE_BYTES) else "large writes"
         effect = "refused" if self.is_full else "slowed down"
         quota_bytes = self._etcd.quota_bytes
         quota = f"a quota of {quota_bytes >> 20:,} MiB" if quota_bytes else "an unknown quota"
         if self._is_used_beyond(CROWDED_SHARE):
             quota += f", of which {self._etcd.used_bytes >> 20:,} MiB are in use"
         return (
-            f"The log in etcd takes {self._size_bytes >> 20:,} MiB, so large writes are {effect}. {self._obstacle()} "
+            f"The log in etcd takes {self._size_bytes >> 20:,} MiB, so {writes} are {effect}. {self._obstacle()} "
             f"etcd has {quota}."
         )
 

@@ -84,7 +84,9 @@ def test_a_full_log_refuses_large_writes_first_and_never_deletes(fleet: Fleet) -
     with pytest.raises(NoSpace):
         leader.runtime.propose_held([put(b"script", PAGE)], len(PAGE), lambda results: None)
     assert leader.write(put(b"session")) == [True]
+    assert "large writes are refused" in leader.runtime.describe()["etcd_trouble"]
     fill(leader, bytes(4_000))
+    assert "all writes that add data are refused" in leader.runtime.describe()["etcd_trouble"]
     assert leader.write(delete(b"session")) == [True]
 
 

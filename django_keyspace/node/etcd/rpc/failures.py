@@ -18,7 +18,8 @@ from django_keyspace.node.etcd.interfaces import (
 
 QUOTA_IS_FULL: Final = (
     "etcd's quota is used up, so it accepts no writes. Delete unused keys, then run 'etcdctl compact REVISION', "
-    "'etcdctl defrag --cluster' and 'etcdctl alarm disarm'. Raise --quota-backend-bytes for more room."
+    "'etcdctl defrag --cluster' and 'etcdctl alarm disarm'. If the log itself fills the quota, restart etcd with a larger "
+    "--quota-backend-bytes before you disarm the alarm."
 )
 LEASE_IS_LOST: Final = "The lease has expired or was revoked."
 _TOO_LARGE: Final = (
