@@ -17,9 +17,9 @@ from django_keyspace.node.etcd.interfaces import (
 )
 
 QUOTA_IS_FULL: Final = (
-    "etcd's quota is used up, so it accepts no writes. Delete unused keys, then run 'etcdctl compact REVISION', "
-    "'etcdctl defrag --cluster' and 'etcdctl alarm disarm'. If the log itself fills the quota, restart etcd with a larger "
-    "--quota-backend-bytes before you disarm the alarm."
+    "etcd's quota is used up, so it accepts no writes. Delete other programs' unused keys, then run "
+    "'etcdctl compact REVISION' ('etcdctl endpoint status -w fields' shows the revision), 'etcdctl defrag --cluster' and "
+    "'etcdctl alarm disarm'. If the alarm returns, restart etcd with a larger --quota-backend-bytes, and disarm it again."
 )
 LEASE_IS_LOST: Final = "The lease has expired or was revoked."
 _TOO_LARGE: Final = (
