@@ -75,6 +75,8 @@ def etcd(tmp_path: Path) -> Iterator[RealEtcd]:
 @pytest.fixture
 def cluster(tmp_path: Path, etcd: RealEtcd) -> Iterator[RunningCluster]:
     with running_cluster(2, data=tmp_path, log=etcd.address(), http="127.0.0.1:0") as running:
+        for node in running.nodes.values():  # a follower may not have read the log yet
+            await_readiness(node, 200)
         yield running
 
 
