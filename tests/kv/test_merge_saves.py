@@ -11,6 +11,7 @@ import pytest
 from django import forms
 from django.db import models as f
 from django.db.models import F
+from django.db.models.query_utils import DeferredAttribute
 from django.views.generic import UpdateView
 from rest_framework.serializers import ModelSerializer
 
@@ -96,21 +97,51 @@ def test_a_save_does_not_rewind_a_counter(model: Any, step: str, is_outdated: bo
     assert stored(model) == ("old", 9)
 
 
-def test_a_field_that_is_stored_differently_each_time(define: Define) -> None:
+class Encrypted(f.TextField):
+    """Stores a value differently each time, under the first of its keys."""
+
+    keys: tuple[str, ...] = ("old",)
     salts = itertools.count()
 
-    class Salted(f.TextField):
-        def get_prep_value(self, value: str) -> str:
-            return f"{next(salts)}:{value}"
+    def get_prep_value(self, value: str) -> str:
+        return f"{self.keys[0]}:{next(self.salts)}:{value}"
 
-        def from_db_value(self, value: str, *_: Any) -> str:
-            return value.split(":")[1]
+    def from_db_value(self, value: str, *_: Any) -> str:
+        key, _salt, text = value.split(":")
+        return text if key in self.keys else "lost"
 
-    model = define(meta={"merge_saves": True, "orm_hooks": True}, secret=Salted())
-    obj = model.objects.create(secret="old")
-    model.objects.update(secret="theirs")
-    obj.save()
-    assert model.objects.get().secret == "theirs"
+
+@pytest.mark.parametrize("theirs", [{}, {"views": 1}, {"secret": "theirs"}])
+def test_a_save_renews_a_stored_form_unless_the_field_was_changed(define: Define, ask: Any, theirs: Any) -> None:
+    field = Encrypted()
+    model = define(meta={"merge_saves": True, "orm_hooks": True}, secret=field, views=f.IntegerField())
+    obj = model.objects.create(**(mine := {"secret": "mine", "views": 0}))
+    field.keys = "new", "old"
+    if theirs:
+        model.objects.update(**theirs)
+    ask(obj, "save")
+    field.keys = ("new",)
+    assert model.objects.values(*mine).get() == {"secret": obj.secret, "views": obj.views} == mine | theirs
+
+
+@pytest.mark.parametrize("refusal", [AttributeError, RuntimeError])
+def test_a_field_that_refuses_assignments_gets_the_stored_value(define: Define, refusal: type[Exception]) -> None:
+    class Protected(DeferredAttribute):
+        def __set__(self, obj: Any, value: str) -> None:
+            if "state" in vars(obj):
+                raise refusal
+            vars(obj)["state"] = value
+
+    class StateField(f.TextField):
+        descriptor_class = Protected
+
+    model = define(meta={"merge_saves": True}, state=StateField(), note=f.TextField())
+    obj = model.objects.create(state="new")
+    for state in "paid", "sent":
+        model(pk=obj.pk, state=state).save(update_fields=["state"])
+        obj.note = "fragile"
+        obj.save()
+        assert model.objects.values_list("state", "note").get() == (obj.state, obj.note) == (state, "fragile")
 
 
 def test_what_still_conflicts(model: Any) -> None:

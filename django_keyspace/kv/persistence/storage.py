@@ -15,6 +15,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core.cache import InvalidCacheBackendError, caches
 
+from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.alias import AliasState
 from django_keyspace.backend.cache import KeyspaceCache
@@ -504,7 +505,9 @@ class Storage(EffectRunner):
                 for name in [name for name in changes if has_setter(self.model, name) and not callable(changes[name])]:
                     parts = fields_with_parts(self.model, self.meta.plans[name], values[name], data)
                     changes.update({part: untouched.pop(part) for part in parts & untouched.keys()})
-            return self.changed(data, changes)
+            # An equal value may have a new stored form, as after a rotation of its encryption key.
+            renewed = {n: new for n, new in untouched.items() if msgpack.packb(data[n]) == msgpack.packb(loaded[n])}
+            return self.changed(data, renewed | changes)
 
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record)
@@ -629,7 +632,11 @@ class Storage(EffectRunner):
             value = plan.loaded(data[plan.name])
             # The site may still hold the object's own list or dict.
             if not isinstance(value, list | dict) or value != vars(obj).get(plan.attname):
-                assign_unnoticed(obj, plan.attname, value)
+                try:
+                    assign_unnoticed(obj, plan.attname, value)
+                except Exception as error:  # the value is stored already, so a setter is too late to refuse it
+                    reraise_interrupt(error)
+                    vars(obj)[plan.attname] = value
 
     def _note_record(self, obj: Model, record: bytes | None) -> None:
         obj._state.adding, obj._state.db, obj._state.record = record is None, self.alias, record or b""
