@@ -21,6 +21,7 @@ from django_keyspace.kv.earlier_releases.reliance import hooks_that_lack_to_pyth
 from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.manager import Manager
 from django_keyspace.kv.registry import get_models
+from django_keyspace.store.files.folder import STATE_FILE
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
@@ -72,6 +73,12 @@ def check_hooks(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage
             f"{label} or one of its fields defines {name}(), which key-value models never call. Use save() instead."
             for name in _SAVE_HOOKS
             if any(callable(vars(cls).get(name)) for cls in own)
+        ]
+        problems += [
+            f"{label}.{field.name} protects nothing, because it checks and increments its version in SQL. Remove it. "
+            "kv.ModelForm notices concurrent edits, and so does save() without Meta.merge_saves."
+            for field in model._meta.fields
+            if hasattr(field, "_wrap_do_update")  # django-concurrency
         ]
         if error := model._meta.prepare_error:
             problems.append(f"A receiver of class_prepared failed for the key-value model {label}: {error!r}.")
@@ -183,7 +190,9 @@ def check_objects_on_migrate(
 def check_objects(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
     """Ask the stores whether their objects fit the models."""
     reachable = {
-        alias for alias, config in valid_configs().items() if config.is_remote or os.path.isdir(config.location)
+        alias
+        for alias, config in valid_configs().items()
+        if config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE))
     }
     found: list[CheckMessage] = []
     for model in _models(app_configs):

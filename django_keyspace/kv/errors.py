@@ -162,6 +162,7 @@ def unknown_field(label: str, name: str, known: Iterable[str]) -> UnknownField:
         known: names of the fields.
     """
     known = list(known)
+    remedy = " To let an object expire, call save(timeout=...), or set Meta.timeout." if name == "timeout" else ""
     return UnknownField(
-        f"{label} has no field {shown(name, 80)}.{nearest(name, known)} Choices are: {', '.join(known)}."
+        f"{label} has no field {shown(name, 80)}.{nearest(name, known)} Choices are: {', '.join(known)}.{remedy}"
     )

@@ -9,9 +9,11 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
 from django.conf import settings
+from django.core import checks
 from django.db import models
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
+from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.persistence.storage import storage_of
 from django_keyspace.kv.queryset import QuerySet
 
@@ -66,6 +68,8 @@ class BaseManager(_Base[T]):
             and self._queryset_class.filter is _PLAIN.filter
         )
         setattr(model, name, self)
+        if isinstance(model, models.base.ModelBase) and not isinstance(model._meta, Options):
+            _report_in_checks(model, name)
 
     def __get__(self, instance: Any, owner: type[Model]) -> Self:
         if instance is not None:
@@ -130,6 +134,24 @@ class BaseManager(_Base[T]):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {getattr(self, 'model', None)!r}>"
+
+
+def _report_in_checks(table: Any, name: str) -> None:
+    """Add a warning to ``check()`` of an ORM model. Django replaces our manager, so a later check could not find it."""
+    own = vars(table).get("check")
+
+    def check(cls: Any, /, **kwargs: Any) -> list[checks.CheckMessage]:
+        others = own.__get__(None, cls) if own else super(table, cls).check
+        warning = checks.Warning(
+            f"{table.__name__}.{name} is a key-value manager, but the class is not a kv.Model. Its objects go to a table, "
+            "and the manager's filters and methods do not apply.",
+            hint="Derive the class from kv.Model, or the manager from django.db.models.Manager.",
+            obj=cls,
+            id="keyspace.W116",
+        )
+        return [*others(**kwargs), warning]
+
+    table.check = classmethod(check)
 
 
 def _methods_for(cls: type, queryset_class: type) -> dict[str, Callable[..., Any]]:

@@ -15,7 +15,7 @@ from django.core.management.base import CommandError
 from django.db import models as f
 
 from django_keyspace import kv
-from django_keyspace.kv import registry
+from django_keyspace.kv import checks, registry
 from django_keyspace.kv.persistence import index_repair
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.store.record import ValueType
@@ -260,3 +260,17 @@ def test_entries_of_removed_indexes_vanish(written: bool) -> None:
     book = define()
     reindex()
     assert listed(engine, database, b"i") == {} and book.objects.count() == 25
+
+
+def test_an_unused_folder_gets_no_store(settings: Any, store_folder: Path) -> None:
+    """A new store would hide a missing volume from the commands that look for one."""
+    folder = store_folder / "unused"
+    settings.CACHES = {"default": {**settings.CACHES["default"], "LOCATION": str(folder)}}
+    book = define(meta={"indexes": ["pages"]})
+    assert reindex().startswith("reindex.Book: nothing to build.\nThere is no store in")
+    assert not folder.exists()
+    folder.mkdir(parents=True)
+    assert checks.check_objects() == []
+    assert list(folder.iterdir()) == []
+    book.objects.create(title="first")
+    assert ready(book) == {"pages"}

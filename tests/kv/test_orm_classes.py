@@ -16,6 +16,7 @@ from django.db import models as f
 from django.db import transaction
 from django.db.models.functions import Lower, Power
 from django.db.models.query_utils import DeferredAttribute
+from django.test.utils import isolate_apps
 
 from django_keyspace import kv
 from django_keyspace.exceptions import ConfigurationError
@@ -199,3 +200,48 @@ def test_errors_name_the_remedy(define: Define, caplog: pytest.LogCaptureFixture
     assert caught.type is kv.UnknownField
     cache.set("page", 1, tags=[model])
     assert "Pass it to tags.register()" in caplog.text
+
+
+def test_a_version_field_that_guards_sql_is_reported(define: Define) -> None:
+    class VersionField(f.IntegerField):
+        def _wrap_do_update(self, update: Any) -> Any:
+            """The hook of django-concurrency's fields."""
+
+    model = define(version=VersionField(), views=f.IntegerField())
+    (message,) = (each for each in checks.check_hooks() if each.obj is model)
+    assert message.id == "keyspace.W114" and "Thing.version" in message.msg
+
+
+@isolate_apps("django_keyspace")
+def test_a_key_value_manager_on_a_table_is_reported(define: Define) -> None:
+    class Base(f.Model):
+        id = f.AutoField(primary_key=True)
+        objects = kv.Manager()
+
+        class Meta:
+            abstract, app_label = True, "django_keyspace"
+
+    class Row(Base):
+        wrong_ = f.TextField()
+        drafts = kv.QuerySet.as_manager()
+
+        @classmethod
+        def check(cls, **kwargs: Any) -> list[Any]:
+            return [*super().check(**kwargs), "own"]
+
+    assert [getattr(each, "id", each) for each in Row.check()] == [
+        "fields.E001",
+        "keyspace.W116",
+        "own",
+        "keyspace.W116",
+    ]
+    assert define(objects=kv.Manager()).check() == []
+
+
+def test_a_timeout_among_the_fields_names_the_remedy(define: Define, ask: Any) -> None:
+    things = define(name=f.TextField()).objects
+    with pytest.raises(TypeError, match=r"no field 'timeout'.* save\(timeout="):
+        ask(things, "create", timeout=5)
+    with pytest.raises(kv.UnknownField, match=r"no field 'timeout'.* save\(timeout="):
+        ask(things, "update_or_create", name="a", defaults={"timeout": 5})
+    assert not things.exists()

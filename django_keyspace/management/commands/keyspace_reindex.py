@@ -20,6 +20,7 @@ from django_keyspace.management.base import KeyspaceCommand, Options, listed
 from django_keyspace.management.models import key_text, storages
 from django_keyspace.management.output.progress import Progress
 from django_keyspace.management.output.tables import counted
+from django_keyspace.management.targets import UnusedStore, require_store
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.management.unclaimed_objects import find_unclaimed
 from django_keyspace.store.record import revision_of
@@ -65,19 +66,27 @@ class Command(KeyspaceCommand):
     def run(self, options: Options) -> None:
         """Reindex each model."""
         consent = Consent(*([names] if isinstance(names := options[flag], str) else names for flag in Consent._fields))
-        failed, losses = [], set[tuple[str, str]]()
+        failed, losses, unused = [], set[tuple[str, str]](), set[str]()
         self._states: dict[str, str] = {}
         self.effects = lambda: listed("Reindexed", [f"{label} ({state})" for label, state in self._states.items()])
         for storage in storages(options["models"], options["using"]):
             findings = Findings(consent)
             try:
+                if not (config := storage.alias_state.config).is_remote:
+                    require_store(config.location)
                 problems = self._reindex(storage, findings, options)
+            except UnusedStore as error:  # no failure, since the first deploy finds no store either
+                self.stdout.write(f"{storage.meta.label}: nothing to build.")
+                unused.add(str(error))
+                continue
             except KeyspaceError as error:
                 raise CommandError(f"{storage.meta.label}: {error}") from error
             losses.update(findings.values)
             if problems:
                 failed.append(storage.meta.label)
                 self._print_problems(storage, problems)
+        for notice in sorted(unused):
+            self.stderr.write(notice, self.style.WARNING)
         for name in sorted(name for name in consent.discard if (REMOVED, name) not in losses):
             self.stdout.write(f"--discard {name}: no object has a removed field of this name.")
         for name in sorted(name for name in consent.narrow if losses.isdisjoint({(NARROWED, name), (FILLED, name)})):
