@@ -213,16 +213,20 @@ class BypassEngine(EffectRunner):
 
     def _count(self, call: Call, began_s: float, monitor: LagMonitor | None, *, is_answered: bool) -> None:
         """Extend or end the caller's streak. A command or a task has time for slow answers, so only its failures count."""
-        now_s, need, in_request = steady_s(), _need(call), serving.in_request()
+        now_s, need, request = steady_s(), _need(call), serving.current_request()
         is_slow = monitor.blames_store(now_s - began_s) if monitor else now_s - began_s >= self._slow_answer_s
-        if not is_slow or (is_answered and not in_request):
+        if not is_slow or (is_answered and request is None):
             if (streak := self._streak()) and not (_is_exempt.get() or _is_repairing()):
                 streak.end(need)
         # During an outage, the probes decide about the calls that need what is missing.
         elif self._counts(call) and need <= self._available and not (self.is_down and _freshness(call)):
             streak = self._streak() or Streak(self._timeout_s, range(_ANY_NODE, _COMMIT + 1))
             streak.add(need, began_s, now_s)
-            self._streaks[in_request] = streak
+            self._streaks[request is not None] = streak
+            if request is not None:
+                request.note_wait(began_s, now_s)
+                if is_answered and request.waited_s < self._timeout_s:
+                    return  # a page that is a little late is better than one whose incr() raises
             if monitor and streak.pause_if_long(self._available, now_s):
                 logger.error(
                     "The cache at %s is bypassed for %g seconds, because one call after another was slow or timed out.%s "

@@ -33,15 +33,22 @@ class Request:
         listed_for: the engine whose changes a write's reply has listed, until that engine's next read.
         missed: by engine and key, empty for a miss, or the start of a tagged value, which may have been one. None after the
             second look.
+        waited_s: how long it has waited for slow calls.
     """
 
-    __slots__ = ("fresh_from", "is_running", "listed_for", "missed")
+    __slots__ = ("_waited_until_s", "fresh_from", "is_running", "listed_for", "missed", "waited_s")
 
     def __init__(self) -> None:
         self.is_running = True
         self.listed_for: object = None
         self.fresh_from: Latest = [boot_ns()]
         self.missed: dict[tuple[object, bytes], bytes | None] = {}
+        self.waited_s = self._waited_until_s = 0.0
+
+    def note_wait(self, began_s: float, now_s: float) -> None:
+        """Count the time of a slow call, except where it overlaps an earlier one."""
+        self.waited_s += now_s - max(began_s, self._waited_until_s)
+        self._waited_until_s = now_s
 
 
 _own_request: Final[ContextVar[Request | None]] = ContextVar("django_keyspace_request", default=None)

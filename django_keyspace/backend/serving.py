@@ -14,8 +14,8 @@ from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend import running_requests
 from django_keyspace.client.outages import Outage
 
-_has_unfollowed_request = False
-"""Whether a request began before :func:`follow_requests`. Django creates a cache at its first use, usually in a request."""
+_unfollowed_request: running_requests.Request | None = None
+"""A request that began before :func:`follow_requests`. Django creates a cache at its first use, usually in a request."""
 
 
 def watch() -> None:
@@ -31,26 +31,31 @@ def watch() -> None:
 
 @functools.cache
 def follow_requests() -> None:
-    """Start following requests, for :func:`in_request`."""
+    """Start following requests, for :func:`current_request`."""
     running_requests.watch()
     request_finished.connect(_note_end)
 
 
+def current_request() -> running_requests.Request | None:
+    """Return the request that the caller works for, or None."""
+    return running_requests.current() or _unfollowed_request
+
+
 def in_request() -> bool:
     """Return whether the caller works for a request."""
-    return _has_unfollowed_request or running_requests.current() is not None
+    return current_request() is not None
 
 
 def _note_request(**details: object) -> None:
-    global _has_unfollowed_request
+    global _unfollowed_request
     _note_work()
     if not sandboxes and not follow_requests.cache_info().currsize:
-        _has_unfollowed_request = True
+        _unfollowed_request = running_requests.Request()
 
 
 def _note_end(**details: object) -> None:
-    global _has_unfollowed_request
-    _has_unfollowed_request = False
+    global _unfollowed_request
+    _unfollowed_request = None
 
 
 def _note_work(**details: object) -> None:

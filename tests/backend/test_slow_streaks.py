@@ -46,7 +46,7 @@ def slow(network: Network, monkeypatch: pytest.MonkeyPatch) -> SlowNetwork:
     found = SlowNetwork(network)
     monkeypatch.setattr(bypass, "steady_s", lambda: found.now_s)
     monkeypatch.setattr(LagMonitor, "blames_store", lambda monitor, took_s: took_s > 0)
-    monkeypatch.setattr(serving, "_has_unfollowed_request", False)
+    monkeypatch.setattr(serving, "_unfollowed_request", None)
     return found
 
 
@@ -89,6 +89,14 @@ def test_the_request_that_creates_the_cache_counts(monkeypatch: pytest.MonkeyPat
     assert serving.in_request()
     serving._note_end()
     assert not serving.in_request()
+
+
+@pytest.mark.usefixtures("_request")
+def test_pages_with_one_slow_call_start_no_bypass(cache: KeyspaceCache, slow: SlowNetwork) -> None:
+    slow.delay(lambda call: True)
+    for _ in range(10):
+        running_requests._start()
+        assert cache.incr("visits", default=0)
 
 
 def test_a_command_waits_for_slow_answers(cache: KeyspaceCache, slow: SlowNetwork) -> None:
