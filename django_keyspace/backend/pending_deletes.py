@@ -11,6 +11,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import sys
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection
@@ -169,7 +170,10 @@ class InvalidatingEngine(EffectRunner):
                 self._overflow(failure)
                 break
             self._backlog.add(target, failure, is_urgent=is_urgent)
-        _used_engines.add(self)
+        if self not in _used_engines:
+            _used_engines.add(self)
+            if signals := sys.modules.get("celery.signals"):  # the children of Celery's pool skip atexit
+                signals.worker_process_shutdown.connect(_before_exit)
         self._start_thread()
 
     def release_later(self, release: Call) -> None:
@@ -335,6 +339,6 @@ _used_engines: Final[WeakSet[InvalidatingEngine]] = WeakSet()
 
 
 @atexit.register
-def _before_exit() -> None:
+def _before_exit(**details: object) -> None:
     for engine in list(_used_engines):
         engine._before_exit()

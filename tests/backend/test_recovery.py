@@ -168,7 +168,9 @@ def test_a_target_that_fails_again_while_it_is_sent_stays() -> None:
 
 
 WORKER = """
-import sys
+import os, sys
+if sys.argv[2] == "in Celery":
+    from celery.signals import worker_process_shutdown
 from django.conf import settings
 settings.configure(SECRET_KEY="k")
 from tests.backend.test_pending_deletes import failing_writes, folder_cache
@@ -178,16 +180,21 @@ cache.delete("session"), cache.set_many({"a": 1, "b": 2})
 if sys.argv[2] == "recovers":
     outage.__exit__(None, None, None)
     cache.keys()
+if sys.argv[2] == "in Celery":
+    worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=0)
+    os._exit(0)
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("store", ["stays down", "recovers"])
+@pytest.mark.parametrize("store", ["stays down", "recovers", "in Celery"])
 def test_a_process_that_exits_logs_its_lost_invalidations(store_folder: Path, store: str) -> None:
+    if store == "in Celery":
+        pytest.importorskip("celery")
     command = [sys.executable, "-c", WORKER, str(store_folder), store]
     log = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True).stderr
     words = ("This process exits", "failed deletes: 1, keys of failed writes: 2", "cache.clear()")
-    assert [word in log for word in words] == [store == "stays down"] * 3
+    assert [word in log for word in words] == [store != "recovers"] * 3
 
 
 @pytest.mark.usefixtures("_no_retries")
