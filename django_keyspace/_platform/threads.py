@@ -7,6 +7,7 @@ import functools
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -38,6 +39,12 @@ def threads_are_greenlets() -> bool:
 def sockets_belong_to_threads() -> bool:
     """Return whether gevent has replaced sockets but not threads. A socket then works only on the thread that opened it."""
     return socket.socket.__module__.startswith("gevent") and not threads_are_greenlets()
+
+
+def is_uwsgi_master() -> bool:
+    """Return whether uWSGI may fork this process. Its child hangs if another thread is waiting for the GIL at that moment."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    return hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
 
 
 def call_uninterrupted(work: Callable[[], _T]) -> _T:

@@ -7,6 +7,7 @@ A wrong guess costs only a round trip.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 _PATTERNS_MAX: Final = 256
@@ -20,15 +21,20 @@ def _pattern(key: bytes, expire: object) -> _Pattern:
 
 
 class AddHints:
-    """The latest outcomes of an alias's ``add`` calls. Threads share it without a lock."""
+    """The latest outcomes of an alias's ``add`` calls. Threads share it without a lock.
 
-    def __init__(self) -> None:
+    Arguments:
+        has_exact_expiry: returns whether a key that a safe read finds would also refuse a write.
+    """
+
+    def __init__(self, has_exact_expiry: Callable[[], bool] = lambda: True) -> None:
+        self._has_exact_expiry = has_exact_expiry
         self._was_refused: dict[_Pattern, bool] = {}
         self._was_new_refused = False  # for keys that each have their own pattern, like those with a user's name
 
     def expects_refusal(self, key: bytes, expire: object) -> bool:
-        """Return whether the key is likely to exist."""
-        return self._was_refused.get(_pattern(key, expire), self._was_new_refused)
+        """Return whether the key is likely to exist, and a read can prove that."""
+        return self._was_refused.get(_pattern(key, expire), self._was_new_refused) and self._has_exact_expiry()
 
     def note(self, key: bytes, expire: object, is_refused: bool) -> None:
         """Remember the outcome of an ``add``."""

@@ -60,9 +60,9 @@ class AliasState:
         self.last_read: ContextVar[ReadNote | None] = ContextVar("django_keyspace_last_read", default=None)
         self.revalidate_from_s = 0.0
         self.scripts: dict[str, str] = {}
-        self.add_hints = AddHints() if config.is_remote else None
         self.store_id = (config.location, config.database)
         base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)
+        self.add_hints = None if isinstance(base, EmbeddedEngine) else AddHints(base.has_exact_expiry)
         if self.replica is not None:
             self.replica.read_cache = shared_read_cache(config.read_cache_bytes)
         if isinstance(base, EmbeddedEngine):

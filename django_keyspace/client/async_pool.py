@@ -17,9 +17,10 @@ from django_keyspace._platform import steady_s
 from django_keyspace.client import timers
 from django_keyspace.client.async_connection import LoopConnection, connected_socket
 from django_keyspace.client.deduplication import Sessions
-from django_keyspace.client.errors import connection_broke, socket_errors, time_is_over
+from django_keyspace.client.errors import cluster_replaced, connection_broke, socket_errors, time_is_over
 from django_keyspace.client.retries import Ask, Pause, Steps
 from django_keyspace.client.retry_limits import Answer, Failure, Link
+from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.link import Extra
@@ -50,6 +51,7 @@ class LoopConnections:
         security: the credentials to present to nodes, and to require of them.
         sessions: the engine's sessions.
         make_link: creates the protocol state of a new connection.
+        cluster: the node's cluster; None for a single node.
     """
 
     def __init__(
@@ -59,7 +61,9 @@ class LoopConnections:
         security: Security,
         sessions: Sessions,
         make_link: Callable[[Endpoint], Link],
+        cluster: Cluster | None = None,
     ) -> None:
+        self._cluster = cluster
         self._make_link = make_link
         self._endpoint = endpoint
         self._security = security
@@ -87,13 +91,12 @@ class LoopConnections:
             LocalError: the arguments cannot be sent.
         """
         _, name, arguments, until_s, connect_by_s, is_new, request = ask
-        loop = asyncio.get_running_loop()
         if is_new:
             self.close()
-        connection = self._connections.get(loop)
-        if connection is None or not connection.usable or connection.is_paused:
+        connection = self.current()
+        if connection is None or connection.is_paused:
             try:
-                connection = await self._connection(loop, connect_by_s)
+                connection = await self._connection(asyncio.get_running_loop(), connect_by_s)
                 await connection.until_writable(until_s)
             except KeyspaceError as error:
                 return Failure(error, sent=False)
@@ -101,11 +104,17 @@ class LoopConnections:
                 return Failure(connection_broke(connection.link.endpoint, "the node closed it"), sent=False)
         if request is not None:
             name, arguments = request.parts()
-        return await connection.call(name, arguments, until_s, extra)
+        outcome = await connection.call(name, arguments, until_s, extra)
+        return Failure(cluster_replaced(self._endpoint), sent=True) if self._is_replaced(connection) else outcome
+
+    def _is_replaced(self, connection: LoopConnection) -> bool:
+        return self._cluster is not None and self._cluster.has_replaced(connection.link.node)
 
     def current(self) -> LoopConnection | None:
         """Return the running loop's connection, if it has a usable one."""
         connection = self._connections.get(asyncio.get_running_loop())
+        if connection is not None and connection.usable and self._is_replaced(connection):
+            connection.close()
         return connection if connection is not None and connection.usable else None
 
     @property

@@ -69,6 +69,11 @@ def not_an_integer(error: NotANumber, float_method: str) -> NotANumber:
     return NotANumber(str(error).replace("Store a number there first.", remedy))
 
 
+def cluster_replaced(endpoint: Endpoint) -> NoConnection:
+    """Return the error for a late answer of a replaced cluster. Its data and log index mean nothing in the new one."""
+    return connection_broke(endpoint, "another cluster has taken over the addresses")
+
+
 def connection_broke(endpoint: Endpoint, reason: object) -> NoConnection:
     """Return the error for a connection that ended before the answer came."""
     return NoConnection(f"The connection to the node at {endpoint} broke ({reason}).")

@@ -21,7 +21,7 @@ from time import time_ns
 from typing import Any, Final
 
 from django_keyspace._platform import process_space, register_at_fork, steady_s
-from django_keyspace._platform.threads import DaemonThread
+from django_keyspace._platform.threads import DaemonThread, is_uwsgi_master
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.client.remote import RemoteEngine, ask_node
@@ -305,7 +305,7 @@ class Replica:
     def seek(self) -> None:
         """Look for the node in the background, unless a search is running or has just ended."""
         now_s = steady_s()
-        if now_s < self._seek_at_s or self._seeking.locked() or self.copy is not None:
+        if now_s < self._seek_at_s or self._seeking.locked() or self.copy is not None or is_uwsgi_master():
             return
         self._seek_at_s = now_s + SEEK_S_LEAST  # so that other calls do not start a thread too
         with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending

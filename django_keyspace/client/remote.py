@@ -30,7 +30,7 @@ from django_keyspace.exceptions import ConfigurationError, KeyspaceError, Protoc
 from django_keyspace.operations import CHANGES, Call
 from django_keyspace.operations.steps import Steppable
 from django_keyspace.protocol.addresses import Endpoint, check_endpoints, parse_location
-from django_keyspace.protocol.frames import OK, NodeHello
+from django_keyspace.protocol.frames import CLAIM_EXTRA, OK, NodeHello
 from django_keyspace.protocol.security import NO_SECURITY, Security, make_security
 
 TIMEOUT_MS_MOST = 24 * 3600 * 1000
@@ -115,10 +115,10 @@ class RemoteEngine(Steppable):
             return Link(endpoint, meet=meet, secret=security.secret, wants_index=True)
 
         def make_pool(endpoint: Endpoint) -> BlockingPool:
-            return BlockingPool(endpoint, attempt_ms, security, sessions, make_link)
+            return BlockingPool(endpoint, attempt_ms, security, sessions, make_link, cluster)
 
         def make_loops(endpoint: Endpoint) -> LoopConnections:
-            return LoopConnections(endpoint, attempt_ms, security, sessions, make_link)
+            return LoopConnections(endpoint, attempt_ms, security, sessions, make_link, cluster)
 
         return (
             cluster,
@@ -190,6 +190,11 @@ class RemoteEngine(Steppable):
     def cluster(self) -> Cluster | None:
         """The topology of the cluster; None for a single node, and while the only address of LOCATION has not answered."""
         return self._cluster
+
+    def has_exact_expiry(self) -> bool:
+        """Return whether safe reads are known to omit every expired record. With a log in etcd, they notice expiry late."""
+        hello = self._hello
+        return hello is not None and (hello.cluster is None or CLAIM_EXTRA in hello.extras)  # only Raft gives claims
 
     def allow_probe(self) -> None:
         """Let the next blocking call try the nodes, even if the circuit breaker is open."""

@@ -18,12 +18,14 @@ from typing import Any, Final
 
 from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
-from django_keyspace._platform.threads import DaemonThread, sockets_belong_to_threads
+from django_keyspace._platform.threads import DaemonThread, is_uwsgi_master, sockets_belong_to_threads
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.deduplication import Sessions
+from django_keyspace.client.errors import cluster_replaced
 from django_keyspace.client.retries import Ask, Pause, Steps
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
+from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import CLAIM_EXTRA
@@ -69,6 +71,7 @@ class BlockingPool:
         security: the credentials to present to nodes, and to require of them.
         sessions: the engine's sessions.
         make_link: creates the protocol state of a new connection.
+        cluster: the node's cluster; None for a single node.
     """
 
     def __init__(
@@ -78,7 +81,9 @@ class BlockingPool:
         security: Security,
         sessions: Sessions,
         make_link: Callable[[Endpoint], Link],
+        cluster: Cluster | None = None,
     ) -> None:
+        self._cluster = cluster
         self._make_link = make_link
         self._endpoint = endpoint
         self._security = security
@@ -111,7 +116,8 @@ class BlockingPool:
             is_ours = connection.pid == process_id() and (
                 not connection.thread or connection.thread is current_thread()
             )
-            if is_ours and not (is_doubtful and connection.is_stale()):
+            is_replaced = self._cluster is not None and self._cluster.has_replaced(connection.link.node)
+            if is_ours and not is_replaced and not (is_doubtful and connection.is_stale()):
                 return connection
             connection.close()
         return None
@@ -166,6 +172,8 @@ class BlockingPool:
             self._return_or_close(connection)
             raise
         self._put_back(connection)
+        if self._cluster is not None and self._cluster.has_replaced(connection.link.node):
+            return Failure(cluster_replaced(self._endpoint), sent=True)
         return answer
 
     def ask_term(self, now_s: float) -> BlockingConnection | None:
@@ -195,7 +203,7 @@ class BlockingPool:
     def connect_witness(self, failed: Callable[[float], None]) -> None:
         """Open a connection for :meth:`ask_term` on another thread, so that no read waits for an unreachable follower."""
         now_s = steady_s()
-        if now_s < self._connecting_until_s or sys.is_finalizing() or sockets_belong_to_threads():
+        if now_s < self._connecting_until_s or sys.is_finalizing() or sockets_belong_to_threads() or is_uwsgi_master():
             return
         until_s = self._connecting_until_s = now_s + self._timeout_s
 

@@ -117,6 +117,7 @@ class Cluster:
                 )
             self.leader, self._members, self._names, self._hellos = None, (), {}, set()
             self.learn_at_s, self._strangers = float("-inf"), {}
+            self._answered_s = now_s  # or the next hello of the old cluster would bring it back
             self.allow_probe()
             self.id = self._first["id"] = node.cluster
             logger.warning("Cluster %s was replaced by %s at the same addresses", known, node.cluster)
@@ -125,6 +126,10 @@ class Cluster:
         self._names[endpoint] = node.node
         self.gives_claims[endpoint] = CLAIM_EXTRA in node.extras
         self._order()
+
+    def has_replaced(self, node: NodeHello | None) -> bool:
+        """Return True if a connection with this hello leads to a cluster that another one has replaced."""
+        return node is not None and node.cluster != self._first.get("id")
 
     def _is_displaced_by(self, other_id: str) -> bool:
         """Return True if another cluster answers in place of most voters, as after a restore. This one then has no majority.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -12,6 +13,8 @@ import pytest
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, add_hints
 from django_keyspace.backend.alias import forget_alias_states
 from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.testing import running_cluster
+from tests.node.etcd.conftest import one_server  # noqa: F401
 
 pytestmark = pytest.mark.node
 
@@ -83,3 +86,28 @@ def test_the_rate_limits_of_one_view_have_their_own_hints() -> None:
     hints.note(b"rl:1f", 86_400_000, True)
     hints.note(b"rl:2e", 6_000, False)
     assert hints.expects_refusal(b"rl:3d", 86_399_000) and not hints.expects_refusal(b"rl:4c", 6_000)
+
+
+def calls_of_a_second_refusal(location: str, **options: Any) -> list[tuple[Any, ...]]:
+    cache, calls = KeyspaceCache(location, {"OPTIONS": {"timeout_ms": 60_000, **options}}), []
+    cache.set("hits", 0)
+    assert not cache.add("hits", 1)
+    send, asend = cache._send_operation, cache._asend_operation
+    cache._send_operation = lambda *call: calls.append(call[:2]) or send(*call)
+    cache._asend_operation = lambda *call: calls.append(call[:2]) or asend(*call)
+    assert not cache.add("hits", 1) and not asyncio.run(cache.aadd("hits", 1))
+    return calls
+
+
+@pytest.mark.parametrize("level", ["safe", "request", "lease", "session", "dirty"])
+def test_the_read_is_safe_at_any_level(lasting_node: Any, level: str) -> None:
+    assert calls_of_a_second_refusal(lasting_node.location, consistency=level) == [("at", "safe")] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="needs clusters")
+@pytest.mark.parametrize(("log", "first_call"), [("raft", ("at", "safe")), ("etcd", ("set", 0))])
+def test_only_a_log_with_exact_expiry_is_read_first(request: pytest.FixtureRequest, log: str, first_call: Any) -> None:
+    options = {"log": request.getfixturevalue("one_server").address()} if log == "etcd" else {}
+    with running_cluster(1, **options) as cluster:
+        assert calls_of_a_second_refusal(cluster.location)[0] == first_call

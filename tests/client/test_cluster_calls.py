@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -273,3 +274,32 @@ def test_endpoints_that_are_given_are_used(make: Any) -> None:
     engine = RemoteEngine([Endpoint(host, int(port))], timeout_ms=5_000)
     assert engine.execute(*GET) == b"record of a"
     engine.close()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("is_in_flight", [False, True])
+def test_connections_to_a_replaced_cluster_are_dropped(
+    make: Any, engine_of: Any, is_async: bool, is_in_flight: bool
+) -> None:
+    cluster = make()
+    engine, leader = engine_of(cluster.addresses), cluster["a"]
+
+    def move_addresses() -> None:
+        for node in cluster.nodes.values():
+            node._hello = replace(node._hello, cluster="c2")
+        engine.cluster.met(engine.endpoints[0], leader._hello, float("inf"))
+
+    def answer_late(*request: Any) -> Any:
+        del leader._answer
+        move_addresses()
+        return leader._answer(*request)
+
+    with asyncio.Runner() as runner:
+        write = (lambda: runner.run(engine.aexecute(*SET))) if is_async else lambda: engine.execute(*SET)
+        assert write()
+        if is_in_flight:
+            leader._answer = answer_late
+        else:
+            move_addresses()
+        assert write()
+    assert (len(leader.hellos), len(leader.calls)) == (2, 2 + is_in_flight)

@@ -541,6 +541,8 @@ def test_standalone_node_and_other_cluster_are_rejected() -> None:
         cluster.met(AT["b"], other, START_S + 1)
     cluster.met(AT["b"], other, START_S + FORGET_S + 1)
     assert cluster.id == "c2", "the first one has not answered for long: it is gone"
+    with pytest.raises(ProtocolError, match="belongs to cluster c1"):
+        cluster.met(AT["a"], HELLO["a"], START_S + FORGET_S + 2)
 
 
 def test_a_cluster_at_the_addresses_of_most_voters_replaces_the_known_one() -> None:

@@ -12,10 +12,12 @@ import sys
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client import cluster_calls, witnesses
 from django_keyspace.client.async_connection import LoopConnection
@@ -244,3 +246,20 @@ def test_sites_and_nodes_mix_with_a_release_without_extras(
         hand_over(cluster, "n1")
         for site in sites:
             site.warm_up()
+
+
+def test_reads_start_no_thread_in_uwsgis_master(monkeypatch: pytest.MonkeyPatch) -> None:
+    uwsgi, started, start = SimpleNamespace(worker_id=lambda: 0, masterpid=os.getpid), set(), DaemonThread.start
+    with running_cluster() as cluster:
+        monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
+        monkeypatch.setattr(DaemonThread, "start", lambda thread: started.add(thread.name) or start(thread))
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"replica": "auto", "timeout_ms": next(_timeouts_ms)}})
+
+        def read() -> set[str]:
+            cache.shutdown()
+            cache.get("k"), cache.dirty_get("k")
+            return started
+
+        assert not any(read() for _ in range(5))
+        uwsgi.worker_id = lambda: 1
+        await_condition(lambda: read() >= {"keyspace-witness", "keyspace-replica"})
