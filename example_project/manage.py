@@ -10,8 +10,7 @@ from importlib.util import find_spec
 
 def main() -> None:
     """Run the management command that the arguments name."""
-    # Only the demo command creates the admin's database, and some builds of Python lack SQLite.
-    with_admin = sys.argv[1:2] == ["demo"] and find_spec("_sqlite3") is not None
+    with_admin = find_spec("_sqlite3") is not None  # some builds of Python lack SQLite
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "docsite.with_admin" if with_admin else "docsite.settings")
     try:
         from django.core.management import execute_from_command_line

@@ -1,4 +1,4 @@
-"""The site's settings with Django's admin, whose users and history need a SQL database. ``manage.py demo`` uses them."""
+"""The site's settings with Django's admin, whose users and history need a SQL database. ``manage.py`` uses them."""
 
 from __future__ import annotations
 

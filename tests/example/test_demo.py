@@ -263,3 +263,13 @@ def test_unusable_setup_gives_one_clear_message(tmp_path, arguments, extra, sent
     assert done.returncode not in (0, None)
     assert sentence in done.stderr
     assert "Traceback" not in done.stderr
+
+
+def test_the_usual_commands_set_up_the_admin(tmp_path: Path) -> None:
+    log_in = (
+        "from django.test import Client; browser = Client(headers={'host': 'localhost'}); "
+        "assert browser.login(username='ada', password='pears'); assert browser.get('/admin/').status_code == 200"
+    )
+    variables = environment(tmp_path, DJANGO_SUPERUSER_PASSWORD="pears", DJANGO_SUPERUSER_EMAIL="ada@example.org")
+    for words in (["migrate"], ["createsuperuser", "--noinput", "--username=ada"], ["shell", "-c", log_in]):
+        subprocess.run([sys.executable, MANAGE, *words], env=variables, check=True)
