@@ -24,6 +24,12 @@ keyspace_fail() {
     exit 1
 }
 
+# Say that a check cannot run here. .ci/run collects these lines in a file, and repeats them at its end.
+keyspace_leave_out() {
+    printf 'Left out: %s\n' "$*"
+    printf '%s\n' "$*" >>"${KEYSPACE_LEFT_OUT:-/dev/null}"
+}
+
 # Print "3.11" for a Python of that version; fail when the candidate does not run at all.
 _keyspace_version() {
     "$1" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null
@@ -118,6 +124,7 @@ keyspace_setup() {
     "$KEYSPACE_PYTHON" -m pip install --quiet --disable-pip-version-check --editable "$requirement" ||
         keyspace_fail "pip could not install the project; the lines above say why (is the package index reachable?)."
     printf '%s\n' "$wanted" >"$stamp"
+    [[ ",$extras," != *,test,* ]] || set -- "$@" quick  # which the extra "test" includes
     for extra in base "$@"; do
         printf '%s\n' "$wanted" >"$KEYSPACE_VENV/.keyspace-$extra"
     done

@@ -6,9 +6,15 @@ import gc
 import random
 import threading
 from collections.abc import Callable, Generator, Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+for tool in ("django", "lmdb", "hypothesis", "pytest_asyncio", "pytest_django", "pytest_timeout"):
+    if find_spec(tool) is None:
+        raise SystemExit(f'The tests need {tool}. Run scripts/test, or install their tools: pip install -e ".[test]"')
+
+# ruff: noqa: E402
 import pytest
 from hypothesis import HealthCheck, settings
 

@@ -171,6 +171,36 @@ def test_second_run_installs_nothing(installed: Machine) -> None:
     assert calls(installed) == ["-m pytest -n 3 --dist worksteal"]
 
 
+def test_the_quick_tests_install_only_their_own_tools(installed: Machine) -> None:
+    installed.run("scripts/test")
+    installed.run("scripts/test", "--all")
+    assert [line.rpartition(str(ROOT))[2] for line in calls(installed) if "pip install" in line] == [
+        "[quick]",
+        "[test]",
+    ]
+
+
+def test_the_tools_of_all_tests_serve_the_quick_ones(installed: Machine) -> None:
+    installed.run("scripts/test", "--all")
+    assert "up to date" in installed.run("scripts/test").stdout
+
+
+def test_a_check_that_cannot_run_is_recorded(machine: Machine) -> None:
+    record = machine.home / "left-out"
+    assert machine.run(".ci/wine", KEYSPACE_LEFT_OUT=str(record)).returncode == 0
+    assert record.read_text() == "Windows, because wine is not installed\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("missing", ["django", "hypothesis", "pytest_asyncio"])
+def test_pytest_alone_says_what_to_install(missing: str) -> None:
+    program = f"import sys, pytest; sys.modules[{missing!r}] = None; sys.exit(pytest.main(['--co']))"
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert done.returncode != 0
+    assert done.stderr.startswith(f"The tests need {missing}. Run scripts/test")
+
+
 @pytest.mark.parametrize("name", quick.SAMPLE)
 def test_the_quick_sample_names_existing_tests(name: str) -> None:
     file, _, function = name.partition("[")[0].partition("::")
@@ -189,7 +219,7 @@ def test_demo_is_served_from_what_the_tests_installed(installed: Machine) -> Non
 def test_changed_requirements_are_installed_again(installed: Machine) -> None:
     installed.run("scripts/test")
     calls(installed)
-    stamp = installed.venv / ".keyspace-test"
+    stamp = installed.venv / ".keyspace-quick"
     version, digest, root = stamp.read_text().split(maxsplit=2)
     stamp.write_text(f"{version} {digest[::-1]} {root}")
     installed.run("scripts/test")

@@ -7,7 +7,8 @@ not (``E``). It has no other channel, and exits when its input closes.
 
 Each script gets its own Lua state, which is destroyed before the result is sent, so nothing carries over to the next
 script. Scripts can reach no Python object: the Lua wrapper (``lua/``) keeps its one callback private. If a script
-escapes from Lua anyway, the process cannot open files or sockets, or start processes.
+escapes from Lua anyway, resource limits keep the process from opening files or sockets, and from forking. Only the
+seccomp filter, where Linux has it, also keeps it from executing another program and from sending signals.
 """
 
 from __future__ import annotations

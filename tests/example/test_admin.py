@@ -13,6 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+
+pytest.importorskip("selenium", reason="needs the test extra")
+
 from selenium import webdriver
 from selenium.common import WebDriverException
 from selenium.webdriver.support.ui import Select, WebDriverWait

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from django_keyspace.operations import CONTROLS, OPERATIONS, check_call
 from django_keyspace.operations.arguments import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEY_BYTES_MAX, Limits
@@ -94,15 +93,18 @@ def test_fast_check_accepts_no_invalid_argument(call: tuple[Any, ...]) -> None:
     assert inside, "not one odd part was legal, so that nothing was compared"
 
 
-@given(st.sampled_from(ORDINARY), st.data())
-def test_fast_check_accepts_no_invalid_random_call(call: tuple[Any, ...], data: st.DataObject) -> None:
-    parts = st.recursive(
-        st.one_of(st.none(), st.booleans(), st.integers(-300, 300), st.text(max_size=3), st.binary(max_size=3)),
-        lambda inner: st.lists(inner, max_size=3).map(tuple),
-        max_leaves=6,
-    )
-    position = data.draw(st.integers(0, len(call) - 1))
-    is_as_check_call_says((*call[:position], data.draw(parts), *call[position + 1 :]))
+def random_part(depth: int = 3) -> Any:
+    length = random.randrange(4)
+    if depth and random.random() < 0.4:
+        return tuple(random_part(depth - 1) for _ in range(length))
+    data = random.randbytes(length)
+    return random.choice([random.choice(ODD), random.randint(-300, 300), data, data.decode("latin-1")])
+
+
+def test_fast_check_accepts_no_invalid_random_call() -> None:
+    for call in ORDINARY * 500:
+        position = random.randrange(len(call))
+        is_as_check_call_says((*call[:position], random_part(), *call[position + 1 :]))
 
 
 def is_as_check_call_says(call: tuple[Any, ...]) -> bool:

@@ -232,7 +232,7 @@ def test_a_worker_can_open_nothing(store: Store, workers: pool.WorkerPool) -> No
 
 
 TRIES = """
-import os, resource, signal, socket, sys
+import errno, os, resource, socket, sys
 sys.path.insert(0, sys.argv[1])
 import worker
 
@@ -241,19 +241,18 @@ if sys.argv[2] == "without a filter":
     control = None
 worker.enter_sandbox(64 << 20)
 told = [str(worker.confine(control)), str(os.geteuid() == 0)]
-for attempt in (
-    os.fork,
+refused_by_limits = [os.fork, lambda: os.open(sys.argv[3], os.O_RDONLY), socket.socket]
+refused_by_filter = [
     lambda: os.execv(sys.executable, [sys.executable, "-c", ""]),
-    lambda: os.open(sys.argv[3], os.O_RDONLY),
-    socket.socket,
     lambda: os.kill(os.getpid(), 0),
     lambda: resource.prlimit(0, resource.RLIMIT_CORE, (0, 0)),
-):
+]
+for attempt in refused_by_limits + (refused_by_filter if control else []):
     try:
         attempt()
         told.append("done")
     except OSError as error:
-        told.append(type(error).__name__)
+        told.append(errno.errorcode[error.errno])
 os.write(1, " ".join(told).encode())
 """
 
@@ -267,9 +266,9 @@ def test_code_that_escaped_lua_cannot_spawn_or_open_even_as_root(how: str, tmp_p
     words = told.stdout.split()
     assert words[:2] == ["True", "False"], told
     if how == "with a filter":
-        assert words[2:] == ["PermissionError"] * 6
+        assert words[2:] == ["EPERM"] * 6
     else:
-        assert words[2] == "BlockingIOError"
+        assert words[2:] == ["EAGAIN", "EMFILE", "EMFILE"]
 
 
 def test_missing_process_limit_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:

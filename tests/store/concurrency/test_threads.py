@@ -311,13 +311,16 @@ def test_the_backlog_of_a_cache_is_synced_without_the_writer_lock(
 def test_tick_sweeps_and_checks_for_dead_readers(upkept: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     from django_keyspace.store import clock
 
+    # Stop the clocks, or the records' bucket could end before the first tick.
+    wall_ms, boot_ms = clock.wall_ms(), clock.boot_ms()
+    monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms)
+    monkeypatch.setattr(clock, "boot_ms", lambda: boot_ms)
     for number in range(1_200):
         put(upkept, b"k%d" % number, b"v", 1)
     put(upkept, b"stays", b"v", 10**9)
     upkept._maintenance.tick()
     assert upkept.read("status")["records"] == 1_201, "their bucket is not over"
-    real = clock.boot_ms
-    monkeypatch.setattr(clock, "boot_ms", lambda: real() + 20_000)
+    monkeypatch.setattr(clock, "boot_ms", lambda: boot_ms + 20_000)
     monkeypatch.setattr(maintenance, "monotonic", lambda: time.monotonic() + 3_600)
     checks: list[int] = []
     monkeypatch.setattr(upkept, "check_readers", lambda: checks.append(1))
