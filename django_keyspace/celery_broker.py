@@ -16,6 +16,7 @@ import contextlib
 import functools
 import logging
 import os
+import random
 import socket
 import threading
 import time
@@ -34,7 +35,7 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
 from django_keyspace.backend.fallbacks import OUTAGES
-from django_keyspace.celery_writes import RECOVERABLE, guarded
+from django_keyspace.celery_writes import RECOVERABLE, DirectAtomic, guarded
 from django_keyspace.exceptions import ConditionFailed, ConfigurationError, KeyspaceError, NoSpace, UnknownOutcome
 
 try:
@@ -172,7 +173,7 @@ class _Session:
     def push(self, key: str, text: str) -> None:
         """Add a message to a queue, unless it fits only into the reserve."""
         try:
-            with self.cache.atomic() as block:
+            with DirectAtomic(self.cache) as block:
                 block.require_present(_RESERVE)
                 block.rpush(key, text)
         except ConditionFailed:
@@ -181,7 +182,7 @@ class _Session:
                 block.rpush(key, text)
 
     def broadcast(self, inboxes: list[str], text: str) -> None:
-        with self.cache.atomic() as block:
+        with DirectAtomic(self.cache) as block:
             for inbox in inboxes:
                 block.rpush(inbox, text)
                 block.ltrim(inbox, -_INBOX_MAX, -1)
@@ -199,7 +200,7 @@ class _Session:
         lane, queue = source.removeprefix(_READY).split(":")
         keys = [f"{_HELD}{self.owner}:{next(self._numbers):012}:{lane[0]}:{queue}" for _ in range(number)]
         try:
-            with self.cache.atomic() as block:
+            with DirectAtomic(self.cache) as block:
                 block.set(_LEASE + self.owner, "", self.lease_s)
                 replies = {key: block.lmove(source, key) for key in keys}
         except UnknownOutcome:
@@ -243,7 +244,7 @@ class _Session:
         """Move held messages to the front of their queues, in the order in which they were taken."""
 
         def move() -> None:
-            with self.cache.atomic() as block:
+            with DirectAtomic(self.cache) as block:
                 if owner != self.owner:
                     block.require_absent(_LEASE + owner)
                 block.touch(_LEASE + self.owner, self.lease_s)  # thousands of messages can take longer than a lease
@@ -259,9 +260,9 @@ class _Session:
             del keys[-step:]
             self.step = min(2 * step, _STEP_MAX)
 
-    def _reclaim(self) -> None:
-        """Return the messages of all connections whose lease has expired."""
-        start = ""
+    def _reclaim(self) -> int:
+        """Give back the messages of all connections whose lease has expired. Returns the number of pages that it read."""
+        start, pages = "", 0
         while keys := self.cache.list_keys(_HELD, start, count=100):
             owners = sorted({key.split(":")[2] for key in keys})
             alive = self.cache.get_many([_LEASE + owner for owner in owners])
@@ -270,6 +271,8 @@ class _Session:
                     with contextlib.suppress(ConditionFailed):
                         self._give_back(self.cache.list_keys(f"{_HELD}{owner}:"), owner)
             start = f"{_HELD}{owners[-1]};"  # ";" sorts after ":"
+            pages += 1
+        return pages
 
     def renew(self, key: str, value: str | None) -> None:
         # A full store accepts touch, but not set.
@@ -285,7 +288,8 @@ class _Session:
 
     def _run(self) -> None:
         renewed_s = reclaim_from_s = float("-inf")
-        while not self._closing.wait(self.lease_s / 10):
+        round_s = self.lease_s / 10
+        while not self._closing.wait(round_s):
             with self.surviving():
                 for key, value in self.kept.copy().items():
                     self.renew(key, value)
@@ -295,7 +299,9 @@ class _Session:
                 renewed_s = steady_s()
                 self.flush()
                 if renewed_s >= max(reclaim_from_s, self.failed_s + _RECONNECT_S):
-                    self._reclaim()
+                    # More pages mean more workers that search too, so each can do it less often.
+                    pause_s = random.uniform(0, self._reclaim() * round_s)
+                    reclaim_from_s = renewed_s + min(pause_s, self.lease_s)
 
     def close(self) -> None:
         """Return all that is still held. If that fails, other workers do it after the lease."""

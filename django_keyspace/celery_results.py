@@ -18,7 +18,13 @@ from typing import Any, Final
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
-from django_keyspace.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY, RECOVERABLE, guarded
+from django_keyspace.celery_writes import (
+    EVICTABLE_RESULTS,
+    EVICTABLE_RESULTS_REMEDY,
+    RECOVERABLE,
+    DirectAtomic,
+    guarded,
+)
 
 try:
     from celery import VERSION, exceptions, states
@@ -159,7 +165,7 @@ class Backend(KeyValueStoreBackend):
         key, group = self.get_key_for_chord(group_id), self.get_key_for_group(group_id)
         results = [] if field == _SIZE else [self.get_key_for_task(field)]
         expires = getattr(self, "_chord_result_expires", self.expires)  # older releases lack result_chord_expires
-        with self._store.atomic() as block:
+        with DirectAtomic(self._store) as block:
             block.hset(key, field, value)
             for needed in (key, *results):
                 block.touch(needed, expires or None)

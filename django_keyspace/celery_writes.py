@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 from django_keyspace._platform.threads import call_uninterrupted
 from django_keyspace.backend.aliases import alias_config
+from django_keyspace.backend.batch import Atomic
 from django_keyspace.exceptions import LockTimeout, TransportError, UnknownOutcome
 
 _T = TypeVar("_T")
@@ -22,6 +23,19 @@ EVICTABLE_RESULTS: Final = (
 EVICTABLE_RESULTS_REMEDY: Final = (
     "Set CELERY_CACHE_BACKEND to an alias whose BACKEND is django_keyspace.backend.DurableCache."
 )
+
+
+class DirectAtomic(Atomic):
+    """An atomic block that takes one round trip.
+
+    ``cache.atomic()`` downloads the records that a block depends on, to find unreadable ones. That would fetch the
+    broker's reserve, a chord's group, or each job twice. This block ignores ``MAX_ENTRIES``, and accepts no tags.
+    """
+
+    def __exit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> None:
+        self._is_open = False
+        if kind is None and self._is_needed():
+            self._finish(self._cache._send_step(self._call()))
 
 
 def guarded(alias: str, write: Callable[[], _T]) -> _T:

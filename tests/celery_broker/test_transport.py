@@ -128,6 +128,23 @@ def test_a_dead_workers_messages_keep_their_order_and_take_turns_with_other_queu
     assert bodies(receive()) == [0, "mail", *range(1, 9)]
 
 
+@pytest.mark.parametrize(("workers", "rounds_apart"), [(1, 1), (4, 4), (15, 10)])
+def test_more_workers_search_less_often_but_once_per_lease(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, workers: int, rounds_apart: int
+) -> None:
+    for owner in range(workers):
+        keys = [f"celery:lease:{owner:02}", *(f"celery:held:{owner:02}:{job}:0:q" for job in range(100))]
+        caches["Jobs"].set_many(dict.fromkeys(keys, ""), None)
+    session, rounds, searches = connect(lease=10).default_channel.session, [], []
+    reclaim = session._reclaim
+    monkeypatch.setattr("django_keyspace.celery_broker.steady_s", lambda: sum(rounds))
+    monkeypatch.setattr("random.uniform", max)
+    monkeypatch.setattr(session._closing, "wait", lambda seconds: rounds.append(seconds) or len(rounds) > 30)
+    monkeypatch.setattr(session, "_reclaim", lambda: searches.append(len(rounds)) or reclaim())
+    session._run()
+    assert searches == list(range(searches[0], 31, rounds_apart))
+
+
 def test_a_lease_that_is_renewed_at_the_last_moment_keeps_its_messages(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,195 @@
+"""The round trips, writes and bytes of everyday calls on a node. Ten times as much stored data must not raise them."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import pytest
+from django.core.cache import cache
+from django.db import models
+from django.test import override_settings
+
+from django_keyspace import kv
+from django_keyspace.kv import registry
+from django_keyspace.sessions import SessionStore
+from django_keyspace.testing import running_node
+from tests.celery_broker.project import jobs_alias, make_app
+from tests.client.metering import MeteringProxy
+from tests.doc_pages import codes, read, table_rows
+
+pytestmark = pytest.mark.node
+Names = dict[str, Any]
+REPETITIONS = 5
+"""The cheapest one counts, because a call may also connect, or read a model's schema again."""
+
+
+class Row(NamedTuple):
+    """A statement and its cost. ``setup`` runs before it, unmeasured. Both see the names of a fixture, and an unused ``key``."""
+
+    statement: str
+    trips: int
+    writes: int
+    bytes_max: int
+    setup: str = ""
+
+
+STORED = "cache.set(key, 1)"
+TAGGED = "cache.set(key, 1, tags=['prices'])"
+SESSION = "session = SessionStore(); session['user'] = 1; session.save()"
+OBJECT = "visit = Visit.objects.create(user=key)"
+COSTS = {
+    "values": [
+        Row("cache.get(key)", 1, 0, 200, STORED),
+        Row("cache.get('missing')", 1, 0, 100),
+        Row("cache.get_many(keys)", 1, 0, 1100),
+        Row("cache.has_key(key)", 1, 0, 200, STORED),
+        Row("cache.set(key, 1)", 1, 1, 200),
+        Row("cache.set_many(dict.fromkeys(keys, 1))", 1, 1, 600),
+        Row("cache.add(key, 1)", 1, 1, 200),
+        Row("cache.add('item:0', 1)", 1, 0, 200),
+        Row("cache.incr(key, default=0)", 1, 1, 200),
+        Row("cache.touch(key)", 2, 1, 300, STORED),
+        Row("cache.ttl(key)", 2, 0, 300, STORED),
+        Row("cache.delete(key)", 1, 1, 200, STORED),
+        Row("cache.delete_many([key, 'missing'])", 1, 1, 200, STORED),
+        Row("cache.get_or_set('item:0', compute)", 1, 0, 100),
+        Row("cache.get_or_set(key, compute)", 3, 1, 400),
+        Row("cache.list_keys('item:', count=10)", 1, 0, 300),
+        Row("cache.count('item:')", 1, 0, 100),
+        Row("with cache.batch() as block: block.set(key, 1); block.get('item:0')", 1, 1, 300),
+        Row("with cache.atomic() as block: block.require_absent(key); block.incr('item:0')", 2, 1, 400),
+        Row("cache.rpush('list', 1)", 1, 1, 200),
+        Row("cache.lpop('list')", 2, 1, 300),
+        Row("cache.hset('hash', key, 1)", 1, 1, 200),
+        Row("cache.hget('hash', 'item:0')", 1, 0, 100),
+        # Locks
+        Row("with cache.lock(key): pass", 2, 2, 1000),
+        Row("cache.get_or_set('item:0', compute, lock=True)", 1, 0, 100),
+        Row("cache.get_or_set(key, compute, lock=True)", 5, 3, 1400),
+        # Tags
+        Row(TAGGED, 1, 1, 300),
+        Row("cache.get(tagged_key)", 2, 0, 400, f"{TAGGED}; tagged_key = key"),
+        Row("cache.get_or_set(key, compute, tags=['prices'])", 5, 1, 900),
+        Row("cache.invalidate_tags('prices')", 1, 1, 200, TAGGED),
+    ],
+    "sessions": [
+        Row("SessionStore().create()", 2, 1, 400),
+        Row("session.load()", 1, 0, 300, SESSION),
+        Row(
+            "session.save()", 1, 1, 300, f"{SESSION}; session = SessionStore(session.session_key); session['user'] = 2"
+        ),
+        Row("session.cycle_key()", 3, 2, 600, SESSION),
+        Row("session.flush()", 1, 1, 200, SESSION),
+    ],
+    "objects": [
+        Row("Visit.objects.get(pk=1)", 1, 0, 200),
+        Row("Visit.objects.create(user=key)", 2, 2, 1000),
+        Row("visit.save()", 1, 1, 800, f"{OBJECT}; visit.pages = 1"),
+        Row("visit.save(update_fields=['pages'])", 2, 1, 900, f"{OBJECT}; visit.pages = 1"),
+        Row("visit.delete()", 2, 1, 800, OBJECT),
+    ],
+    "jobs": [
+        Row("task.delay()", 1, 1, 1500),
+        Row("channel.basic_get('celery')", 2, 1, 1800),
+        Row("message.ack()", 1, 1, 200, "message = channel.basic_get('celery')"),
+        Row("app.control.revoke(key)", 2, 1, 1700),
+        Row("app.backend.mark_as_done(key, 1)", 2, 1, 500),
+        Row("app.backend.mark_as_done(key, 1, in_chord)", 3, 2, 1100, "in_chord.id = key"),
+        Row("app.AsyncResult(key).get()", 1, 0, 400, "app.backend.mark_as_done(key, 1)"),
+    ],
+}
+"""The rows, by the fixture that stores their data."""
+
+
+@pytest.fixture(scope="module", params=[50, 500])
+def size(request: pytest.FixtureRequest) -> int:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def proxy(size: int) -> Iterator[MeteringProxy]:
+    """Puts a cache and the non-evictable alias "jobs" on a new node, behind the proxy."""
+    with running_node(durability="none") as node, contextlib.closing(MeteringProxy(node.address)) as proxy:
+        aliases = {
+            "default": jobs_alias(f"keyspace://{proxy.address}/0", evictable=True, timeout_ms=60_000),
+            "jobs": jobs_alias(f"keyspace://{proxy.address}/1", timeout_ms=60_000),
+        }
+        with override_settings(CACHES=aliases, SESSION_CACHE_ALIAS="jobs"):
+            yield proxy
+
+
+@pytest.fixture(scope="module")
+def values(proxy: MeteringProxy, size: int) -> Names:
+    keys = [f"item:{number}" for number in range(size)]
+    cache.set_many(dict.fromkeys(keys, 1), None)
+    cache.set_many({f"tagged:{key}": 1 for key in keys}, None, tags=["prices"])
+    cache.rpush("list", *keys)
+    cache.hset("hash", mapping=dict.fromkeys(keys, 1))
+    return {"cache": cache, "keys": keys[:20], "compute": lambda: 1}
+
+
+@pytest.fixture(scope="module")
+def sessions(proxy: MeteringProxy, size: int) -> Names:
+    for _ in range(size):
+        SessionStore().create()
+    return {"SessionStore": SessionStore}
+
+
+@pytest.fixture(scope="module")
+def objects(proxy: MeteringProxy, size: int) -> Iterator[Names]:
+    class Visit(kv.Model):
+        user = models.TextField(unique=True)
+        pages = models.IntegerField(default=0, db_index=True)
+
+        class Meta:
+            app_label, using = "costs", "jobs"
+
+    Visit.objects.bulk_create([Visit(user=str(number)) for number in range(size)])
+    yield {"Visit": Visit}
+    registry.forget(Visit)
+
+
+@pytest.fixture(scope="module")
+def jobs(proxy: MeteringProxy, size: int, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Names]:
+    pytest.importorskip("celery")
+    from celery.app.task import Context
+
+    with make_app(tmp_path_factory.mktemp("jobs")) as app:
+        app.conf.broker_transport_options = {"lease": 86_400}  # no renewal falls into a measurement
+
+        @app.task(shared=False)
+        def task() -> None:
+            """No worker runs it."""
+
+        app.backend.apply_chord(("group", [task.delay() for _ in range(size)]), None)
+        app.backend.set_chord_size("group", size)
+        with app.connection() as connection:
+            app.control.mailbox.Node("worker").listen(channel := connection.default_channel)
+            yield {"app": app, "task": task, "channel": channel, "in_chord": Context(group="group", chord=task.s())}
+
+
+@pytest.mark.parametrize(
+    ("data", "row"), [pytest.param(data, row, id=row.statement) for data, rows in COSTS.items() for row in rows]
+)
+def test_cost(request: pytest.FixtureRequest, proxy: MeteringProxy, data: str, row: Row) -> None:
+    names, costs = dict(request.getfixturevalue(data)), []
+    for _ in range(REPETITIONS):
+        names["key"] = uuid.uuid4().hex
+        exec(row.setup, names)
+        costs.append(proxy.measure(lambda: exec(row.statement, names)))
+    trips, writes, traffic_bytes = min(costs)
+    assert (trips, writes) == (row.trips, row.writes), proxy.calls
+    assert traffic_bytes <= row.bytes_max, proxy.calls
+
+
+def test_the_manual_shows_these_costs() -> None:
+    pinned = {row.statement: (row.trips, row.writes) for rows in COSTS.values() for row in rows}
+    shown = {
+        statement.replace('"', "'"): (int(trips), int(writes))
+        for calls, trips, writes in table_rows(read("docs/speed.md"), "Call")
+        for statement in codes(calls)
+    }
+    assert shown and shown == {statement: pinned[statement] for statement in shown}
