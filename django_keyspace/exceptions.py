@@ -23,6 +23,8 @@ class KeyspaceError(Exception):
     """Base of all errors of this package."""
 
     code: ClassVar[str] = "error"
+    _is_logged: bool = False
+    """Whether the cache has already logged the cause."""
 
 
 class LocalError(KeyspaceError):
@@ -338,6 +340,8 @@ class UnknownOutcome(KeyspaceError):
     """A write was sent, but it timed out or its session was lost. It may or may not have been applied."""
 
     code = "unknown-outcome"
+    _began_ms: int | None = None
+    """When the write began, by the host's steady clock, if the cache has noted that."""
 
 
 def _subclasses(cls: type[KeyspaceError]) -> list[type[KeyspaceError]]:

@@ -1,7 +1,7 @@
 """Finds modules by the paths that they had in earlier releases, for programs and pickles that name these.
 
-The table is frozen: its paths keep importing, but their modules need not keep internal classes and functions. When a module
-moves, update the entries that lead to it. Add an entry only for a path that the manual gave to programs, or that pickles name.
+The table's paths keep importing, but their modules need not keep internal classes and functions. When a module
+moves, update the entries that lead to it. Add an entry only for a path that the manual or pickles have named.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ PACKAGES: Final = frozenset({"backend.cluster", "backend.keyspace", "backend.kyo
 MODULES: Final = {
     "addresses": "protocol.addresses",
     "arguments": "operations.arguments",
+    "backend.backlog_sender": "backend.outages.backlog_sender",
     "backend.beside": "client.replica_engine",
     "backend.blocking": "client.sync_pool",
     "backend.breaker": "client.circuit_breaker",
     "backend.bulk": "backend.former_bases",
     "backend.bulk_commands": "backend.former_bases",
+    "backend.bypass": "backend.outages.bypass",
     "backend.cluster.drivers": "client.cluster_calls",
     "backend.cluster.knowledge": "client.topology",
     "backend.cluster.route": "client.retries",
@@ -32,13 +34,15 @@ MODULES: Final = {
     "backend.codec_errors": "backend.values.codec_errors",
     "backend.commands": "backend.former_bases",
     "backend.compression_when_full": "backend.values.compression_when_full",
-    "backend.degrade": "backend.fallbacks",
+    "backend.degrade": "backend.outages.fallbacks",
+    "backend.delete_backlog": "backend.outages.delete_backlog",
     "backend.dirty": "backend.former_bases",
     "backend.dirty_reads": "backend.former_bases",
     "backend.django_redis_names": "backend.former_bases",
     "backend.embedded": "client.embedded",
     "backend.expire": "backend.timeouts",
     "backend.extras": "backend.former_bases",
+    "backend.fallbacks": "backend.outages.fallbacks",
     "backend.flight": "backend.single_flight",
     "backend.key_search": "backend.former_bases",
     "backend.keyspace.commands": "keyspace.commands",
@@ -59,6 +63,7 @@ MODULES: Final = {
     "backend.kyoto.serializers": "kyoto.serializers",
     "backend.kyoto.tycoon": "kyoto.tycoon",
     "backend.kyoto.tyrant": "kyoto.tyrant",
+    "backend.late_deletes": "backend.outages.late_deletes",
     "backend.levels": "client.consistency",
     "backend.listing": "backend.former_bases",
     "backend.methods": "backend.former_bases",
@@ -90,6 +95,8 @@ MODULES: Final = {
     "backend.models.upkeep": "kv.persistence.index_repair",
     "backend.models.writes": "kv.persistence.indexed_writes",
     "backend.multiplexed": "client.async_pool",
+    "backend.outdated_keys": "backend.outages.outdated_keys",
+    "backend.pending_deletes": "backend.outages.pending_deletes",
     "backend.plain_pickles": "backend.values.plain_pickles",
     "backend.replica": "client.local_replica",
     "backend.routing": "client.retry_limits",
@@ -97,6 +104,7 @@ MODULES: Final = {
     "backend.scans": "backend.former_bases",
     "backend.search": "backend.former_bases",
     "backend.sessions": "client.deduplication",
+    "backend.slow_streaks": "backend.outages.slow_streaks",
     "backend.transport": "client.remote",
     "backend.waiting": "backend.waiting_steps",
     "check_settings": "checks.settings",

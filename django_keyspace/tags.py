@@ -14,7 +14,7 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import keyspace_aliases, keyspace_cache
 from django_keyspace.backend.conf import REQUEST
-from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations, transactions
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, StoreId, Usage, depends_on
 from django_keyspace.backend.tagging.names import names_of

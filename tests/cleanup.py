@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import threading
 
-from django_keyspace.backend import alias, bypass, pending_deletes
+from django_keyspace.backend import alias
+from django_keyspace.backend.outages import bypass, pending_deletes
 from django_keyspace.client import local_replica, remote
 from django_keyspace.scripting.threads import threads as script_threads
 from django_keyspace.store import registry

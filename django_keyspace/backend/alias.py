@@ -12,10 +12,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django_keyspace.backend.add_hints import AddHints
-from django_keyspace.backend.bypass import bypass_of
 from django_keyspace.backend.conf import REQUEST, Config, make_config
-from django_keyspace.backend.fallbacks import OutageLog
-from django_keyspace.backend.pending_deletes import InvalidatingEngine
+from django_keyspace.backend.outages.bypass import bypass_of
+from django_keyspace.backend.outages.pending_deletes import InvalidatingEngine
+from django_keyspace.backend.outages.policy import OutagePolicy
 from django_keyspace.backend.values.codec import Codec
 from django_keyspace.backend.values.compression_when_full import Fullness
 from django_keyspace.backend.values.read_cache import shared_read_cache
@@ -40,7 +40,7 @@ class AliasState:
         engine: runs the operations.
         codec: encodes and decodes values.
         counters: hits and misses of this process.
-        outages: counts the errors that became misses.
+        outages: decides what a failed call means, and counts the errors that it hides.
         store_id: the location and the database.
         pending: repeats failed invalidations of tags and releases of leases. With ``on_error="miss"`` it is also the
             engine, and remembers the keys of failed writes.
@@ -55,13 +55,13 @@ class AliasState:
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.outages = OutageLog()
         self.last_status: ContextVar[Status | None] = ContextVar("django_keyspace_last_status", default=None)
         self.last_read: ContextVar[ReadNote | None] = ContextVar("django_keyspace_last_read", default=None)
         self.revalidate_from_s = 0.0
         self.scripts: dict[str, str] = {}
         self.store_id = (config.location, config.database)
         base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)
+        self.outages = OutagePolicy(config, self.pending.remember)
         self.add_hints = None if isinstance(base, EmbeddedEngine) else AddHints(base.has_exact_expiry)
         if self.replica is not None:
             self.replica.read_cache = shared_read_cache(config.read_cache_bytes)

@@ -22,9 +22,9 @@ from django_keyspace.backend.arguments import checked_limit, search_word
 from django_keyspace.backend.keys import KeyMethods
 from django_keyspace.backend.timeouts import Timeout, duration_ms
 from django_keyspace.backend.twins import twins
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError
-from django_keyspace.operations import KEY_BYTES_MAX, Expire, ops, searches
-from django_keyspace.operations.steps import R, Steppable, Steps
+from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.operations import KEY_BYTES_MAX, Call, Expire, ops, searches
+from django_keyspace.operations.steps import R, Steppable, Steps, map_calls
 from django_keyspace.status_codes import status_of_answer
 
 _DISTANCE_DEFAULT: Final = 1
@@ -136,23 +136,17 @@ class BorrowedNames(KeyMethods, Steppable):
     def _with_dirty_reads(self, steps: Steps[R], max_staleness_ms: int | None) -> Steps[R]:
         """Run steps with dirty reads, which any node may answer."""
         state = self._alias_state
-        try:
-            call = next(steps)
-            while True:
-                try:
-                    answer, index, age_ms, node = yield from ops.at("dirty", 0, max_staleness_ms, call)
-                except KeyspaceError as error:
-                    call = steps.throw(error)
-                    continue
-                if age_ms is None:  # an outage was already recorded as a miss, or this call is part of a batch
-                    state.last_read.set(None)
-                else:
-                    state.last_read.set((node, index, age_ms))
-                    state.last_status.set(status_of_answer(answer))
-                call = steps.send(answer)
-        except StopIteration as stop:
-            result: R = stop.value
-            return result
+
+        def read(call: Call) -> Steps[Any]:
+            answer, index, age_ms, node = yield from ops.at("dirty", 0, max_staleness_ms, call)
+            if age_ms is None:  # an outage was already recorded as a miss, or this call is part of a batch
+                state.last_read.set(None)
+            else:
+                state.last_read.set((node, index, age_ms))
+                state.last_status.set(status_of_answer(answer))
+            return answer
+
+        return map_calls(steps, read)
 
     def _dirty_get(
         self, key: Any, default: Any = None, version: Any = None, *, max_staleness_ms: int | None = None

@@ -30,10 +30,10 @@ from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.conf import REQUEST, default_timeout
 from django_keyspace.backend.destructive_reads import DestructiveReads, cannot_load, has_pops, is_durable_value
 from django_keyspace.backend.django_redis.unsupported import REPLACED
-from django_keyspace.backend.fallbacks import MISS_ANSWERS, OUTAGES
 from django_keyspace.backend.former_bases import FormerBases
 from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
 from django_keyspace.backend.memoize import Memoize
+from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.overridden_methods import adapt, needs_location, show_async_calls
 from django_keyspace.backend.planner import PLANNED, Planner, latest_records
 from django_keyspace.backend.responses import set_result
@@ -213,14 +213,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     def _failed(self, call: Call, error: KeyspaceError) -> Any:
         """Raise an operation's error; or, with ``on_error="miss"``, make an outage a miss."""
         self._set_last_status(status_of_error(error))
-        name, arguments = call[0], call[1:]
-        answers_misses = self._alias_state.config.on_error == "miss"
-        if isinstance(error, OUTAGES) and (answers_misses or name == "invalidate"):
-            self._alias_state.pending.remember(call, error)
-        if not answers_misses or not isinstance(error, OUTAGES) or name not in MISS_ANSWERS:
-            raise error
-        self._alias_state.outages.note(self._alias_state.config.location, error)
-        return MISS_ANSWERS[name](arguments, error)
+        return self._alias_state.outages.answer(call, error)
 
     def _value(self, record: bytes | None, default: Any, full: bytes = b"") -> Any:
         """Return the value of a record that was read, or the default."""

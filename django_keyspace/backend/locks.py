@@ -17,8 +17,8 @@ from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from django_keyspace.backend.bypass import never_bypassed
 from django_keyspace.backend.effects import Sleep
+from django_keyspace.backend.outages.bypass import never_bypassed
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, pauses_s, seconds
@@ -100,7 +100,7 @@ class Lease(Waiting):
         try:
             yield from self._drop(owner)
         except KeyspaceError as error:
-            self._cache._alias_state.outages.note(self._cache._alias_state.config.location, error)
+            self._cache._alias_state.outages.note_failed_release(error)
             self._drop_later(owner)
 
     def _drop_later(self, owner: bytes) -> None:

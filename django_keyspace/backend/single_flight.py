@@ -19,10 +19,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.backend.effects import Compute, Encode, Sleep
-from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.former_bases import FlightMethods as FlightMethods
 from django_keyspace.backend.locks import Lease, lease_ms, owned_by
 from django_keyspace.backend.memoize import legible_key
+from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.tagging.computations import Computation
@@ -73,6 +73,7 @@ class Flight(Lease):
     ) -> None:
         super().__init__(cache, lease_s)
         self._value_key = cache._key(key, version)
+        self._outages = cache._alias_state.outages
         self._key = key
         self._version = version
         self._default = default
@@ -104,7 +105,7 @@ class Flight(Lease):
         try:
             is_ours, value = yield from self._await_turn(owner, value)
         except OUTAGES as error:
-            self._swallow(error)
+            self._outages.tolerate(error)
             is_ours = False
         if is_ours:
             return (yield from self._compute(owner, stale_record))
@@ -122,7 +123,7 @@ class Flight(Lease):
             )
             left_ms = yield from ops.ttl(cache._database, self._value_key)
         except OUTAGES as error:
-            self._swallow(error)
+            self._outages.tolerate(error)
             record = None
         value = self._value_of(record)
         if value is _MISSING:
@@ -171,7 +172,7 @@ class Flight(Lease):
             try:  # another caller may have finished since the first read
                 (record,) = yield from latest_records(database, [key])
             except OUTAGES as error:
-                self._swallow(error)
+                self._outages.tolerate(error)
             value = self._value_of(record)
             if value is _MISSING or record == stale_record:
                 guard = None if value is _MISSING else unchanged(key, record)
@@ -198,7 +199,7 @@ class Flight(Lease):
         try:
             yield from self._cache._plan(call)
         except OUTAGES as error:
-            self._swallow(error)
+            self._outages.tolerate(error)
 
     def _store(self, owner: bytes, guard: Sequence[object], encoded: Value) -> Steps[bool]:
         """Store the value if the guard holds, and release the lease, in one operation. Returns False in an outage."""
@@ -213,9 +214,7 @@ class Flight(Lease):
                 )
             yield from ops.atomic([], [("cas", database, guard, encoded, self._expire), release])
         except OUTAGES as error:
-            self._swallow(error)
-            if cache._alias_state.config.evictable:  # the stale value must not return
-                cache._alias_state.pending.remember(("delete", database, self._value_key), error)
+            self._outages.tolerate(error, outdated_key=self._value_key)
             return False
         return True
 
@@ -224,13 +223,6 @@ class Flight(Lease):
             with contextlib.suppress(KeyspaceError):  # on failure, the lease simply expires
                 yield from ops.cas(self._cache._database, placeholder, None, None)
         yield from self._drop_quietly(owner)
-
-    def _swallow(self, error: KeyspaceError) -> None:
-        """Ignore an outage with ``on_error="miss"``, so that the value is computed but not stored. Otherwise raise."""
-        config = self._cache._alias_state.config
-        if config.on_error == "raise":
-            raise error
-        self._cache._alias_state.outages.note(config.location, error)
 
 
 def _is_replaceable(record: bytes) -> bool:

@@ -92,6 +92,22 @@ async def arun_steps(
         return result
 
 
+def map_calls(steps: Steps[R], replace: Callable[[Call], Steps[Any]]) -> Steps[R]:
+    """Replace each operation of some steps with other steps, whose result or error becomes the operation's."""
+    try:
+        call = next(steps)
+        while True:
+            try:
+                answer = yield from replace(call)
+            except KeyspaceError as error:
+                call = steps.throw(error)
+            else:
+                call = steps.send(answer)
+    except StopIteration as stop:
+        result: R = stop.value
+        return result
+
+
 def _send(steps: Steps[R], answer: Any) -> tuple[Call, StopIteration | None]:
     """Return the next operation, or the end of the steps, which a future cannot raise."""
     try:

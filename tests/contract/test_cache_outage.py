@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from django_keyspace._utils import rate_limited_log
-from django_keyspace.backend import KeyspaceCache, fallbacks
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.outages import policy
 from django_keyspace.exceptions import MissingKey, NoConnection, NoSpace, StorageError, UnknownOutcome
 from django_keyspace.status_codes import Status
 from tests.contract.faces import ITERATORS, AsyncFace, Face
@@ -224,7 +225,7 @@ def test_outages_are_counted_and_logged_with_a_rate_limit(
         for _ in range(5):
             face.get("k")
         assert len(caplog.records) == 1 and "disk gone" in caplog.text
-        now_s += fallbacks.LOG_INTERVAL_S
+        now_s += policy.LOG_INTERVAL_S
         face.get("k")
     assert len(caplog.records) == 2
     assert face.cache._alias_state.outages.counts == {"storage": 6}

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, outdated_keys
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.collections.methods import CollectionMethods
+from django_keyspace.backend.outages import outdated_keys
 from django_keyspace.backend.planner import Planner
 from django_keyspace.backend.tagging import tag_store
 from tests.contract.public_api import public_names

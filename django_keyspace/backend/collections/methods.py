@@ -21,7 +21,6 @@ from django_keyspace.backend.collections.encoding import (
     encode_member,
 )
 from django_keyspace.backend.destructive_reads import cannot_load
-from django_keyspace.backend.fallbacks import OUTAGES
 from django_keyspace.backend.keys import KeyMethods
 from django_keyspace.backend.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
@@ -578,10 +577,7 @@ class CollectionMethods(KeyMethods, Steppable):
         answers = yield "batch", [self._command(command, key, version, member) for command in (name, "zscore")]
         for word, answer in answers:
             if word != "ok":
-                if (
-                    isinstance(error := error_from_code(word, answer), OUTAGES)
-                    and self._alias_state.config.on_error == "miss"
-                ):
+                if self._alias_state.outages.is_miss(error := error_from_code(word, answer)):
                     return None
                 raise error
         (_, rank), (_, score) = answers

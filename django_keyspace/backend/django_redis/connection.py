@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import redis
 
-from django_keyspace.backend.bypass import never_bypassed
 from django_keyspace.backend.django_redis.client import EncodedItem
 from django_keyspace.backend.django_redis.errors import as_redis_error
 from django_keyspace.backend.django_redis.eviction_warning import warn_if_write
+from django_keyspace.backend.outages.bypass import never_bypassed
 from django_keyspace.client import own_writes
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.dialects.redis.blocking import Waiter

@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.backend.conf import REQUEST
-from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations
 from django_keyspace.operations import WRITES, Call, ops
 from django_keyspace.operations.steps import Steps

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from django_keyspace.backend.conf import REQUEST
-from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Dependencies
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import Call, Value, ops, value_too_large

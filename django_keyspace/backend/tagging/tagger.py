@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend import running_requests
 from django_keyspace.backend.alias import states_at_level_request
-from django_keyspace.backend.fallbacks import OUTAGES
-from django_keyspace.backend.pending_deletes import EVERY_TAG
+from django_keyspace.backend.outages.fallbacks import OUTAGES
+from django_keyspace.backend.outages.pending_deletes import EVERY_TAG
 from django_keyspace.backend.tagging import computations, tag_store, transactions
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, Dependencies
 from django_keyspace.backend.tagging.names import dependency_names, names_of

@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, bypass, running_requests, serving
-from django_keyspace.backend.slow_streaks import LagMonitor, Streak
+from django_keyspace.backend import KeyspaceCache, running_requests, serving
+from django_keyspace.backend.outages import bypass
+from django_keyspace.backend.outages.slow_streaks import LagMonitor, Streak
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.operations import CHANGES, Call
 from django_keyspace.testing import RunningNode
-from tests.backend.test_bypass import Network, cache_of, network, node  # noqa: F401
+from tests.backend.outages.test_bypass import Network, cache_of, network, node  # noqa: F401
 from tests.waiting import await_condition
 
 # ruff: noqa: F811 - the fixtures
@@ -89,19 +90,6 @@ def test_the_request_that_creates_the_cache_counts(monkeypatch: pytest.MonkeyPat
     assert serving.in_request()
     serving._note_end()
     assert not serving.in_request()
-
-
-@pytest.mark.usefixtures("_request")
-def test_pages_with_one_slow_call_start_no_bypass(cache: KeyspaceCache, slow: SlowNetwork) -> None:
-    slow.delay(lambda call: True)
-    for _ in range(10):
-        running_requests._start()
-        assert cache.incr("visits", default=0)
-
-
-def test_a_command_waits_for_slow_answers(cache: KeyspaceCache, slow: SlowNetwork) -> None:
-    slow.delay(lambda call: True)
-    assert all(cache.set("k", number) and cache.get("k") == number for number in range(10))
 
 
 @pytest.mark.usefixtures("_request")

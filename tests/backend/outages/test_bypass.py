@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, bypass
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend.outages import bypass
 from django_keyspace.client import remote
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, LockTimeout, NoSpace, TooStale

@@ -23,13 +23,13 @@ from weakref import WeakSet, ref
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace.backend.backlog_sender import PATIENCE_S, BacklogSender
-from django_keyspace.backend.bypass import BypassEngine, as_repair, never_bypassed
 from django_keyspace.backend.conf import Config
-from django_keyspace.backend.delete_backlog import Backlog, Failure
 from django_keyspace.backend.effects import EffectRunner
-from django_keyspace.backend.fallbacks import unlogged
-from django_keyspace.backend.outdated_keys import outdated_by
+from django_keyspace.backend.outages.backlog_sender import PATIENCE_S, BacklogSender
+from django_keyspace.backend.outages.bypass import BypassEngine, as_repair, never_bypassed
+from django_keyspace.backend.outages.delete_backlog import Backlog, Failure
+from django_keyspace.backend.outages.outdated_keys import outdated_by
+from django_keyspace.backend.outages.policy import already_logged
 from django_keyspace.backend.serving import in_request
 from django_keyspace.client.embedded import Engine
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, StorageError, UnknownOutcome
@@ -45,7 +45,7 @@ from django_keyspace.operations import (
     safe_read,
 )
 from django_keyspace.operations.range_scans import SLICE_KEYS
-from django_keyspace.operations.steps import Steps
+from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.clock import boot_ms
 from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
@@ -79,7 +79,7 @@ _Result = TypeVar("_Result")
 class InvalidatingEngine(EffectRunner):
     """Wraps an engine, and sends the pending deletes before the calls that they affect.
 
-    A refused write adds to the backlog. Two rules therefore make sure that the backlog ends, however slow the store is:
+    A refused write adds to the backlog. The backlog still ends, however slow the store is (rule 4):
 
     - The deletion of a tag or a range is never refused, so the pending tags and ranges run out.
     - A write is never refused because of pending keys. It deletes its own, or waits for the slice that has them.
@@ -127,7 +127,7 @@ class InvalidatingEngine(EffectRunner):
         try:
             return self.engine.execute(name, *arguments)
         except UnknownOutcome as error:
-            vars(error)["_began_ms"] = began_ms
+            error._began_ms = began_ms
             raise
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
@@ -138,25 +138,14 @@ class InvalidatingEngine(EffectRunner):
         try:
             return await self.engine.aexecute(name, *arguments)
         except UnknownOutcome as error:
-            vars(error)["_began_ms"] = began_ms
+            error._began_ms = began_ms
             raise
 
     def overtaking(self, steps: Steps[_Result]) -> Steps[_Result]:
         """Let steps that only delete go ahead of the backlog. The order of two deletes does not matter."""
         if not self._backlog or self._config.on_error != "miss":
             return (yield from steps)
-        try:
-            call = next(steps)
-            while True:
-                try:
-                    answer = yield _OVERTAKE, *call
-                except KeyspaceError as error:
-                    call = steps.throw(error)
-                else:
-                    call = steps.send(answer)
-        except StopIteration as stop:
-            result: _Result = stop.value
-            return result
+        return (yield from map_calls(steps, _overtake))
 
     # ------------------------------------------------------------------------------------------- remembering
 
@@ -191,8 +180,9 @@ class InvalidatingEngine(EffectRunner):
         self._start_thread()
 
     def _failure(self, error: KeyspaceError | None) -> Failure:
-        now_ms = boot_ms()
-        failure = Failure(min(now_ms, getattr(error, "_began_ms", now_ms) + _IN_TRANSIT_MS))
+        failure = Failure(boot_ms())
+        if isinstance(error, UnknownOutcome) and error._began_ms is not None:
+            failure.at_ms = min(failure.at_ms, error._began_ms + _IN_TRANSIT_MS)
         if self._remote is None:  # a folder can be read while writes fail
             with contextlib.suppress(KeyspaceError):
                 _, failure.revision, _, _ = self.engine.read(*safe_read(("get_many", self._config.database, [])))
@@ -265,7 +255,7 @@ class InvalidatingEngine(EffectRunner):
         self._start_thread()
         if overtakes or call[0] in _WITHOUT_RECORDS or (yield from self._clear_the_way(call, is_blocking)):
             return name, arguments
-        raise unlogged(
+        raise already_logged(
             NoConnection("The keys of failed writes are still being invalidated. Nothing was read or changed.")
         )
 
@@ -321,6 +311,10 @@ class InvalidatingEngine(EffectRunner):
         for invalidate in names:
             with contextlib.suppress(KeyspaceError):
                 invalidate(names[invalidate])
+
+
+def _overtake(call: Call) -> Steps[Any]:
+    return (yield _OVERTAKE, *call)
 
 
 def _retry(reference: ref[InvalidatingEngine]) -> None:

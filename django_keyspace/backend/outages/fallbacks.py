@@ -7,21 +7,13 @@ is keyed by operation, so every cache method, sync or async, degrades by the sam
 
 from __future__ import annotations
 
-import logging
-from collections import defaultdict
 from collections.abc import Callable
-from functools import partial
-from itertools import count
 from typing import Any, Final
 
-from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import KeyspaceError, MissingKey, StorageError, TransportError, UnknownOutcome
-
-logger = logging.getLogger("django_keyspace.backend")
 
 OUTAGES: Final = (StorageError, TransportError, UnknownOutcome)
 """Errors that mean that the store, not the caller, is at fault."""
-LOG_INTERVAL_S: Final = 30.0
 
 
 def _missing(arguments: tuple[Any, ...], error: KeyspaceError) -> Any:
@@ -74,26 +66,3 @@ MISS_ANSWERS: Final[dict[str, Callable[[tuple[Any, ...], KeyspaceError], Any]]] 
     "batch": lambda arguments, error: [(error.code, str(error))] * len(arguments[0]),
 }
 """The fallback result of each operation while the store is unreachable. Operations that are not listed raise."""
-
-
-def unlogged(error: KeyspaceError) -> KeyspaceError:
-    """Mark an error whose cause has been logged, so that :class:`OutageLog` only counts it. Returns the error."""
-    vars(error)["_is_unlogged"] = True
-    return error
-
-
-class OutageLog:
-    """Counts the errors that were turned into misses, and logs each kind at most every thirty seconds."""
-
-    def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
-        self._counters: defaultdict[str, count[int]] = defaultdict(partial(count, 1))
-        self._log = RateLimitedLog(logger, LOG_INTERVAL_S)
-
-    def note(self, name: str, error: KeyspaceError) -> None:
-        """Count an error, and perhaps log it."""
-        number = self.counts[error.code] = next(self._counters[error.code])
-        if hasattr(error, "_is_unlogged"):
-            return
-        message = f"{name} answers as if the store were empty ({error.code}, {number} so far): {error}"
-        self._log.log(logging.ERROR, (error.code,), message)

@@ -23,8 +23,8 @@ from django_keyspace._platform.threads import DaemonThread
 from django_keyspace.backend import serving
 from django_keyspace.backend.conf import Config
 from django_keyspace.backend.effects import EffectRunner, Sleep
-from django_keyspace.backend.fallbacks import unlogged
-from django_keyspace.backend.slow_streaks import SLOW_ANSWER_S, LagMonitor, Streak
+from django_keyspace.backend.outages.policy import already_logged
+from django_keyspace.backend.outages.slow_streaks import SLOW_ANSWER_S, LagMonitor, Streak
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.client.work_time import work_s
@@ -171,7 +171,7 @@ class BypassEngine(EffectRunner):
             message = (
                 f"The cache at {self._config.location} is bypassed, because it is too slow. This call was not sent."
             )
-            raise unlogged(DeadlineExceeded(message) if self._remote else LockTimeout(message))
+            raise already_logged(DeadlineExceeded(message) if self._remote else LockTimeout(message))
         need, pauses = _LEADER if _freshness(call) in self._lagging else _need(call), pauses_s()
         while need > self._available and self._start_prober():
             if steady_s() - self._probing_since_s >= min(GRACE_S, self._timeout_s):
@@ -243,7 +243,9 @@ class BypassEngine(EffectRunner):
         message, mark = f"The cache at {self._config.location} is bypassed until the store answers again.", object()
         if self._logged.setdefault(process_id(), mark) is mark:
             logger.error("%s Last error: %s", message, self._reason)
-        return unlogged(self._error_class(f"{message} This call was not sent. An earlier call failed: {self._reason}"))
+        return already_logged(
+            self._error_class(f"{message} This call was not sent. An earlier call failed: {self._reason}")
+        )
 
     def _failed(self, call: Call, error: KeyspaceError, began_s: float) -> None:
         if steady_s() - began_s < min(self._timeout_s / 2, _SLOW_S):

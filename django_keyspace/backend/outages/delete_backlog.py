@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any
 
-from django_keyspace.backend.outdated_keys import Target
+from django_keyspace.backend.outages.outdated_keys import Target
 from django_keyspace.operations import Call
 from django_keyspace.store.tag_records import RESERVED_PREFIX
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import random
 import sys
 import threading
@@ -17,14 +16,14 @@ import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import caches
 
-from django_keyspace.backend import KeyspaceCache, bypass, delete_backlog, pending_deletes
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.outages import bypass, delete_backlog, pending_deletes
 from django_keyspace.client.circuit_breaker import FAILURES_MAX
-from django_keyspace.exceptions import KeyspaceError, LockTimeout, MissingKey
+from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from tests.backend.lines import Interrupted, at_line, interrupt
+from tests.backend.outages.folders import failing_writes, folder_cache, in_block
 from tests.waiting import await_condition
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -33,20 +32,9 @@ def node() -> Iterator[RunningNode]:
         yield found
 
 
-@pytest.fixture
-def _no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave the deletes to the test's own calls."""
-    monkeypatch.setattr(pending_deletes.InvalidatingEngine, "_start_thread", lambda engine: None)
-
-
 def cache_of(node: RunningNode, **options: Any) -> KeyspaceCache:
     # Use another timeout than the readers below: aliases with the same options share a circuit breaker.
     return KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 30_000, "on_error": "miss"} | options})
-
-
-def in_block(block: Any, name: str, *arguments: Any) -> None:
-    with contextlib.suppress(KeyspaceError), block:
-        getattr(block, name)(*arguments)
 
 
 DELETES: dict[str, Callable[[KeyspaceCache], object]] = {
@@ -73,8 +61,8 @@ def ask_until_answered(cache: KeyspaceCache) -> None:
         pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["safe", pytest.param("session", marks=pytest.mark.exhaustive)])
+@pytest.mark.slow
 def test_pending_deletes_run_before_the_next_read(node: RunningNode, consistency: str) -> None:
     cache = cache_of(node, consistency=consistency)
     reader = KeyspaceCache(node.location, {"OPTIONS": {"timeout_ms": 20_000}})
@@ -94,6 +82,7 @@ def test_pending_deletes_run_before_the_next_read(node: RunningNode, consistency
     assert reader.get("other") is None
 
 
+@pytest.mark.slow
 def test_pending_deletes_reach_other_processes(node: RunningNode) -> None:
     """The cache that has deleted gets no further call, and its circuit breaker stays open."""
     cache = cache_of(node)
@@ -109,6 +98,7 @@ def test_pending_deletes_reach_other_processes(node: RunningNode) -> None:
     assert cache.get("k") is None
 
 
+@pytest.mark.slow
 async def test_pending_deletes_run_in_async_calls(node: RunningNode) -> None:
     cache = cache_of(node)
     await cache.aset("k", "old", None)
@@ -120,6 +110,7 @@ async def test_pending_deletes_run_in_async_calls(node: RunningNode) -> None:
     assert await cache.aget("k") is None
 
 
+@pytest.mark.slow
 def test_logout_during_an_outage_persists(node: RunningNode, settings: Any) -> None:
     options = {"timeout_ms": 20_000, "on_error": "miss"}
     settings.CACHES = {
@@ -137,6 +128,7 @@ def test_logout_during_an_outage_persists(node: RunningNode, settings: Any) -> N
     assert "user" not in SessionStore(key)
 
 
+@pytest.mark.slow
 def test_a_value_that_is_set_after_the_delete_stays(node: RunningNode) -> None:
     cache = cache_of(node)
     cache.set("k", "old", None)
@@ -148,36 +140,10 @@ def test_a_value_that_is_set_after_the_delete_stays(node: RunningNode) -> None:
     assert cache.get("k") == "new"
 
 
-@contextlib.contextmanager
-def failing_writes(cache: KeyspaceCache) -> Iterator[None]:
-    def fail(*call: Any) -> None:
-        raise LockTimeout("The writer is frozen.")
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cache._alias_state.pending.engine.engine, "write", fail)
-        yield
-
-
-def folder_cache(folder: Path, **options: Any) -> KeyspaceCache:
-    return KeyspaceCache(str(folder), {"OPTIONS": {"on_error": "miss", **options}})
-
-
 def test_a_value_that_does_not_fit_invalidates_the_old_one(store_folder: Path) -> None:
     cache = folder_cache(store_folder, max_bytes=2**20, compressor=None)
     assert cache.set("k", "old") and not cache.set("k", bytes(2**21))
     assert cache.get("k") is None
-
-
-@pytest.mark.usefixtures("_no_retries")
-def test_other_keys_and_other_processes_locks_are_left_alone(store_folder: Path) -> None:
-    cache = folder_cache(store_folder)
-    cache.set_many({"k": "old", "guard": "theirs"})
-    with cache.lock("job"), failing_writes(cache):
-        assert not cache.set("k", "new") and not cache.add("guard", "ours")
-        with pytest.raises(LockTimeout):
-            cache.lock("job").acquire()
-        assert (cache.get("k"), cache.get("guard")) == (None, "theirs")
-    assert cache.get_many(["k", "guard"]) == {"guard": "theirs"}
 
 
 @pytest.mark.usefixtures("_no_retries")
@@ -188,25 +154,6 @@ def test_non_evictable_records_are_removed_only_by_explicit_deletes(store_folder
         for write in DELETES.values():
             write(cache)
     assert DELETES.keys() - cache.keys() == {"delete", "delete_many", "set", "touch"}
-
-
-@pytest.mark.parametrize(("evictable", "left"), [(True, []), (False, ["d", "e", "f"])])
-@pytest.mark.usefixtures("_no_retries")
-def test_backlog_overflow_clears_the_cache(
-    store_folder: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    evictable: bool,
-    left: list[str],
-) -> None:
-    monkeypatch.setattr(pending_deletes, "DELETES_MAX", 3)
-    cache = folder_cache(store_folder, evictable=evictable)
-    cache.set_many(dict.fromkeys("abcdef", "old"))
-    with failing_writes(cache), caplog.at_level(logging.ERROR, "django_keyspace"):
-        cache.delete_many("abcde")
-    assert "More than 3 invalidations" in caplog.text
-    assert len(cache._alias_state.pending._backlog) == (1 if evictable else 3), "or each further key would clear again"
-    assert cache.keys() == left
 
 
 def test_no_call_overtakes_inflight_deletes(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,6 +176,7 @@ def test_no_call_overtakes_inflight_deletes(store_folder: Path, monkeypatch: pyt
 
 
 @pytest.mark.usefixtures("_no_retries")
+@pytest.mark.slow
 def test_an_interrupt_at_any_line_loses_no_delete(node: RunningNode) -> None:
     cache = cache_of(node)
     deletes = cache._alias_state.pending
@@ -246,22 +194,8 @@ def test_an_interrupt_at_any_line_loses_no_delete(node: RunningNode) -> None:
 
 
 @pytest.mark.usefixtures("_no_retries")
-@pytest.mark.parametrize("evictable", [False, True])
-def test_a_repeated_delete_spares_a_newer_record_in_a_folder(
-    store_folder: Path, evictable: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    cache = folder_cache(store_folder, evictable=evictable)
-    other = KeyspaceCache(str(store_folder), {"OPTIONS": {"evictable": False}})
-    other.set_many({"a:older": 1, "a:newer": 1})
-    with failing_writes(cache):
-        assert not (cache.prune("a:") if evictable else cache.remove_bulk(["a:older", "a:newer"]))
-    other.set("a:newer", 2)
-    assert cache.list_key_values() == {"a:newer": 2}
-    assert "a:newer" in caplog.text and "a:older" not in caplog.text
-
-
-@pytest.mark.usefixtures("_no_retries")
 @pytest.mark.parametrize("kind", ["node", "cluster"])
+@pytest.mark.slow
 def test_a_repeated_delete_spares_a_newer_record_after_a_restart(kind: str) -> None:
     with running_node() if kind == "node" else running_cluster() as servers:
         cache = cache_of(servers, evictable=False)
@@ -281,18 +215,6 @@ def is_stored(cache: KeyspaceCache, key: str, value: object) -> bool:
     with contextlib.suppress(KeyspaceError):
         return cache.set(key, value)
     return False
-
-
-@pytest.mark.usefixtures("_no_retries")
-def test_failed_renewals_and_increments_keep_locks_and_counters(store_folder: Path) -> None:
-    cache, records = folder_cache(store_folder), {"lock": "mine", "calls": 99}
-    cache.set_many(records)
-    with failing_writes(cache):
-        assert not any([cache.touch("lock"), cache.set_expiry("lock", 60), cache.cas("lock", "mine", "mine", 60)])
-        for count in (cache.incr, cache.decr, cache.incr_float):
-            with pytest.raises(MissingKey):
-                count("calls")
-    assert cache.get_many(records) == records
 
 
 @pytest.mark.usefixtures("_no_retries")
@@ -330,6 +252,7 @@ def lines_run(function: Callable[[], object]) -> int:
 
 @pytest.mark.usefixtures("_no_retries")
 @pytest.mark.parametrize("way", ["memoize", "prune", "pattern", "suffix"])
+@pytest.mark.slow
 def test_a_call_does_not_scan_the_pending_ranges(node: RunningNode, way: str) -> None:
     # A dirty read is tried despite the outage, so its keys must be looked up.
     cache = cache_of(node, consistency="safe" if way == "suffix" else "dirty")
@@ -350,6 +273,7 @@ def test_a_call_does_not_scan_the_pending_ranges(node: RunningNode, way: str) ->
 
 
 @pytest.mark.usefixtures("_no_retries")
+@pytest.mark.slow
 def test_overlapping_ranges_hide_exactly_their_keys(store_folder: Path) -> None:
     cache, choices = folder_cache(store_folder), random.Random(1)
     keys = [f"{number:b}" for number in range(64)]

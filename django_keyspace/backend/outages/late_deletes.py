@@ -9,7 +9,7 @@ from typing import Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.conf import Config
-from django_keyspace.backend.delete_backlog import Failure, Slice
+from django_keyspace.backend.outages.delete_backlog import Failure, Slice
 from django_keyspace.backend.planner import latest_records
 from django_keyspace.exceptions import LocalError, NotSupported, UnknownOperation
 from django_keyspace.operations import Call, ops
@@ -50,7 +50,7 @@ class LateDeletes:
                 case "delete_range", *_:
                     yield from self._delete_range(first, part[first])
                 case _ if first.startswith(RESERVED_PREFIX):
-                    # Without the log, no running computation stores its result.
+                    # Without the log, no running computation stores its result (rule 2).
                     yield from ops.delete_many(self._database, [LOG_KEY, *part])
                 case _:
                     return (yield from self._delete_keys(part))

@@ -15,10 +15,11 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, backlog_sender, delete_backlog, pending_deletes
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.outages import backlog_sender, delete_backlog, pending_deletes
 from django_keyspace.exceptions import MissingKey
 from django_keyspace.testing import running_node
-from tests.backend.test_pending_deletes import _no_retries, failing_writes, folder_cache, in_block  # noqa: F401
+from tests.backend.outages.folders import failing_writes, folder_cache, in_block
 from tests.waiting import await_condition
 
 WRITERS: dict[str, Callable[[KeyspaceCache, int], object]] = {
@@ -173,7 +174,7 @@ if sys.argv[2] == "in Celery":
     from celery.signals import worker_process_shutdown
 from django.conf import settings
 settings.configure(SECRET_KEY="k")
-from tests.backend.test_pending_deletes import failing_writes, folder_cache
+from tests.backend.outages.folders import failing_writes, folder_cache
 cache = folder_cache(sys.argv[1])
 (outage := failing_writes(cache)).__enter__()
 cache.delete("session"), cache.set_many({"a": 1, "b": 2})
@@ -192,7 +193,7 @@ def test_a_process_that_exits_logs_its_lost_invalidations(store_folder: Path, st
     if store == "in Celery":
         pytest.importorskip("celery")
     command = [sys.executable, "-c", WORKER, str(store_folder), store]
-    log = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True).stderr
+    log = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=True).stderr
     words = ("This process exits", "failed deletes: 1, keys of failed writes: 2", "cache.clear()")
     assert [word in log for word in words] == [store != "recovers"] * 3
 

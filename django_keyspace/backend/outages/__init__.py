@@ -1,0 +1,1 @@
+"""What the cache does while its store is down, and afterwards. docs/internals/backend.md numbers the rules."""

@@ -1,0 +1,1 @@
+"""Tests of what the cache does during and after an outage."""
