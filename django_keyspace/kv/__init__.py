@@ -23,7 +23,7 @@ from django_keyspace.kv.errors import (
 from django_keyspace.kv.expressions import F, Value
 from django_keyspace.kv.forms import ModelForm, modelform_factory
 from django_keyspace.kv.permissions import create_permissions
-from django_keyspace.kv.queries.cursor import ScanWarning
+from django_keyspace.kv.queries.scan_warning import ScanWarning
 from django_keyspace.kv.registry import get_model, get_models
 from django_keyspace.kv.signals import post_delete, post_save, pre_delete, pre_save
 

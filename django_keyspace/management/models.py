@@ -8,9 +8,9 @@ from django.core.management.base import CommandError
 
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.exceptions import KeyspaceError
-from django_keyspace.kv.persistence.ordered_encoding import read_ordered_all
 from django_keyspace.kv.persistence.storage import Storage, storage_of
 from django_keyspace.kv.registry import select
+from django_keyspace.operations.ordered_encoding import read_ordered_all
 
 
 def storages(labels: Sequence[str], using: str | None) -> list[Storage]:

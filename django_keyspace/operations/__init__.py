@@ -41,7 +41,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument, UnknownOperation
-from django_keyspace.operations import arguments, collections
+from django_keyspace.operations import arguments, collections, scan_arguments
 
 AFTER: Final = arguments.AFTER
 BATCH_OPERATIONS_MAX: Final = arguments.BATCH_OPERATIONS_MAX
@@ -336,6 +336,19 @@ _OPERATIONS: Sequence[Operation] = (
         [_DATABASE, *_RANGE, ("limit", arguments.check_count)],
         Bounds("slice", "nothing", "summary"),
         "One slice of a count: (number, last key seen or None at the end). A limit of 0 is no limit.",
+    ),
+    _read(
+        "scan",
+        [
+            ("database", scan_arguments.check_models_database),
+            ("prefix", arguments.check_key),
+            ("question", scan_arguments.check_question),
+            ("probed_max", arguments.check_count),
+            ("time_ms", scan_arguments.check_time),
+        ],
+        Bounds("slice", "nothing", "records"),
+        "Answer a question of ``scanner.py`` about the model whose records have the prefix, from one snapshot: (True, answer), "
+        "or (False, None) beyond the limits of time and size. It is never part of a batch, and so never enters the log.",
     ),
     _read(
         "match_regex",
@@ -754,7 +767,7 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
     operation = OPERATIONS.get(name) or (None if nesting else CONTROLS.get(name))
     if operation is None or (operation.name in _INTERNAL and not internal):
         raise UnknownOperation(f"There is no operation {name!r:.80}. Is the other side a newer release?")
-    if nesting and (operation.runs or operation.of_node or operation.name in _ALONE):
+    if nesting and (operation.runs or operation.of_node or operation.name in _ALONE or name == "scan"):
         raise InvalidArgument(f"The operation {operation.name} cannot be part of a batch.")
     # No fingerprint inside blocks: they go into the log, which nodes of earlier releases also apply.
     if operation.name == "get" and len(call) == 4 and type(call[3]) is bytes and not nesting:

@@ -10,14 +10,8 @@ from collections.abc import Iterator
 from itertools import chain, islice, takewhile
 from typing import Any, Final
 
+from django_keyspace.operations.ordered_encoding import end_of_prefix as end_of_prefix
 from django_keyspace.store.tag_records import RESERVED_PREFIX
-
-
-def end_of_prefix(prefix: bytes) -> bytes | None:
-    """The smallest key above every key with this prefix, or None if there is no such key."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
-
 
 _RESERVED_END: Final = end_of_prefix(RESERVED_PREFIX) or b""
 RESERVED_COUNTED_MAX: Final = 100_000

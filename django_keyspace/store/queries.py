@@ -21,7 +21,7 @@ from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge, W
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED, Call
 from django_keyspace.operations.change_digests import digest_of
 from django_keyspace.operations.results import Changes, Members, StoreStatus
-from django_keyspace.store import collections, pieces, search
+from django_keyspace.store import collections, pieces, scans, search
 from django_keyspace.store.key_walk import count_keys, spans_reserved, walk
 from django_keyspace.store.key_walk import end_of_prefix as end_of_prefix
 from django_keyspace.store.record import (
@@ -34,7 +34,7 @@ from django_keyspace.store.record import (
     type_and_deadline,
 )
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
-from django_keyspace.store.retention.expiry import may_have_expired
+from django_keyspace.store.retention.expiry import are_all_live
 from django_keyspace.store.tag_records import (
     CHECK_TAGS,
     LOG_KEY,
@@ -245,7 +245,7 @@ def count(
         and end
         and (with_reserved or not spans_reserved(prefix))
         and isinstance(cursor, lmdb.Cursor)
-        and _all_live(txn, store, now_ms, database)
+        and are_all_live(txn, store, now_ms, database)
     ):
         slice_rows = min(limit or _FAST_COUNT_ROWS, _FAST_COUNT_ROWS)
         found = cursor.set_range(max(start_key, prefix))
@@ -259,13 +259,6 @@ def count(
         )
         number, last = len(keys), keys[-1] if keys else None
     return number, last if number == slice_rows != limit else None
-
-
-def _all_live(txn: Any, store: Environment, now_ms: int, database: int) -> bool:
-    """Return True if the deadline indexes prove that no record of a database has expired."""
-    return not (
-        txn.cursor(db=store.overlay).first() or may_have_expired(txn.cursor(db=store.deadlines), database, now_ms)
-    )
 
 
 def range_digest(txn: Any, store: Environment, now_ms: int, database: int, low: bytes, high: bytes) -> bytes:
@@ -419,6 +412,7 @@ READS: Final[dict[str, Callable[..., Any]]] = {
     "ttl": ttl,
     "list": list_page,
     "count": count,
+    "scan": scans.scan,
     "match_regex": search.match_regex,
     "match_similar": search.match_similar,
     "collection_read": collections.read,

@@ -25,5 +25,5 @@ def test_a_small_run_on_three_nodes() -> None:
     command = [sys.executable, model_live_site.__file__, "30", "--repeats=1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=90)
     assert done.returncode == 0, done.stderr
-    _, _, *rows = done.stdout.splitlines()
-    assert [row.rsplit(maxsplit=6)[0] for row in rows] == list(model_live_site.QUERIES)
+    rows = [row for row in done.stdout.splitlines() if row[0].isalpha()]
+    assert [row.rsplit(maxsplit=3)[0] for row in rows] == [*model_live_site.QUERIES, model_live_site.BYSTANDER] * 2

@@ -22,10 +22,10 @@ from django.db.models.fields.json import KT
 
 from django_keyspace import kv
 from django_keyspace.kv import registry
-from django_keyspace.kv.queries import counting, cursor, distinct_values, offsets
 from tests.kv.drift import drift
 from tests.kv.other_client import between_calls
 from tests.kv.programs import generate
+from tests.kv.scan_limits import READERS, shrink_pages, use_reader
 from tests.waiting import await_condition
 
 SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "6").split("-")))
@@ -121,18 +121,6 @@ def outcome(model: Any, statement: str, is_async: bool = False) -> Any:
         return next(kind for kind in ERRORS if isinstance(error, kind)).__name__.replace("Validation", "Value")
 
 
-def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make two dozen objects take the paths of large models."""
-    for name, value in {"_FIRST_ROWS": 1, "_FEW": 1, "_PROBES": (2, 6), "PAGE_ROWS_MAX": 3, "_SKIPPED_MIN": 1}.items():
-        monkeypatch.setattr(cursor, name, value)
-    monkeypatch.setattr(offsets, "PAGE_ROWS_MAX", 3)
-    monkeypatch.setattr(counting, "_LISTED_KEYS", 2)
-    for name, value in {"_FEW_OBJECTS": 1, "_OBJECTS_PER_STEP": 1, "_FILTERED_ROWS": 2, "_ROWS_PER_VALUE": 2}.items():
-        monkeypatch.setattr(distinct_values, name, value)
-    monkeypatch.setattr("django_keyspace.store.queries.COUNT_SLICE_ROWS", 3)
-    monkeypatch.setattr("django_keyspace.store.queries._FAST_COUNT_ROWS", 5)
-
-
 LONG = [pytest.mark.exhaustive, pytest.mark.slow]
 
 
@@ -141,6 +129,7 @@ LONG = [pytest.mark.exhaustive, pytest.mark.slow]
 def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     if seed % 2:
         shrink_pages(monkeypatch)
+    use_reader(monkeypatch, Ours, READERS[seed // 2 % 3])
     if seed % 3:
         between_calls(monkeypatch, Ours, partial(caches["default"].set, "unrelated", 1))
     chance = random.Random(seed)
@@ -157,8 +146,18 @@ def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::6])
-@pytest.mark.parametrize("state", ["live", "written", "expired", "unbuilt"])
-def test_offsets_and_distinct_values(tables: None, monkeypatch: pytest.MonkeyPatch, state: str, seed: int) -> None:
+@pytest.mark.parametrize(
+    ("state", "reader"),
+    [
+        *((state, "store") for state in ("live", "expired", "unbuilt")),
+        *(("written", reader) for reader in READERS),
+        ("live", "over the limit"),
+    ],
+)
+def test_offsets_and_distinct_values(
+    tables: None, monkeypatch: pytest.MonkeyPatch, state: str, reader: str, seed: int
+) -> None:
+    use_reader(monkeypatch, Ours, reader)
     shrink_pages(monkeypatch)
     chance, writer = random.Random(seed), Ours
     if state == "unbuilt":

@@ -13,8 +13,8 @@ from django.db.models import F, Q
 
 from django_keyspace import kv
 from django_keyspace.kv import registry
-from django_keyspace.kv.queries import cursor
 from tests.kv.other_client import between_calls
+from tests.kv.scan_limits import READERS, shrink_pages, use_reader
 
 pytestmark = pytest.mark.usefixtures("alias")
 STAYING = list(range(1, 13))
@@ -47,16 +47,12 @@ CONDITIONS = {
 """Each with the cities among which the objects may move without leaving it."""
 
 
-@pytest.fixture(autouse=True)
-def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {
-        "_FIRST_ROWS": 2,
-        "_FEW": 1,
-        "_PROBES": (2, 4096),
-        "PAGE_ROWS_MAX": 4,
-        "_SKIPPED_MIN": 1,
-    }.items():
-        monkeypatch.setattr(cursor, name, value)
+@pytest.fixture(autouse=True, params=READERS)
+def reader(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, alias: None) -> str:
+    shrink_pages(monkeypatch)
+    monkeypatch.setattr("django_keyspace.kv.queries.cursor.SMALL", 100)  # so that a union beats a scan
+    use_reader(monkeypatch, Mover, request.param)
+    return request.param
 
 
 def start_moving(monkeypatch: pytest.MonkeyPatch, cities: str, seed: int) -> None:
@@ -76,13 +72,10 @@ def start_moving(monkeypatch: pytest.MonkeyPatch, cities: str, seed: int) -> Non
 
 
 @pytest.mark.parametrize("name", CONDITIONS)
-@pytest.mark.parametrize("too_large", [False, True])
 @pytest.mark.slow
-def test_reads(monkeypatch: pytest.MonkeyPatch, name: str, too_large: bool) -> None:
-    if too_large:
-        monkeypatch.setattr("django_keyspace.kv.queries.moved_objects._RELISTED_BYTES_MAX", 0)
+def test_reads(monkeypatch: pytest.MonkeyPatch, name: str, reader: str) -> None:
     condition, cities = CONDITIONS[name]
-    start_moving(monkeypatch, cities, seed=int(too_large))
+    start_moving(monkeypatch, cities, seed=READERS.index(reader))
     found = Mover.objects.filter(condition)
     assert "scan" not in found.explain()
     for _ in range(4):
@@ -116,18 +109,16 @@ def test_a_slice_that_ends_among_equal_values(monkeypatch: pytest.MonkeyPatch) -
 def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     Mover.objects.create(city="a", score=0, seat=1)
     Mover.objects.exists()
+    monkeypatch.setattr("django_keyspace.kv.queries.cursor.SMALL", 0)  # the record is read after its entry
     between_calls(monkeypatch, Mover, lambda: Mover.objects.update(city="b"))
     assert not list(Mover.objects.filter(city="a"))
 
 
 @pytest.mark.parametrize("order", [("score", "pk"), ("score", "-pk"), ("-score", "pk"), ("-score", "-pk")])
-@pytest.mark.parametrize("is_deep", [False, True])
 @pytest.mark.slow
-def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str], is_deep: bool) -> None:
-    monkeypatch.setattr("django_keyspace.kv.queries.offsets.PAGE_ROWS_MAX", 4)
-    if is_deep:
-        monkeypatch.setattr(cursor, "_RECOUNTED_MAX", 0)
-        monkeypatch.setattr("django_keyspace.kv.queries.moved_objects._RELISTED_BYTES_MAX", 0)
+def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str], reader: str) -> None:
+    if is_deep := reader == "over the limit" and order[0] == "score":
+        monkeypatch.setattr("django_keyspace.kv.queries.slices.EXACT_MAX", 0)
     Mover.objects.bulk_create(Mover(pk=pk, score=pk // 3, seat=pk) for pk in range(40))
     chance, keys = random.Random(0), Mover.objects.order_by(*order).values_list("pk", flat=True)
     before = list(keys.all())

@@ -16,7 +16,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.persistence.ordered_encoding import (
+from django_keyspace.operations.ordered_encoding import (
     ordered,
     ordered_all,
     ordered_beginning,

@@ -11,7 +11,10 @@ from django.db import models as f
 
 from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace.kv.queries.cursor import Walk
+from django_keyspace.kv.persistence.storage import Storage
+from django_keyspace.kv.queries.matches import KeyWalk, Listing
+from tests.kv.other_client import between_calls
+from tests.kv.scan_limits import use_reader
 from tests.kv.test_changed_classes import define
 
 pytestmark = pytest.mark.usefixtures("alias")
@@ -24,12 +27,15 @@ def alone(only_models: Any) -> None:
 
 @pytest.fixture
 def work(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """Counts the pages and the records that queries read."""
-    counts, records_of, list_page = Counter[str](), Walk._records_of, Walk._list
-    monkeypatch.setattr(Walk, "_list", lambda walk, *more: counts.update(pages=1) or list_page(walk, *more))
-    monkeypatch.setattr(
-        Walk, "_records_of", lambda walk, rows: counts.update(records=len(rows)) or records_of(walk, rows)
-    )
+    """Counts the calls and the records that queries read."""
+    counts, execute = Counter[str](), Storage._execute
+    monkeypatch.setattr(Storage, "_execute", lambda storage, call: counts.update(calls=1) or execute(storage, call))
+    for cls in (KeyWalk, Listing):
+        monkeypatch.setattr(
+            cls,
+            "_matching",
+            lambda self, found, plain=cls._matching: counts.update(records=len(found)) or plain(self, found),
+        )
     return counts
 
 
@@ -62,18 +68,19 @@ def test_pages_of_the_admin(work: Counter[str], rf: Any) -> None:
 def test_many_values_take_few_calls(work: Counter[str], repeats: int) -> None:
     model = define(x=f.IntegerField(db_index=True))
     model.objects.bulk_create(model(x=-(n // repeats)) for n in range(2000))
+    work.clear()
     assert list(model.objects.values_list("x", flat=True).distinct()) == [-n for n in range(2000 // repeats)]
-    assert work["pages"] < 25 and work["records"] == 2000 // repeats
+    assert work["calls"] <= 2 and not work["records"]
 
 
 @pytest.mark.slow
-def test_pages_stay_small_while_each_has_one_value(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_node_lists_only_the_beginning_of_each_value(monkeypatch: pytest.MonkeyPatch) -> None:
     model = define(x=f.IntegerField(db_index=True))
     model.objects.bulk_create(model(x=n % 50) for n in range(7500))
-    sizes, list_page = [], Walk._list
-    monkeypatch.setattr(Walk, "_list", lambda walk, *more: sizes.append(walk._rows) or list_page(walk, *more))
+    use_reader(monkeypatch, model, "old node")
+    answers = between_calls(monkeypatch, model, lambda: None)
     assert model.objects.values("x").distinct().count() == 50
-    assert 0 < sum(sizes) < 2500
+    assert 0 < repr(answers).count("ichanged") < 2500
 
 
 @pytest.mark.skipif(IS_WINDOWS, reason="a store on Windows has shorter keys")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import itertools
 import random
 import warnings
 from collections import Counter
@@ -17,9 +18,9 @@ from django.db.models import Count, Q
 from django.utils import timezone
 
 from django_keyspace import kv
-from django_keyspace.kv.queries import cursor
 from tests.kv.other_client import between_calls
-from tests.kv.test_against_orm import SEEDS, shrink_pages
+from tests.kv.scan_limits import shrink_pages, use_reader
+from tests.kv.test_against_orm import SEEDS
 from tests.kv.test_orm_classes import Define
 from tests.kv.test_orm_classes import define as define
 
@@ -45,6 +46,15 @@ QUERIES = [
     "list(T.datetimes('at', 'month'))",
     "list(T.filter(status='open').dates('at', 'year'))",
     "list(T.values('owner').distinct())",
+    "T.filter(status='closed', at__year=2024).count()",
+    "T.filter(Q(status='closed') | Q(owner=7)).count()",
+    "list(T.filter(owner=7).order_by('-at')[:20])",
+    "list(T.filter(status='closed').order_by('at', '-pk')[3100:3120])",
+    "list(T.order_by('status', '-at')[3100:3120])",
+    "list(T.filter(at__year=2024).order_by('-pk')[:20])",
+    "list(T.filter(at__year=2024).order_by('-pk')[1100:1120])",
+    "list(T.filter(status='closed').values('owner').annotate(Count('pk')))",
+    "list(T.values('at__date').annotate(Count('pk')))",
 ]
 
 
@@ -62,9 +72,10 @@ def tickets(define: Define, number: int) -> Any:
 
 
 @pytest.mark.slow
-def test_bytes_received(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_round_trips_and_bytes_received(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
     model = tickets(define, 5000)
     names = globals() | {"T": model.objects, "Q": Q}
+    monkeypatch.setattr("django_keyspace.kv.persistence.index_status.TRUSTED_S", 3600)
     quiet = {query: eval(query, names) for query in QUERIES}
     for adds in (False, True):
         with monkeypatch.context() as patch:
@@ -73,17 +84,18 @@ def test_bytes_received(define: Define, monkeypatch: pytest.MonkeyPatch) -> None
                 answers.clear()
                 assert eval(query, names) == quiet[query] or adds, query
                 assert len(msgpack.packb(answers)) < 200_000, (query, adds)
+                assert len(answers) <= 4, (query, adds)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::6])
-def test_an_answer_was_true_at_some_moment(define: Define, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    shrink_pages(monkeypatch)
-    monkeypatch.setattr("django_keyspace.store.queries.COUNT_SLICE_ROWS", 20)
-    monkeypatch.setattr("django_keyspace.store.queries._FAST_COUNT_ROWS", 50)
-    monkeypatch.setattr("django_keyspace.kv.queries.offsets.PAGE_ROWS_MAX", 20)
-    monkeypatch.setattr(cursor, "PAGE_ROWS_MAX", 20)
+@pytest.mark.parametrize("reader", ["store", "old node"])
+def test_an_answer_was_true_at_some_moment(
+    define: Define, monkeypatch: pytest.MonkeyPatch, seed: int, reader: str
+) -> None:
+    monkeypatch.setattr("django_keyspace.kv.queries.paged_reader._ROWS_MAX", 40)
     chance, model = random.Random(seed), define(x=f.IntegerField(db_index=True))
+    use_reader(monkeypatch, model, reader)
     values = [-300, -1, 0, 5, 255, 256, 70_000]
     states = [{pk: chance.choice(values) for pk in range(600)}]
     model.objects.bulk_create(model(pk=pk, x=x) for pk, x in states[0].items())
@@ -94,10 +106,8 @@ def test_an_answer_was_true_at_some_moment(define: Define, monkeypatch: pytest.M
         states.append(states[-1] | {pk: x})
 
     def check(found: object, truth: Any) -> None:
-        has_loaded_all = sum(loaded) > 100  # that sees each object once, but not all at one moment
-        outcomes[has_loaded_all] += 1
-        assert has_loaded_all or found in map(truth, states)
-        del states[:-1], loaded[:]
+        assert found in map(truth, states)
+        del states[:-1]
 
     def ask(bound: int, low: int, sign: int) -> None:
         objects = model.objects
@@ -107,12 +117,9 @@ def test_an_answer_was_true_at_some_moment(define: Define, monkeypatch: pytest.M
         page = objects.order_by("x" if sign > 0 else "-x", "pk").values_list("pk", flat=True)[low : low + 3]
         check(list(page), lambda state: sorted(state, key=lambda pk: sign * state[pk])[low : low + 3])
 
-    outcomes, loaded, count_examined = Counter[bool](), list[int](), cursor.Walk._count_examined
-    monkeypatch.setattr(cursor.Walk, "_count_examined", lambda walk, n: loaded.append(n) or count_examined(walk, n))
     between_calls(monkeypatch, model, move)
     for _ in range(25):
         ask(chance.choice(values), chance.randrange(101, 610), chance.choice([1, -1]))
-    assert outcomes[True] < 15
 
 
 def test_a_period_keeps_an_object_that_moves(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,3 +201,19 @@ def test_a_queue_of_open_tickets(define: Define, monkeypatch: pytest.MonkeyPatch
     assert sorted(model.objects.values_list("status", flat=True).distinct()) == ["closed", "open"]
     assert len(model.objects.filter(status="closed").order_by("-at")[:20]) == 20
     assert len(msgpack.packb(answers)) < 400_000
+
+
+def test_counts_of_two_ranges_in_every_position(define: Define) -> None:
+    model = define(x=f.IntegerField(db_index=True))
+    model.objects.bulk_create(model(x=n % 6) for n in range(72))
+    for (a, b), (c, d) in itertools.product(itertools.combinations(range(1, 5), 2), repeat=2):
+        either, number = Q(x__range=(a, b)) | Q(x__range=(c, d)), 12 * len({*range(a, b + 1), *range(c, d + 1)})
+        assert (model.objects.filter(either).count(), model.objects.exclude(either).count()) == (number, 72 - number)
+
+
+def test_a_unique_index_lacks_the_objects_with_none(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    shrink_pages(monkeypatch)
+    model = define(x=f.IntegerField(unique=True, null=True), y=f.IntegerField(db_index=True, default=0))
+    model.objects.bulk_create(model(x=n if n % 2 else None) for n in range(40))
+    assert model.objects.exclude(x=1).count() == 39
+    assert [each.x for each in model.objects.order_by("y", "x")[19:21]] == [None, 1]

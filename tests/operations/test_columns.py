@@ -35,8 +35,9 @@ LISTS: dict[str, Collection[str]] = {
 
 
 def test_a_new_operation_has_a_new_entry_version() -> None:
+    logged = {name: row for name, row in OPERATIONS.items() if name != "scan"}
     added = Counter(
-        row.since for table in (OPERATIONS, collections.COMMANDS, collections.OWN_COMMANDS) for row in table.values()
+        row.since for table in (logged, collections.COMMANDS, collections.OWN_COMMANDS) for row in table.values()
     )
     assert {version: added[version] for version in range(1, ENTRY_VERSION + 1)} == ADDED_BY_VERSION, (
         f"Give a new row since={max(ADDED_BY_VERSION) + 1}. Answer these, then add that version to ADDED_BY_VERSION:\n"

@@ -11,6 +11,7 @@ from django_keyspace.operations.steps import run_steps
 
 STEPS = dict(inspect.getmembers(ops, inspect.isgeneratorfunction))
 BUILT_ELSEWHERE = {
+    "scan",
     "set_tagged",
     "once",
     "script",

@@ -84,6 +84,8 @@ GOOD: dict[str, list[Any]] = {
     "arguments": [b"M\0\0\0\0", b"A\0\0\0\0"],
     "value_type": [0, 255],
     "time_ms": [0, 60_000],
+    "probed_max": [0, 2**63 - 1],
+    "question": [("count", [(b"a", b"b")], [b"p"], 5), ["slice", [([], True, 0, 0)], [], 0, 1, 0]],
     "session": [b"s" * 24],
     "sessions": [[], [b"s" * 24]],
     "sequence": [1, 2**63 - 1],
@@ -156,6 +158,12 @@ BAD: dict[str, list[Any]] = {
     "arguments": [None, {}, b"", b"X", b"A" * (8 * 1024 * 1024 + 1)],
     "value_type": [-1, 256, None],
     "time_ms": [-1, 60_001, 1.5, None],
+    "probed_max": [-1, None],
+    "question": [
+        *("count", (), ([],), ("_take",), ("count",), ("count", None, [], 5), ("count", [(b"a",)], [], 5)),
+        *(("count", [("a", "b")], [], 5), ("count", [], [b""], 5), ("count", [], [], -1), ("keys", [], 1, 0)),
+        *(("cheapest", [([], 0)], 5), ("slice", [], [], 0, 1, 0), ("count", [(b"a", b"b")] * 20_001, [], 5)),
+    ],
     "session": [None, b"", b"s" * 23, "s" * 24],
     "sessions": [None, [b"s"], b"s" * 24],
     "sequence": [0, -1, 2**63, True, None],
@@ -180,6 +188,8 @@ NO_READ_CALLS: list[Any] = [
 
 USUAL = {("incr_float", "delta"): 1.5, ("at", "call"): READ_CALLS[0], ("collection_read", "command"): "hget"}
 """What stands for an argument, where that depends on the operation."""
+USUAL |= {("scan", "database"): 1024, ("scan", "prefix"): b"r"}
+OF_SCAN = {"database": (1024, 0), "prefix": (b"r", b""), "time_ms": (3_000, 3_001)}
 
 
 def arguments(name: str, **changes: Any) -> list[Any]:
@@ -202,6 +212,9 @@ def test_arguments_are_checked(name: str, parameter: str) -> None:
         goods, bads = READ_CALLS, NO_READ_CALLS
     elif (name, parameter) == ("collection_read", "command"):
         goods, bads = ["hget", "portion"], [*goods, *bads]
+    elif name == "scan" and parameter in OF_SCAN:
+        good, bad = OF_SCAN[parameter]
+        goods, bads = [good], [bad, *bads]
     for good in goods:
         check_call((name, *arguments(name, **{parameter: good})), LIMITS, internal=True)
     for bad in bads:

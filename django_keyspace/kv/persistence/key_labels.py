@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.kv.persistence.ordered_encoding import read_ordered
+from django_keyspace.operations.ordered_encoding import read_ordered
 
 _MODEL_KEY: Final = re.compile(r"([riusm])([^\0]+)\0(.*)", re.DOTALL)
 _KINDS: Final = {"r": "", "i": " index", "u": " unique index", "s": " sequence", "m": " schema"}

@@ -20,26 +20,22 @@ of an index is that of its fields, joined by commas. An entry with None in a uni
 the keys in full: the store can be read, and emptied, without looking anything up.
 
 Values of any length can be indexed. If the key of an entry would be too long, its first 992 bytes are kept
-(:data:`EXACT_BYTES`), and a hash replaces the rest. Such entries are ordered by that part only, and equal only for
+(``EXACT_BYTES``), and a hash replaces the rest. Such entries are ordered by that part only, and equal only for
 equal values.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from hashlib import blake2b
 from itertools import repeat
 from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.kv.fields import FieldPlan
-from django_keyspace.kv.persistence.ordered_encoding import ENCODERS, ordered
 from django_keyspace.operations import KEY_BYTES_MAX
+from django_keyspace.operations.ordered_encoding import ENCODERS, ordered, short_entry
 
-_HASH_BYTES: Final = 32
-EXACT_BYTES: Final = KEY_BYTES_MAX - _HASH_BYTES
-"""The length of the part of an entry's key that is never hashed."""
 PREFIX_BYTES_MAX: Final = 200
 """Leaves most of a key's length for its values."""
 
@@ -109,13 +105,6 @@ class Index:
             parts.append(keys)
         entries = list(map(b"".join, zip(*parts, strict=False)))
         return entries if max(map(len, entries)) <= KEY_BYTES_MAX else list(map(short_entry, entries))
-
-
-def short_entry(entry: bytes) -> bytes:
-    """Return the key of an entry in the form that the store accepts: the end of a long one is hashed."""
-    if len(entry) <= KEY_BYTES_MAX:
-        return entry
-    return entry[:EXACT_BYTES] + blake2b(entry, digest_size=_HASH_BYTES).digest()
 
 
 def ordered_of(plan: FieldPlan, value: Any) -> bytes:

@@ -43,11 +43,11 @@ from django_keyspace.kv.persistence.composite_values import fields_with_parts, w
 from django_keyspace.kv.persistence.index_status import Schema
 from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer, make_record
 from django_keyspace.kv.persistence.key_layout import Index
-from django_keyspace.kv.persistence.ordered_encoding import read_ordered
 from django_keyspace.kv.queries.resolver import Resolver
 from django_keyspace.kv.queries.terms import Row, Term, fields_of
 from django_keyspace.kv.records import Data, Found, ModelState
 from django_keyspace.operations import AFTER, MODELS_BASE, Expire, ops, value_too_large
+from django_keyspace.operations.ordered_encoding import read_ordered
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, ValueType, deadline_of, payload_of, unchanged

@@ -9,16 +9,23 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.fields import FieldPlan
-from django_keyspace.kv.persistence.key_layout import EXACT_BYTES, short_entry
-from django_keyspace.kv.persistence.ordered_encoding import ordered, ordered_beginning, read_ordered
-from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, is_impossible, operands
-from django_keyspace.kv.queries.terms import Column, Order, Sort, Term
+from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, is_impossible, joined, operands
+from django_keyspace.kv.queries.terms import Column, Order, Row, Sort, Term
 from django_keyspace.operations import AFTER, BATCH_OPERATIONS_MAX, KEY_BYTES_MAX
-from django_keyspace.store.queries import end_of_prefix
+from django_keyspace.operations.ordered_encoding import (
+    EXACT_BYTES,
+    end_of_prefix,
+    ordered,
+    ordered_beginning,
+    read_ordered,
+    short_entry,
+)
+from django_keyspace.operations.scan_arguments import BOUND_BYTES_MAX
+from django_keyspace.operations.scanner import Bounds
 
 if TYPE_CHECKING:
     from django_keyspace.kv.meta_options import Options
@@ -26,8 +33,6 @@ if TYPE_CHECKING:
 
 RANGES_MAX: Final = 1_000
 """A query reads at most this many ranges. With a longer list in ``in``, it reads one range and filters."""
-ABOVE_VALUES: Final = b"\xff"
-"""Sorts after every encoded value."""
 
 _ABOVE_NONE: Final = end_of_prefix(ordered(None)) or b""
 _BOUNDS: Final = frozenset({"gt", "gte", "lt", "lte", "startswith"})
@@ -46,15 +51,27 @@ class Range(NamedTuple):
     low: bytes
     high: bytes | None
 
-    @property
-    def start(self) -> tuple[bytes, bool | str]:
-        """The arguments ``start_key`` and ``skip`` of a listing. A truncated bound sorts below the real bound."""
-        return self.low[:KEY_BYTES_MAX], len(self.low) > KEY_BYTES_MAX and AFTER
+    @classmethod
+    def of(cls, bounds: Bounds) -> Range:
+        """Return the range between two bounds, with its longest common prefix."""
+        low, high = bounds
+        shared = _shared_bytes(low, high)
+        prefix = low[: min(shared + 1, KEY_BYTES_MAX)]
+        if high == end_of_prefix(prefix):
+            return cls(prefix, low, None)
+        return cls(prefix[:shared], low, high)
 
     @property
-    def end(self) -> tuple[bytes, bool | str]:
-        """Like :attr:`start`, for a listing that runs backwards."""
-        return (self.high or b"")[:KEY_BYTES_MAX], self.high is not None and len(self.high) <= KEY_BYTES_MAX and AFTER
+    def bounds(self) -> Bounds:
+        """The range as a scan takes it."""
+        end = end_of_prefix(self.prefix) or b""
+        return self.low[:BOUND_BYTES_MAX], min(self.high or end, end)[:BOUND_BYTES_MAX]
+
+    def walk(self, forward: bool) -> tuple[bytes, bytes, bool | str, bool]:
+        """Return ``prefix``, ``start_key``, ``skip`` and ``forward`` for a listing. A cut bound sorts below the real one."""
+        start = self.low if forward else self.high or b""
+        excludes_start = len(start) > KEY_BYTES_MAX if forward else 0 < len(start) <= KEY_BYTES_MAX
+        return self.prefix, start[:KEY_BYTES_MAX], excludes_start and AFTER, forward
 
     def covers(self, key: bytes) -> bool:
         """Return True if a key lies in the range."""
@@ -67,10 +84,10 @@ def make_range(beginning: bytes, low: bytes, high: bytes | None) -> Range:
         return Range(beginning, low, None)
     if high == end_of_prefix(low):
         return Range(low, low, None)
-    return Range(low[: shared_bytes(low, high)], low, high)
+    return Range(low[: _shared_bytes(low, high)], low, high)
 
 
-def shared_bytes(low: bytes, high: bytes) -> int:
+def _shared_bytes(low: bytes, high: bytes) -> int:
     """Return the length of the common prefix of two keys."""
     number = 0
     for one, other in zip(low, high, strict=False):
@@ -99,12 +116,17 @@ class Source:
         names = [plan.name for plan in self.columns]
         return next((names[:end] for end in range(len(names)) if set(names[:end]).issuperset(wanted)), names)
 
-    def split(self, key: bytes, names: Iterable[str]) -> tuple[dict[str, object], bytes]:
-        """Return the values of the leading columns in an unhashed key, and the prefix that holds them."""
-        values, end = {}, len(self.prefix)
+    def values_in(self, key: bytes, names: Iterable[str]) -> Row:
+        """Return the values of the leading columns in an unhashed key."""
+        values, end = Row(), len(self.prefix)
         for name in names:
             values[name], end = read_ordered(key, end)
-        return values, key[:end]
+        return values
+
+    @property
+    def has_every_object(self) -> bool:
+        """False for a unique index that allows None, for which it has no entry."""
+        return not (self.index and self.index.unique and any(plan.field.null for plan in self.columns))
 
     def __str__(self) -> str:
         if self.index is None:
@@ -125,8 +147,8 @@ class QueryPlan(NamedTuple):
         presorted: the leading part of the wanted order, which the source provides.
         sort: the remainder of that order, which needs sorting.
         branches: for an OR, the plans whose results are merged, instead of keys and ranges.
-        prefilter: the prefix in another index under which each result has an entry; empty if there is none.
-        key_order: the direction in which the listed entries are sorted by their objects' keys; None for the source's order.
+        probes: prefixes in other indexes, under each of which a result has an entry.
+        probed: how many conditions of ``rest`` the probes enforce.
     """
 
     source: Source
@@ -138,8 +160,33 @@ class QueryPlan(NamedTuple):
     presorted: Order = ()
     sort: Order = ()
     branches: tuple[QueryPlan, ...] = ()
-    prefilter: bytes = b""
-    key_order: Literal["ascending", "descending"] | None = None
+    probes: tuple[bytes, ...] = ()
+    probed: int = 0
+
+    def leaves(self) -> list[QueryPlan]:
+        """Return the plan itself, or the branches of a union, each with the union's further conditions."""
+        leaves = [leaf for branch in self.branches for leaf in branch.leaves()]
+        return [leaf._replace(rest=joined(leaf.rest, self.rest)) for leaf in leaves] or [self]
+
+    def bounds(self) -> list[Bounds]:
+        """Return all that the plan reads, as a scan takes it."""
+        found = [each.bounds for each in self.ranges] + [(key, key + b"\0") for key in self.keys or ()]
+        return sorted(found + [each for branch in self.branches for each in branch.bounds()])
+
+    @property
+    def uses_index(self) -> bool:
+        """Whether the plan reads anything but the records in the order of their keys."""
+        return bool(self.branches) or self.source.index is not None
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the source has the wanted order, or its beginning."""
+        return bool(self.presorted) or not self.sort
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether keys alone tell which objects match."""
+        return len(self.rest.children) == self.probed and all(branch.is_decided for branch in self.branches)
 
     @property
     def is_narrowed(self) -> bool:
@@ -183,12 +230,12 @@ def total_order(meta: Options, where: Term, order: Order) -> Order:
 
     If an index has the order, ties come in the index's order. Otherwise they come in the order of the key.
     """
-    single = _fixed_fields(operands(where))
+    single = fixed_fields(operands(where))
     needed = _needed(meta, order, single)
     rest, descends, fixed = meta.key_plans, False, (-1, 0)
     for source in sources(meta, meta.indexes) if needed else ():
         fit = sum(plan.name in single for plan in source.columns), -len(source.columns)
-        if fit > fixed and _presorted(source, needed, single) == len(needed):
+        if fit > fixed and presorted(source, needed, single) == len(needed):
             rest, descends, fixed = source.columns + meta.key_plans, needed[0].descends, fit
     return order + tuple(Sort(Column(plan.name, plan.kind), descends) for plan in rest)
 
@@ -208,7 +255,7 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
     for child in required:
         if isinstance(child, Condition):
             by_field.setdefault(child.field, []).append(child)
-    single = _fixed_fields(required)
+    single = fixed_fields(required)
     needed = _needed(meta, order, single)
     useful = {*by_field, needed[0].field} if needed else by_field
     ranked = []
@@ -230,19 +277,22 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
                 # A scan would test each object against each branch.
                 ranked.append((_DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0, union))
     plans = [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
-    return [_with_prefilter(plan, plans, single) for plan in plans]
+    return [_with_probes(plan, indexes, by_field, single) for plan in plans]
 
 
-def _with_prefilter(plan: QueryPlan, others: list[QueryPlan], single: set[str]) -> QueryPlan:
-    """Let a plan look objects up in an index that has their other conditions, before it loads them."""
-    for other in others if plan.source.index and plan.rest.children else ():
-        index = other.source.index
-        if index and not index.unique and other is not plan and single.issuperset(index.field_names):
-            is_useful = not {*other.used}.isdisjoint(plan.rest.children)
-            if is_useful and len(other.used) == len(index.field_names) and all(map(_is_single, other.used)):
-                (entries,) = other.ranges
-                return plan._replace(prefilter=entries.prefix) if len(entries.prefix) < EXACT_BYTES else plan
-    return plan
+def _with_probes(
+    plan: QueryPlan, indexes: list[Source], by_field: dict[str, list[Condition]], single: set[str]
+) -> QueryPlan:
+    """Let a plan look its objects up in the indexes for whose fields the query has one value each."""
+    probes, undecided = [], list(plan.rest.children)
+    for source in indexes if plan.source.index and undecided else ():
+        if (index := source.index) and not index.unique and single.issuperset(index.field_names):
+            beginnings, columns, _, _, used = _narrow(Source(index, index.prefix, index.plans), by_field, 1)
+            if columns == len(index.plans) and not {*used}.isdisjoint(undecided):
+                if len(prefix := index.prefix + beginnings[0]) < EXACT_BYTES:
+                    probes.append(prefix)
+                    undecided = [each for each in undecided if each not in used]
+    return plan._replace(probes=tuple(probes), probed=len(plan.rest.children) - len(undecided)) if probes else plan
 
 
 def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
@@ -259,7 +309,8 @@ def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
     return tuple(others)
 
 
-def _fixed_fields(required: list[Term]) -> set[str]:
+def fixed_fields(required: list[Term]) -> set[str]:
+    """Return the fields for which some conditions allow only one value."""
     return {child.field for child in required if isinstance(child, Condition) and _is_single(child)}
 
 
@@ -381,7 +432,7 @@ def _candidate(
         narrowed = _narrow(source, by_field, RANGES_MAX)
     if source.index is not None and source.index.unique and not _is_complete(source, narrowed):
         return None
-    used, shared = tuple(narrowed.used), _presorted(source, needed, single)
+    used, shared = tuple(narrowed.used), presorted(source, needed, single)
     dropped = set(used)
     rest = Group(tuple(child for child in required if child not in dropped))
     plan = QueryPlan(
@@ -427,7 +478,7 @@ def _is_complete(source: Source, narrowed: _Narrowed) -> bool:
     return all(not plan.field.null or plan.name in asked for plan in source.columns)
 
 
-def _presorted(source: Source, needed: Order, single: set[str]) -> int:
+def presorted(source: Source, needed: Order, single: set[str]) -> int:
     """Return how many terms of an order follow from reading a source in one direction."""
     columns = dict.fromkeys(plan.name for plan in source.columns if plan.name not in single)
     for number, (sort, name) in enumerate(zip(needed, columns, strict=False)):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from django_keyspace.kv.queries.lookups import EVERYTHING, Condition, Group, operands
 from django_keyspace.kv.queries.planner import QueryPlan, Source, make_plans, make_range, sources
 from django_keyspace.kv.queries.terms import Term, fields_of
-from django_keyspace.store.queries import end_of_prefix
+from django_keyspace.operations.ordered_encoding import end_of_prefix
 
 if TYPE_CHECKING:
     from django_keyspace.kv.meta_options import Options
@@ -22,8 +22,7 @@ def covering_plan(meta: Options, where: Term, ready: Collection[str]) -> QueryPl
     """Return a plan whose ranges have one key for each object that matches; None if no source has such ranges."""
     names = set(fields_of([where]))
     for source in sources(meta, ready):
-        lacks_objects = source.index and source.index.unique and any(plan.field.null for plan in source.columns)
-        if lacks_objects or not names <= {plan.name for plan in source.columns}:
+        if not source.has_every_object or not names <= {plan.name for plan in source.columns}:
             continue
         if (found := _matching(meta, source, where)) is not None and len(found) <= _RANGES_MAX:
             end = _end(source.prefix)

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any
 from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, loose_fields, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries.batches import Batch
-from django_keyspace.kv.queries.cursor import Cursor, warn_of_scan
-from django_keyspace.kv.queries.distinct_values import grouped_counts, representatives
+from django_keyspace.kv.queries.cursor import Cursor
+from django_keyspace.kv.queries.groups import Runs
 from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
 from django_keyspace.kv.queries.lookups import Condition, joined
 from django_keyspace.kv.queries.periods import with_date_ranges
 from django_keyspace.kv.queries.query import Query
+from django_keyspace.kv.queries.scan_warning import warn_of_scan
 from django_keyspace.kv.queries.terms import Column, Constant, Order, Row, Sort, Term, fields_of, identity
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.steps import Steps
@@ -129,8 +130,11 @@ class Results:
         names, read = fields_of(reductions), self._storage.row_reader(keys + terms)
         keys = list(dict.fromkeys(keys))
         only_counts = bool(reductions) and all(isinstance(each.aggregate, Count) for each in reductions)
-        if only_counts and (counted := (yield from self._counted_groups(keys, terms))) is not None:
-            return counted
+        runs = (yield from Runs.of(self._storage, self.where, keys)) if only_counts or not reductions else None
+        if runs and runs.has_values_of(fields_of(keys)) and (counted := self._counted_terms(keys, terms)) is not None:
+            if (rows := (yield from runs.rows(only_counts))) is not None:
+                return _counted_groups(rows, keys, counted)
+            runs = None
 
         def add(page: list[Found]) -> None:
             batch = Batch.of(self._storage, page)
@@ -146,7 +150,7 @@ class Results:
                     groups[label][2].add(row)
 
         loaded = 0
-        if not reductions and (page := (yield from representatives(self._storage, self.where, keys))) is not None:
+        if runs and not reductions and (page := (yield from runs.representatives(self.where))) is not None:
             add(page)
         else:
             while (page := (yield from self.cursor.next_page())) is not None:
@@ -157,8 +161,8 @@ class Results:
             warn_of_scan(self._storage, f"{plan}; group by {', '.join(fields_of(keys))}", [])
         return [(row | totals.results(), found) for row, found, totals in groups.values()]
 
-    def _counted_groups(self, keys: list[Term], terms: list[Term]) -> Steps[Rows | None]:
-        """Return groups whose aggregates are all counts, without loading objects; None if no index allows that."""
+    def _counted_terms(self, keys: list[Term], terms: list[Term]) -> dict[Hashable, Term] | None:
+        """Return what each aggregate counts; None if some term needs more than the values and the size of its group."""
         columns = {term.name for term in keys if isinstance(term, Column)}
         counted: dict[Hashable, Term] = {}
         for each in reductions_of(terms):
@@ -167,18 +171,8 @@ class Results:
             if not is_grouped and not self._counts_objects(each):
                 return None
             counted[each.slot] = value if is_grouped else Constant(1)
-        if self._query.columns is None or not {name for term in terms for name in loose_fields(term)} <= {
-            *fields_of(keys)
-        }:
-            return None
-        if (runs := (yield from grouped_counts(self._storage, self.where, keys))) is None:
-            return None
-        groups: dict[Hashable, Row] = {}
-        for row, number in runs:
-            group = groups.setdefault(identity([term.evaluate(row) for term in keys]), row)
-            for slot, value in counted.items():
-                group[slot] = group.get(slot, 0) + (0 if value.evaluate(row) is None else number)
-        return [(row, (b"", b"")) for row in groups.values()]
+        names = {name for term in terms for name in loose_fields(term)}
+        return counted if self._query.columns is not None and names <= {*fields_of(keys)} else None
 
     def count(self) -> Steps[int]:
         """Return the number of results."""
@@ -238,6 +232,15 @@ class Results:
             return reduction.aggregate.default
         _, record = found[0]
         return storage.evaluator(column)(storage.current_data(record))
+
+
+def _counted_groups(runs: list[tuple[Row, int]], keys: list[Term], counted: dict[Hashable, Term]) -> Rows:
+    groups: dict[Hashable, Row] = {}
+    for row, number in runs:
+        group = groups.setdefault(identity([term.evaluate(row) for term in keys]), row)
+        for slot, value in counted.items():
+            group[slot] = group.get(slot, 0) + (0 if value.evaluate(row) is None else number)
+    return [(row, (b"", b"")) for row in groups.values()]
 
 
 def _identities(values: list[Any]) -> Iterable[Hashable]:

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.errors import QueryError
-from django_keyspace.kv.persistence.ordered_encoding import inverted, ordered
 from django_keyspace.kv.queries.limits import Tree
+from django_keyspace.operations.ordered_encoding import inverted, ordered
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:

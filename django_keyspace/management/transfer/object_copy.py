@@ -15,10 +15,10 @@ import msgpack
 
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.kv.persistence.index_status import BUILDING, READY
-from django_keyspace.kv.persistence.ordered_encoding import read_ordered
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, call_for, fingerprint
 from django_keyspace.operations import Call
+from django_keyspace.operations.ordered_encoding import read_ordered
 from django_keyspace.store.record import ValueType, payload_of, revision_of, unchanged
 
 OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA = b"r", b"i", b"u", b"s", b"m"

@@ -31,12 +31,22 @@ from django_keyspace.node.server.base_connection import (
 from django_keyspace.node.server.client_handshake import ClientHandshake
 from django_keyspace.node.server.interfaces import Service
 from django_keyspace.node.server.listed_changes import listed_changes
-from django_keyspace.node.server.long_reads import is_long_combination, unless_stopping
+from django_keyspace.node.server.long_reads import SCAN_ON_LOOP_MS, is_long_combination, scan_within, unless_stopping
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.scripts import SLICED
 from django_keyspace.node.server.write_admission import CHEAP_WRITES, LARGE_REQUEST_BYTES
-from django_keyspace.operations import CONTROLS, RUNS, WRITES, Call, changes_data, check_call, unwrap, unwrap_once
+from django_keyspace.operations import (
+    CONTROLS,
+    RUNS,
+    WRITES,
+    Call,
+    changes_data,
+    check_call,
+    safe_read,
+    unwrap,
+    unwrap_once,
+)
 from django_keyspace.operations.collections import REPLY_BYTES_MAX, is_brief
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.protocol.frames import (
@@ -57,7 +67,7 @@ from django_keyspace.store.retention.large_prunes import is_large_prune
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
 _WANTS_CLAIM: Final = (CLAIM_EXTRA,)
 _PROPOSED: Final = WRITES - SLICED
-_SPECIAL: Final = frozenset({*RUNS, *CONTROLS, *SLICED, "at", "members"})
+_SPECIAL: Final = frozenset({*RUNS, *CONTROLS, *SLICED, "at", "members", "scan"})
 """Operations that are neither plain writes nor plain reads."""
 
 logger = logging.getLogger("django_keyspace.node")
@@ -218,10 +228,17 @@ class ClientConnection(BaseConnection):
             return self._answer(request_id, OK, None if self._reads is None else self._reads.term_report())
         if name == "members":
             return self._answer(request_id, OK, service.members())
+        if name == "scan" or (name == "at" and call[4][0] == "scan"):
+            self._in_flight += 1
+            if self._reads is None:
+                self._scan(pending, None)
+            else:
+                _, level, min_index, max_staleness_ms, _ = call if name == "at" else safe_read(call)
+                self._reads.read(level, partial(self._scannable, pending), min_index, max_staleness_ms)
+            return None
         if name == "at":
             if self._reads is None:
-                result, index, age_ms, _ = self._read(*call)
-                return self._answer_read(pending, (result, index, age_ms, service.hello.node), self._took)
+                return self._answer_read(pending, self._read_from(None, call), self._took)
             _, level, min_index, max_staleness_ms, read = call
             is_long = read[0] != "get" and is_long_combination(call, service.store)
             if extra == _WANTS_CLAIM and not is_long and (found := self._reads.provisional(read)):
@@ -248,33 +265,76 @@ class ClientConnection(BaseConnection):
     def _readable(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
         self.answer_when_writable(partial(self._answer_from, pending, view))
 
+    def _read_from(self, view: View | None, call: Call) -> Any:
+        """Run a read on a member's view, or on the store of a single node."""
+        if view is not None:
+            return view.answer(unwrap(call)) if call[0] == "at" else view.read(*call)
+        if call[0] != "at":
+            return self._read(*call)
+        result, index, age_ms, _ = self._read(*call)
+        return result, index, age_ms, self._service.hello.node
+
     def _long_read(self, pending: PendingRequest) -> Ready:
         """Return the callback that runs a read on a thread. Until then, its reply's size holds back further requests."""
-        request_id, _, call, began_s = pending
-        name, reads = call[0], cast(Reads, self._reads)
-
-        def done(result: Any) -> None:
-            self.reserve(-REPLY_BYTES_MAX)
-            self._in_flight -= 1
-            self._took(call, perf_counter() - began_s, self)
-            if isinstance(result, KeyspaceError):
-                self._put(self._refuse(request_id, result))
-            elif isinstance(result, Exception):
-                self._put(self._answer_fault(request_id, name, result))
-            else:
-                self._put(self._answer(request_id, OK, result))
-            self.group_done()
+        _, _, call, _ = pending
 
         def ready(view: View | KeyspaceError) -> None:
             if isinstance(view, KeyspaceError):
                 self.reserve(-REPLY_BYTES_MAX)
                 self._readable(pending, view)
             else:
-                read = partial(view.answer, unwrap(call)) if name == "at" else partial(view.read, *call)
-                reads.in_thread(partial(unless_stopping, self._service, read), done)
+                read = partial(unless_stopping, self._service, partial(self._read_from, view, call))
+                cast(Reads, self._reads).in_thread(read, partial(self._long_read_done, pending, REPLY_BYTES_MAX))
 
         self.reserve(REPLY_BYTES_MAX)
         return ready
+
+    def _scannable(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
+        if isinstance(view, KeyspaceError):
+            self._readable(pending, view)
+        else:
+            self.answer_when_writable(partial(self._scan, pending, view))
+            self._service.unflushed.add(self)
+
+    def _scan(self, pending: PendingRequest, view: View | None) -> None:
+        """Answer a short scan now, and pass a longer one to a thread. Waiting for that counts towards its time limit."""
+        _, size_bytes, call, began_s = pending
+        scan = partial(scan_within, partial(self._read_from, view), call)
+
+        def in_thread() -> Any:
+            *_, time_ms = unwrap(call)
+            is_wanted = self._transport is not None and not self._service.draining
+            _, reply = scan(time_ms - int((perf_counter() - began_s) * 1000) if is_wanted else 0)
+            return reply
+
+        try:
+            is_done, reply = scan(SCAN_ON_LOOP_MS)
+        except Exception as error:
+            is_done, reply = True, error
+        if is_done:
+            self._put_result(pending, reply)
+        else:
+            self.reserve(size_bytes)
+            running = self._loop.run_in_executor(self._service.scan_threads, in_thread)
+            done = partial(self._long_read_done, pending, size_bytes)
+            running.add_done_callback(lambda _: done(running.exception() or running.result()))
+
+    def _long_read_done(self, pending: PendingRequest, reserved_bytes: int, result: Any) -> None:
+        self.reserve(-reserved_bytes)
+        self._put_result(pending, result)
+        self.group_done()
+
+    def _put_result(self, pending: PendingRequest, result: Any) -> None:
+        """Queue the reply to a read in flight."""
+        request_id, _, call, began_s = pending
+        self._in_flight -= 1
+        self._took(call, perf_counter() - began_s, self)
+        if isinstance(result, KeyspaceError):
+            self._put(self._refuse(request_id, result))
+        elif isinstance(result, Exception):
+            self._put(self._answer_fault(request_id, call[0], result))
+        else:
+            self._put(self._answer(request_id, OK, result))
 
     def _answer_from(self, pending: PendingRequest, view: View | KeyspaceError) -> None:
         """Answer a read that had to wait, or send its error."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Executor
 from typing import Any, Final, Protocol
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded
@@ -98,6 +99,7 @@ class Service(Protocol):
     outputs: OutputBudget
     admission: WriteAdmission
     forwarder: Forwarder | None
+    scan_threads: Executor
 
     @property
     def control(self) -> AdminHandler:

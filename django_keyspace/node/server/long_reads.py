@@ -1,4 +1,4 @@
-"""Finds the reads that a member of a cluster runs on a thread, instead of its event loop."""
+"""Finds the reads that a node runs on a thread, instead of its event loop."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from django_keyspace.operations.collections import command_of
 from django_keyspace.store.costs import is_short_read
 
 _MEMBERS_ON_LOOP_MAX: Final = 15_000
+SCAN_ON_LOOP_MS: Final = 1
+"""A scan first gets this long on the event loop, so that a short one never queues behind long ones."""
 
 
 def is_long_combination(call: Call, store: ReadStore) -> bool:
@@ -33,3 +35,12 @@ def unless_stopping(service: Service, read: Callable[[], Any]) -> Any:
     if service.draining:
         raise TooStale(f"Node {service.hello.node} is shutting down. Ask another node.")
     return read()
+
+
+def scan_within(read: Callable[[Call], Any], call: Call, time_ms: int) -> tuple[bool, Any]:
+    """Run a scan, which may be inside ``at``, with a shorter time limit. Returns whether it finished, and the reply."""
+    *scan, own_ms = unwrap(call)
+    shorter = *scan, min(own_ms, time_ms)
+    reply = read((*call[:-1], shorter) if call[0] == "at" else shorter)
+    is_done, _ = reply[0] if call[0] == "at" else reply
+    return is_done, reply

@@ -12,6 +12,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
 from time import monotonic
 from typing import Any, Final
 
@@ -39,6 +40,8 @@ from django_keyspace.store.files.file_ownership import give_to_owner
 
 logger = logging.getLogger("django_keyspace.node")
 
+SCAN_THREADS: Final = 2
+"""With a second thread, one very long scan does not hold up the others."""
 DRAIN_TIMEOUT_S: Final = 10.0
 BACKLOG: Final = 1024
 UNIX_PATH_BYTES_MAX: Final = 100
@@ -100,6 +103,7 @@ class Server:
         self.admission = WriteAdmission(self)
         self.forwarder: Forwarder | None = None
         """Forwards the operations of Redis and Kyoto clients to the leader. None on a single node."""
+        self.scan_threads: Executor = ThreadPoolExecutor(SCAN_THREADS, "keyspace-scan")
         self.draining = False
         self.address = ""
         self.unflushed: set[Client] = set()
@@ -226,6 +230,7 @@ class Server:
             connection.abort()
         if self.forwarder is not None:
             self.forwarder.close()
+        self.scan_threads.shutdown(wait=False)
 
     def _group_done(self, calls: int) -> None:
         """Send the replies of a commit group."""

@@ -26,6 +26,7 @@ from django_keyspace.store.retention import expiry_by_name
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from django_keyspace.store.environment import Environment
     from django_keyspace.store.write_transaction import WriteContext
 
 BUCKET_SHIFT: Final = 13
@@ -53,6 +54,13 @@ def may_have_expired(cursor: Any, database: int, now_ms: int) -> bool:
             break
         bucket += found > database
     return True
+
+
+def are_all_live(txn: Any, store: Environment, now_ms: int, database: int) -> bool:
+    """Return True if the deadline indexes prove that no record of a database has expired."""
+    return not (
+        txn.cursor(db=store.overlay).first() or may_have_expired(txn.cursor(db=store.deadlines), database, now_ms)
+    )
 
 
 def index_deadline(context: WriteContext, database: int, key: bytes, deadline_ms: int) -> int:

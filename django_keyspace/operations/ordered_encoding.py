@@ -33,10 +33,16 @@ import datetime
 import struct
 from collections.abc import Callable, Iterable
 from decimal import Decimal
+from hashlib import blake2b
 from typing import Any, Final
 from uuid import UUID
 
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.operations.arguments import KEY_BYTES_MAX
+
+_HASH_BYTES: Final = 32
+EXACT_BYTES: Final = KEY_BYTES_MAX - _HASH_BYTES
+"""The length of the part of an entry's key that is never hashed."""
 
 _NONE: Final = b"\x02"
 _FALSE: Final = b"\x04"
@@ -234,6 +240,19 @@ def ordered_beginning(value: str | bytes) -> bytes:
     return ordered(value)[: -len(_END)]
 
 
+def end_of_prefix(prefix: bytes) -> bytes | None:
+    """The smallest key above every key with this prefix, or None if there is no such key."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
+def short_entry(entry: bytes) -> bytes:
+    """Return the key of an entry in the form that the store accepts: the end of a long one is hashed."""
+    if len(entry) <= KEY_BYTES_MAX:
+        return entry
+    return entry[:EXACT_BYTES] + blake2b(entry, digest_size=_HASH_BYTES).digest()
+
+
 # ------------------------------------------------------------------------------------------------- bytes to values
 
 
@@ -361,7 +380,7 @@ def read_ordered(data: bytes, position: int = 0) -> tuple[Any, int]:
     """
     try:
         value, end = _DECODERS[data[position]](data, position)
-    except (LookupError, ValueError, struct.error, OverflowError) as error:
+    except (LookupError, ValueError, struct.error, ArithmeticError) as error:
         raise InvalidArgument(f"There is no ordered value at byte {position} of {data!r:.80}.") from error
     if end > len(data):
         raise InvalidArgument(f"There is no ordered value at byte {position} of {data!r:.80}: it is cut short.")

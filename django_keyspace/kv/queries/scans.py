@@ -1,0 +1,63 @@
+"""Sends the questions of ``operations/scanner.py`` to the store, and answers them in pages if the store cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+from django_keyspace.backend.effects import CallBlocking
+from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
+from django_keyspace.kv.queries.paged_reader import Answer, PagedReader
+from django_keyspace.kv.queries.planner import QueryPlan
+from django_keyspace.operations import safe_read
+from django_keyspace.operations.scan_arguments import TIME_MS_MAX
+from django_keyspace.operations.scanner import UNLIMITED, Ranges
+from django_keyspace.operations.steps import Steps
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.persistence.storage import Storage
+
+SMALL: Final = 4_096
+"""A plan with fewer rows is small: one scan returns its records."""
+PROBES_PER_OBJECT: Final = 24
+"""Loading and sorting an object costs about as much as this many probes."""
+PROBED_MAX: Final = 1_000_000
+"""After this many probes, a query takes its narrowest plan, whatever its size."""
+_OLD_NODE_RETRY_S: Final = 5.0
+
+_ask_from_s: WeakKeyDictionary[Storage, float] = WeakKeyDictionary()
+
+
+def scan(storage: Storage, ranges: Ranges, *question: Any, probed_max: int = UNLIMITED) -> Steps[Answer]:
+    """Return the answer to a question about some ranges."""
+    database, prefix = storage.database, storage.meta.record_prefix
+    if monotonic() >= _ask_from_s.get(storage, 0):
+        time_ms = min(storage.alias_state.config.timeout_ms * 2 // 5, TIME_MS_MAX)  # leaves time for a retry
+        try:
+            (is_done, result), revision, *_ = yield safe_read(("scan", database, prefix, question, probed_max, time_ms))
+            if is_done:
+                return Answer(result, revision)
+        except UnknownOperation:
+            _ask_from_s[storage] = monotonic() + _OLD_NODE_RETRY_S
+        except ValueTooLarge:
+            pass  # too many ranges for one call
+    reader = PagedReader(storage._execute, database, prefix)
+    answer: Answer = yield CallBlocking(partial(reader.scan, question, probed_max, ranges))
+    return answer
+
+
+def cheapest(
+    storage: Storage, plans: Sequence[QueryPlan], cost_max: int, weights: Sequence[int] = ()
+) -> Steps[tuple[QueryPlan | None, int]]:
+    """Return the plan with the fewest rows, and their number; None and ``cost_max`` if each has that many.
+
+    Arguments:
+        weights: how many times a row of each plan counts.
+    """
+    candidates = [(plan.bounds(), weight) for plan, weight in zip(plans, weights or [1] * len(plans), strict=True)]
+    ranges = [each for bounds, _ in candidates for each in bounds]
+    position, cost = (yield from scan(storage, ranges, "cheapest", candidates, cost_max)).result
+    return None if position is None else plans[position], cost

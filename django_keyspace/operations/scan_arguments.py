@@ -1,0 +1,85 @@
+"""Checks the arguments of ``scan``. ``scanner.py`` says what they mean."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from django_keyspace.exceptions import InvalidArgument, UnknownOperation, ValueTooLarge
+from django_keyspace.operations.arguments import (
+    INT64_MAX,
+    KEY_BYTES_MAX,
+    MODELS_BASE,
+    Limits,
+    check_database,
+    check_integer,
+)
+
+TIME_MS_MAX: Final = 3_000
+"""A scan must end before a fork or a growing map stops waiting for its transaction."""
+BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 1
+"""Cutting a bound to this length does not change how keys compare with it."""
+LEVELS_MAX: Final = 8
+_ITEMS_MAX: Final = 20_000
+"""The most items in all lists of a question, which a node checks on its event loop."""
+
+# A form is a type, a range of integers, a list with the form of all its items, or a dict of named parts in their order.
+_NUMBER, _POSITIVE = range(INT64_MAX + 1), range(1, INT64_MAX + 1)
+_RANGES: Final = [{"low": bytes, "high": bytes}]
+_LEVEL: Final = {"ranges": _RANGES, "forward": bool, "prefix_bytes": _NUMBER, "columns": range(KEY_BYTES_MAX)}
+_QUESTIONS: Final[dict[str, dict[str, Any]]] = {
+    "count": {"ranges": _RANGES, "probes": [bytes], "most": _NUMBER},
+    "cheapest": {"candidates": [{"ranges": _RANGES, "weight": _POSITIVE}], "cost_max": _NUMBER},
+    "keys": {"parts": [{"ranges": _RANGES, "probes": [bytes]}], "forward": bool, "records_max": _NUMBER},
+    "slice": {"levels": [_LEVEL], "probes": [bytes], "offset": _NUMBER, "size": _POSITIVE, "records_max": _NUMBER},
+    "groups": {"level": _LEVEL, "probes": [bytes], "intervals": [bytes], "samples": _POSITIVE, "counts": bool},
+    "spans": {"level": _LEVEL, "value_bytes": _NUMBER},
+}
+
+
+def check_models_database(name: str, database: Any, limits: Limits) -> None:
+    """Refuse the databases of caches, which also have reserved keys and values in pieces."""
+    check_database(name, database, limits)
+    if database < MODELS_BASE:
+        raise InvalidArgument(f"A scan reads only the databases of models, from {MODELS_BASE} on. Use list or count.")
+
+
+def check_time(name: str, time_ms: Any, limits: Limits) -> None:
+    """Check a scan's time limit."""
+    check_integer(name, time_ms, 0, TIME_MS_MAX)
+
+
+def check_question(name: str, question: Any, limits: Limits) -> None:
+    """Check a question: its name, followed by its arguments."""
+    if not isinstance(question, list | tuple) or not question or type(question[0]) is not str:
+        raise InvalidArgument(f"Argument {name!r} must be a list that starts with its name, not {question!r:.80}.")
+    kind, *arguments = question
+    if kind not in _QUESTIONS:
+        raise UnknownOperation(f"There is no scan {kind!r:.80}. Is the other side a newer release?")
+    _check(kind, arguments, _QUESTIONS[kind], _ITEMS_MAX)
+    if kind == "slice" and not 0 < len(arguments[0]) <= LEVELS_MAX:
+        raise InvalidArgument(f"Argument 'levels' must have 1 to {LEVELS_MAX} items, not {len(arguments[0]):,}.")
+
+
+def _check(name: str, value: Any, form: Any, items_left: int) -> int:
+    """Check a value against its form. Returns how many more items the question may have."""
+    if form is bytes:
+        if type(value) is not bytes or not 0 < len(value) <= BOUND_BYTES_MAX:
+            raise InvalidArgument(f"Argument {name!r} must have 1 to {BOUND_BYTES_MAX:,} bytes, not {value!r:.80}.")
+    elif form is bool:
+        if type(value) is not bool:
+            raise InvalidArgument(f"Argument {name!r} must be True or False, not {value!r:.80}.")
+    elif isinstance(form, range):
+        check_integer(name, value, form.start, form.stop - 1)
+    elif not isinstance(value, list | tuple):
+        raise InvalidArgument(f"Argument {name!r} must be a list, not {value!r:.80}.")
+    elif isinstance(form, dict):
+        if len(value) != len(form):
+            raise InvalidArgument(f"Argument {name!r} must consist of {', '.join(form)}, not {value!r:.80}.")
+        for (part, inner), item in zip(form.items(), value, strict=True):
+            items_left = _check(part, item, inner, items_left)
+    else:
+        if (items_left := items_left - len(value)) < 0:
+            raise ValueTooLarge(f"A scan may have at most {_ITEMS_MAX:,} ranges and probes. Split the call.")
+        for item in value:
+            items_left = _check(name, item, form[0], items_left)
+    return items_left

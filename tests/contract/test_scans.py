@@ -1,0 +1,53 @@
+"""Contract of ``scan``, the read behind model queries."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import pytest
+
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.operations.ordered_encoding import ordered
+from django_keyspace.store.record import payload_of
+from tests.contract.records import Do, val
+
+pytestmark = [pytest.mark.contract, pytest.mark.covers("scan")]
+RECORDS, INDEX = [(b"r", b"s")], [(b"i", b"j")]
+
+
+def ask(do: Do, *question: Any, probed_max: int = 1000) -> Any:
+    is_done, answer = do("scan", MODELS_BASE, b"r", question, probed_max, 3000)
+    assert is_done
+    return msgpack.unpackb(msgpack.packb(answer))
+
+
+def fill(do: Do) -> list[bytes]:
+    """Store 100 objects. The index "i" has their tens, and "e" the even ones."""
+    keys = list(map(ordered, range(100)))
+    rows = [
+        (prefix + key, key)
+        for n, key in enumerate(keys)
+        for prefix in (b"r", b"i" + keys[n // 10], b"o" if n % 2 else b"e")
+    ]
+    do("clear", MODELS_BASE, True)
+    do("set_many", MODELS_BASE, [(row, val(key, kept=True)) for row, key in rows], None)
+    return keys
+
+
+def test_questions(do: Do) -> None:
+    keys = fill(do)
+    assert [ask(do, "count", INDEX, *each) for each in [([], 999), ([], 70), ([b"e"], 999)]] == [100, 70, 50]
+    assert ask(do, "cheapest", [(INDEX, 1), ([(b"e", b"f")], 3)], 999) == [0, 100]
+    assert ask(do, "keys", [(RECORDS, [b"o"])], False, 49) == [[keys[::-2]], []]
+    found, lead, records = ask(do, "slice", [(INDEX, True, 1, 1), ([], False, 1, 0)], [], 18, 3, 3)
+    assert found == list(map(payload_of, records)) == [keys[11], keys[10], keys[29]] and not lead
+    assert ask(do, "slice", [(INDEX, True, 1, 1)], [], 18, 3, 0) == [keys[10:30], 8, []]
+    groups = ask(do, "groups", (INDEX, True, 1, 1), [b"e"], [keys[1], keys[9]], 1, True)
+    assert [rest for _, *rest in groups] == [[[keys[0]], 5], [[keys[10]], 40], [[keys[90]], 5]]
+
+
+def test_limits(do: Do) -> None:
+    fill(do)
+    assert ask(do, "slice", [(INDEX, True, 1, 0)], [b"x"], 0, 1, 1, probed_max=10) is None
+    assert do("scan", MODELS_BASE, b"r", ("count", INDEX, [], 999), 0, 0) == (False, None)

@@ -1,0 +1,56 @@
+"""Makes small models take the paths of large ones, and plays a node that has no ``scan``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import UnknownOperation
+from django_keyspace.kv.queries import cursor, groups, matches, paged_reader, scans, slices
+from django_keyspace.operations import scanner, unwrap
+
+SMALL_LIMITS = {
+    "FIRST_ROWS": 2,
+    "_FIRST_ROWS": 2,
+    "_FEW": 1,
+    "SMALL": 6,
+    "PROBES_PER_OBJECT": 2,
+    "_ROWS_MAX": 5,
+    "_SORTED_RUN_MAX": 3,
+    "_SPARE_ROWS": 2,
+}
+READERS = ["store", "old node", "over the limit"]
+"""Over the limit, the store gives up each scan, and the client's pages are too many to read again."""
+
+
+def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make two dozen objects take the paths of large models."""
+    for module in (cursor, groups, matches, paged_reader, scanner, slices):
+        for name in SMALL_LIMITS.keys() & vars(module):
+            monkeypatch.setattr(module, name, SMALL_LIMITS[name])
+    monkeypatch.setattr(matches, "PAGE_ROWS_MAX", 3)
+    monkeypatch.setattr("django_keyspace.store.scans._STRIDE_MAX", 3)
+    monkeypatch.setattr("django_keyspace.store.scans.RECORD_BYTES_MAX", 500)
+    monkeypatch.setattr("django_keyspace.store.queries.COUNT_SLICE_ROWS", 3)
+    monkeypatch.setattr("django_keyspace.store.queries._FAST_COUNT_ROWS", 5)
+
+
+def use_reader(monkeypatch: pytest.MonkeyPatch, model: Any, reader: str) -> None:
+    """Answer a model's scans by one of :data:`READERS`."""
+    if reader == "over the limit":
+        monkeypatch.setattr(scans, "TIME_MS_MAX", 0)
+        monkeypatch.setattr(paged_reader, "_COPIED_MAX", 0)
+    elif reader == "old node":
+        monkeypatch.setattr(scans, "_ask_from_s", {})
+        for name in ("_send_operation", "_asend_operation"):
+            monkeypatch.setattr(model._storage(), name, _without_scan(getattr(model._storage(), name)))
+
+
+def _without_scan(send: Any) -> Any:
+    def sending(*call: Any) -> Any:
+        if unwrap(call)[0] == "scan":
+            raise UnknownOperation("There is no operation 'scan'.")
+        return send(*call)
+
+    return sending
