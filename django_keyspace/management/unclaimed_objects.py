@@ -15,6 +15,7 @@ from django_keyspace.kv.registry import get_models
 from django_keyspace.management.output.tables import counted
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.range_scans import RangeCount
+from django_keyspace.store.files.folder import STATE_FILE
 
 
 class Unclaimed(NamedTuple):
@@ -41,7 +42,8 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
     }
     by_prefix = {meta.prefix: meta for meta in metas}
     for alias, config in configs.items():
-        if using not in (None, alias) or not (config.is_remote or os.path.isdir(config.location)):
+        has_store = config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE))
+        if using not in (None, alias) or not has_store:
             continue
         site, database = f"{config.model_prefix}:" if config.model_prefix else "", MODELS_BASE + config.database
         with contextlib.suppress(KeyspaceError):  # the outage of a cache must not stop a deploy

@@ -270,6 +270,7 @@ def test_an_unused_folder_gets_no_store(settings: Any, store_folder: Path) -> No
     assert reindex().startswith("reindex.Book: nothing to build.\nThere is no store in")
     assert not folder.exists()
     folder.mkdir(parents=True)
+    reindex()
     assert checks.check_objects() == []
     assert list(folder.iterdir()) == []
     book.objects.create(title="first")
