@@ -86,6 +86,12 @@ COSTS = {
     ],
     "objects": [
         Row("Visit.objects.get(pk=1)", 1, 0, 200),
+        Row("Visit.objects.get(user='1')", 1, 0, 400),
+        Row("Visit.objects.count()", 1, 0, 200),
+        Row("Visit.objects.filter(pages=0).exists()", 1, 0, 400),
+        Row("list(Visit.objects.order_by('pages')[20:40])", 1, 0, 1400),
+        Row("list(Visit.objects.values('pages').annotate(Count('pk')))", 1, 0, 300),
+        Row("Visit.objects.filter(pk=visit.pk).update(pages=1)", 2, 1, 900, OBJECT),
         Row("Visit.objects.create(user=key)", 2, 2, 1000),
         Row("visit.save()", 1, 1, 800, f"{OBJECT}; visit.pages = 1"),
         Row("visit.save(update_fields=['pages'])", 2, 1, 900, f"{OBJECT}; visit.pages = 1"),
@@ -148,7 +154,7 @@ def objects(proxy: MeteringProxy, size: int) -> Iterator[Names]:
             app_label, using = "costs", "jobs"
 
     Visit.objects.bulk_create([Visit(user=str(number)) for number in range(size)])
-    yield {"Visit": Visit}
+    yield {"Visit": Visit, "Count": models.Count}
     registry.forget(Visit)
 
 

@@ -343,7 +343,7 @@ _OPERATIONS: Sequence[Operation] = (
             ("database", scan_arguments.check_models_database),
             ("prefix", arguments.check_key),
             ("question", scan_arguments.check_question),
-            ("probed_max", arguments.check_count),
+            ("rivals", scan_arguments.check_rivals),
             ("time_ms", scan_arguments.check_time),
         ],
         Bounds("slice", "nothing", "records"),

@@ -48,6 +48,11 @@ def check_time(name: str, time_ms: Any, limits: Limits) -> None:
     check_integer(name, time_ms, 0, TIME_MS_MAX)
 
 
+def check_rivals(name: str, rivals: Any, limits: Limits) -> None:
+    """Check the ranges of other plans."""
+    _check(name, rivals, [_RANGES], _ITEMS_MAX)
+
+
 def check_question(name: str, question: Any, limits: Limits) -> None:
     """Check a question: its name, followed by its arguments."""
     if not isinstance(question, list | tuple) or not question or type(question[0]) is not str:

@@ -32,6 +32,12 @@ level without ranges walks the run itself. One with ranges walks those of anothe
 """
 
 UNLIMITED: Final = sys.maxsize
+SMALL: Final = 4_096
+"""A plan with fewer rows is small: one scan returns its records."""
+PROBES_PER_OBJECT: Final = 24
+"""Loading and sorting an object costs about as much as this many probes."""
+_PROBED_MAX: Final = 1_000_000
+"""After this many probes, a scan also gives way to a rival that is not small."""
 _FIRST_ROWS, _ROWS_MAX = 16, 512
 _SORTED_RUN_MAX: Final = 500
 """The client sorts a run of this length faster than a scan finds its objects in another index."""
@@ -84,11 +90,12 @@ class Scanner:
     """Answers one question, which is the name of a public method.
 
     Arguments:
-        probed_max: the number of probed rows after which it gives up, because the caller has a cheaper plan.
+        rivals: the ranges of other plans. It gives up once its probes have cost as much as loading a small rival's objects.
     """
 
-    def __init__(self, reader: Reader, probed_max: int) -> None:
-        self._reader, self._probes_left = reader, probed_max
+    def __init__(self, reader: Reader, rivals: Sequence[Ranges]) -> None:
+        self._reader, self._rivals = reader, [(ranges, 1) for ranges in rivals]
+        self._probed = self._compare_at = 0
 
     def __call__(self, question: str, arguments: Sequence[Any]) -> Any:
         """Return the answer, or None after giving up."""
@@ -248,10 +255,14 @@ class Scanner:
     def _page(self, bounds: Bounds, probes: Probes, forward: bool, most: int) -> Page:
         if not probes:
             return self._reader.page(bounds, forward, most)
-        if self._probes_left <= 0:
-            raise _TooManyProbes
+        if self._rivals and self._probed >= self._compare_at:
+            objects = self._probed // PROBES_PER_OBJECT + 4 * _FIRST_ROWS
+            cheaper, _ = self.cheapest(self._rivals, objects if self._probed > _PROBED_MAX else min(objects, SMALL))
+            if cheaper is not None:
+                raise _TooManyProbes
+            self._compare_at = self._probed * 3 // 2 + _ROWS_MAX
         rows, keys, rest = self._reader.page(bounds, forward, most)
-        self._probes_left -= len(rows)
+        self._probed += len(rows)
         for prefix in probes:
             entries = [prefix + key for key in keys]
             if max(map(len, entries), default=0) > KEY_BYTES_MAX:

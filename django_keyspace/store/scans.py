@@ -10,7 +10,7 @@ from itertools import islice, takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.operations.scanner import Bounds, Page, Scanner, beyond
+from django_keyspace.operations.scanner import Bounds, Page, Ranges, Scanner, beyond
 from django_keyspace.store.record import HEADER_BYTES, deadline_of
 from django_keyspace.store.retention.expiry import are_all_live
 
@@ -35,13 +35,13 @@ def scan(
     database: int,
     prefix: bytes,
     question: Sequence[Any],
-    probed_max: int,
+    rivals: Sequence[Ranges],
     time_ms: int,
 ) -> tuple[bool, Any]:
     """Return ``(True, answer)``, or ``(False, None)`` if that would take too long or be too large."""
     name, *arguments = question
     try:
-        return True, Scanner(_Snapshot(txn, store, now_ms, database, prefix, time_ms), probed_max)(name, arguments)
+        return True, Scanner(_Snapshot(txn, store, now_ms, database, prefix, time_ms), rivals)(name, arguments)
     except _OverLimit:
         return False, None
 

@@ -10,14 +10,14 @@ import pytest
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.ordered_encoding import ordered
 from django_keyspace.store.record import payload_of
-from tests.contract.records import Do, val
+from tests.contract.records import Do
 
-pytestmark = [pytest.mark.contract, pytest.mark.covers("scan")]
+pytestmark = pytest.mark.contract
 RECORDS, INDEX = [(b"r", b"s")], [(b"i", b"j")]
 
 
-def ask(do: Do, *question: Any, probed_max: int = 1000) -> Any:
-    is_done, answer = do("scan", MODELS_BASE, b"r", question, probed_max, 3000)
+def ask(do: Do, *question: Any, rivals: Any = ()) -> Any:
+    is_done, answer = do("scan", MODELS_BASE, b"r", question, rivals, 3000)
     assert is_done
     return msgpack.unpackb(msgpack.packb(answer))
 
@@ -31,10 +31,11 @@ def fill(do: Do) -> list[bytes]:
         for prefix in (b"r", b"i" + keys[n // 10], b"o" if n % 2 else b"e")
     ]
     do("clear", MODELS_BASE, True)
-    do("set_many", MODELS_BASE, [(row, val(key, kept=True)) for row, key in rows], None)
+    do("set_many", MODELS_BASE, [(row, (1, 0, key)) for row, key in rows], None)
     return keys
 
 
+@pytest.mark.covers("scan")
 def test_questions(do: Do) -> None:
     keys = fill(do)
     assert [ask(do, "count", INDEX, *each) for each in [([], 999), ([], 70), ([b"e"], 999)]] == [100, 70, 50]
@@ -47,7 +48,8 @@ def test_questions(do: Do) -> None:
     assert [rest for _, *rest in groups] == [[[keys[0]], 5], [[keys[10]], 40], [[keys[90]], 5]]
 
 
+@pytest.mark.covers("scan")
 def test_limits(do: Do) -> None:
     fill(do)
-    assert ask(do, "slice", [(INDEX, True, 1, 0)], [b"x"], 0, 1, 1, probed_max=10) is None
-    assert do("scan", MODELS_BASE, b"r", ("count", INDEX, [], 999), 0, 0) == (False, None)
+    assert ask(do, "slice", [(INDEX, True, 1, 0)], [b"x"], 0, 1, 1, rivals=[[(b"x", b"y")]]) is None
+    assert do("scan", MODELS_BASE, b"r", ("count", INDEX, [], 999), [], 0) == (False, None)

@@ -84,7 +84,7 @@ GOOD: dict[str, list[Any]] = {
     "arguments": [b"M\0\0\0\0", b"A\0\0\0\0"],
     "value_type": [0, 255],
     "time_ms": [0, 60_000],
-    "probed_max": [0, 2**63 - 1],
+    "rivals": [[], [[(b"a", b"b")]]],
     "question": [("count", [(b"a", b"b")], [b"p"], 5), ["slice", [([], True, 0, 0)], [], 0, 1, 0]],
     "session": [b"s" * 24],
     "sessions": [[], [b"s" * 24]],
@@ -158,7 +158,7 @@ BAD: dict[str, list[Any]] = {
     "arguments": [None, {}, b"", b"X", b"A" * (8 * 1024 * 1024 + 1)],
     "value_type": [-1, 256, None],
     "time_ms": [-1, 60_001, 1.5, None],
-    "probed_max": [-1, None],
+    "rivals": [None, [(b"a", b"b")]],
     "question": [
         *("count", (), ([],), ("_take",), ("count",), ("count", None, [], 5), ("count", [(b"a",)], [], 5)),
         *(("count", [("a", "b")], [], 5), ("count", [], [b""], 5), ("count", [], [], -1), ("keys", [], 1, 0)),

@@ -26,7 +26,7 @@ def scan(store_folder: Path) -> Any:
             store.write("set_many", MODELS_BASE, [(prefix + key, val(key, kept=True)) for key in keys], expire)
     now_ms = store.log_time_ms() + 3_600_000
     return lambda *question: store.read_transaction(
-        "scan", lambda txn, env: scans.scan(txn, env, now_ms, MODELS_BASE, b"r", question, 999, 60_000)
+        "scan", lambda txn, env: scans.scan(txn, env, now_ms, MODELS_BASE, b"r", question, [], 60_000)
     )
 
 
@@ -50,7 +50,7 @@ def test_the_reply_is_limited(scan: Any, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_no_write_can_carry_a_scan_into_the_log() -> None:
-    check_call(call := ("scan", MODELS_BASE, b"r", ("count", [], [], 1), 0, 0), Limits())
+    check_call(call := ("scan", MODELS_BASE, b"r", ("count", [], [], 1), [], 0), Limits())
     for write in [("batch", [call]), ("atomic", [], [call]), ("once", bytes(24), 1, 1, False, call, None)]:
         with pytest.raises(InvalidArgument, match="scan cannot"):
             check_call(write, Limits())

@@ -13,12 +13,12 @@ from django_keyspace.kv.queries.paged_reader import EXACT_MAX
 from django_keyspace.kv.queries.planner import QueryPlan, make_plans, total_order
 from django_keyspace.kv.queries.range_sets import covering_plan
 from django_keyspace.kv.queries.scan_warning import ScanWarning as ScanWarning  # warning filters may name this path
-from django_keyspace.kv.queries.scans import PROBES_PER_OBJECT, SMALL, cheapest, scan
+from django_keyspace.kv.queries.scans import cheapest, scan
 from django_keyspace.kv.queries.slices import Slice
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import PAGE_ROWS_MAX
-from django_keyspace.operations.scanner import UNLIMITED
+from django_keyspace.operations.scanner import PROBES_PER_OBJECT, SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:

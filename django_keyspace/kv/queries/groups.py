@@ -12,11 +12,11 @@ from django_keyspace.kv.queries.matches import FIRST_ROWS, Listing
 from django_keyspace.kv.queries.paged_reader import EXACT_MAX, Answer
 from django_keyspace.kv.queries.periods import Period, excludes_none, period_of
 from django_keyspace.kv.queries.planner import QueryPlan, make_plans
-from django_keyspace.kv.queries.scans import PROBED_MAX, PROBES_PER_OBJECT, SMALL, cheapest, scan
+from django_keyspace.kv.queries.scans import cheapest, scan
 from django_keyspace.kv.queries.terms import Column, Row, Sort, Term, fields_of
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.ordered_encoding import EXACT_BYTES, ordered
-from django_keyspace.operations.scanner import UNLIMITED, Level
+from django_keyspace.operations.scanner import SMALL, UNLIMITED, Level
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -44,8 +44,7 @@ class Runs:
         self._storage, self._plan, self._names, self._period, self._rivals = storage, plan, names, period, rivals
         self._ranges = plan.bounds()
         self._level: Level = self._ranges, True, len(plan.source.prefix), len(names)
-        self._loaded_max = self._probed_max = UNLIMITED
-        self._intervals: list[bytes] = []
+        self._intervals: list[bytes] | None = None
 
     @classmethod
     def of(cls, storage: Storage, where: Term, terms: Sequence[Term]) -> Steps[Runs | None]:
@@ -81,7 +80,7 @@ class Runs:
 
     def rows(self, counts: bool) -> Steps[list[tuple[Row, int]] | None]:
         """Return the values of each run, and with ``counts`` its length; None if all objects have to be loaded."""
-        if not (yield from self._prepare()) or (answer := (yield from self._scan(1, counts))) is None:
+        if (answer := (yield from self._scan(1, counts))) is None:
             return None
         runs: list[_Run] = answer.result
         if not answer.is_snapshot and not (counts and sum(run.length for run in runs) > EXACT_MAX):
@@ -95,10 +94,11 @@ class Runs:
 
         Lists the first objects of each run, and then four times as many, until each run has a match or has ended.
         """
-        if not (yield from self._prepare()):
-            return None
+        loaded_max = UNLIMITED
+        if self._rivals and not self._plan.is_decided:
+            _, loaded_max = yield from cheapest(self._storage, self._rivals, SMALL)
         found, seen, witnesses, samples = list[Found](), set[bytes](), set[bytes](), 1
-        while len(seen) < self._loaded_max and (answer := (yield from self._scan(samples, False))):
+        while len(seen) + FIRST_ROWS < loaded_max and (answer := (yield from self._scan(samples, False))):
             if not answer.is_snapshot:
                 break
             open_runs: list[_Run] = [run for run in answer.result if run.first_row not in witnesses]
@@ -119,17 +119,6 @@ class Runs:
         """Whether loading all objects would meet the groups in the order of this plan, rather than in that of the key."""
         return self._plan.is_exact and bool(self._plan.used)
 
-    def _prepare(self) -> Steps[bool]:
-        """Find the limits and the intervals for the scan. Returns False if there are too few objects to need one."""
-        if self._rivals:
-            small, self._loaded_max = yield from cheapest(self._storage, self._rivals, SMALL)
-            self._probed_max = PROBES_PER_OBJECT * self._loaded_max if small else PROBED_MAX
-            if self._loaded_max < FIRST_ROWS:
-                return False
-        if self._period:
-            self._intervals = yield from self._periods(self._period)
-        return True
-
     def _periods(self, period: Period) -> Steps[list[bytes]]:
         """Return the bounds of the periods near the stored values. A value outside them makes a run of its own."""
         # Four bytes of a datetime span 13 days, and three 9 years. Three bytes of a date span 256 days.
@@ -149,8 +138,10 @@ class Runs:
         return list(map(ordered, bounds))
 
     def _scan(self, samples: int, counts: bool) -> Steps[Answer | None]:
+        if self._intervals is None:
+            self._intervals = (yield from self._periods(self._period)) if self._period else []
         question = "groups", self._level, self._plan.probes, self._intervals, samples, counts
-        answer = yield from scan(self._storage, self._ranges, *question, probed_max=self._probed_max)
+        answer = yield from scan(self._storage, self._ranges, *question, rivals=self._rivals)
         runs = list(map(_Run._make, answer.result or ()))
         is_hashed = any(len(run.first_row) > EXACT_BYTES for run in runs)
         return None if answer.result is None or is_hashed else answer._replace(result=runs)

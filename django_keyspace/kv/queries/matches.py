@@ -16,11 +16,11 @@ from django_keyspace.kv.queries.lookups import joined
 from django_keyspace.kv.queries.paged_reader import Answer
 from django_keyspace.kv.queries.planner import QueryPlan
 from django_keyspace.kv.queries.scan_warning import note_examined
-from django_keyspace.kv.queries.scans import SMALL, scan
+from django_keyspace.kv.queries.scans import scan
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.operations import PAGE_ROWS_MAX
-from django_keyspace.operations.scanner import UNLIMITED
+from django_keyspace.operations.scanner import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import revision_of
 

@@ -58,7 +58,7 @@ class PagedReader:
         self._revisions: set[int] = set()
         self._room = _COPIED_MAX
 
-    def scan(self, question: Sequence[Any], probed_max: int, ranges: Ranges) -> Answer:
+    def scan(self, question: Sequence[Any], rivals: Sequence[Ranges], ranges: Ranges) -> Answer:
         """Answer a question. If it has several ranges, one batch reads the beginning of each."""
         name, *arguments = question
         if name in ("cheapest", "spans"):  # these only prepare another question
@@ -69,7 +69,7 @@ class PagedReader:
         for _ in range(_ATTEMPTS):
             if self._copies:
                 self._read_again()
-            result = Scanner(self, probed_max)(name, arguments)
+            result = Scanner(self, rivals)(name, arguments)
             if len(self._revisions) <= 1 or self._room <= 0 or result is None:
                 break
         return Answer(result, min(self._revisions, default=0), len(self._revisions) <= 1)

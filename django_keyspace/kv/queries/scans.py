@@ -14,30 +14,24 @@ from django_keyspace.kv.queries.paged_reader import Answer, PagedReader
 from django_keyspace.kv.queries.planner import QueryPlan
 from django_keyspace.operations import safe_read
 from django_keyspace.operations.scan_arguments import TIME_MS_MAX
-from django_keyspace.operations.scanner import UNLIMITED, Ranges
+from django_keyspace.operations.scanner import Ranges
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
-SMALL: Final = 4_096
-"""A plan with fewer rows is small: one scan returns its records."""
-PROBES_PER_OBJECT: Final = 24
-"""Loading and sorting an object costs about as much as this many probes."""
-PROBED_MAX: Final = 1_000_000
-"""After this many probes, a query takes its narrowest plan, whatever its size."""
 _OLD_NODE_RETRY_S: Final = 5.0
 
 _ask_from_s: WeakKeyDictionary[Storage, float] = WeakKeyDictionary()
 
 
-def scan(storage: Storage, ranges: Ranges, *question: Any, probed_max: int = UNLIMITED) -> Steps[Answer]:
-    """Return the answer to a question about some ranges."""
-    database, prefix = storage.database, storage.meta.record_prefix
+def scan(storage: Storage, ranges: Ranges, *question: Any, rivals: Sequence[QueryPlan] = ()) -> Steps[Answer]:
+    """Return the answer to a question about some ranges. Its result is None if a rival has turned out to be cheaper."""
+    database, prefix, others = storage.database, storage.meta.record_prefix, [plan.bounds() for plan in rivals]
     if monotonic() >= _ask_from_s.get(storage, 0):
         time_ms = min(storage.alias_state.config.timeout_ms * 2 // 5, TIME_MS_MAX)  # leaves time for a retry
         try:
-            (is_done, result), revision, *_ = yield safe_read(("scan", database, prefix, question, probed_max, time_ms))
+            (is_done, result), revision, *_ = yield safe_read(("scan", database, prefix, question, others, time_ms))
             if is_done:
                 return Answer(result, revision)
         except UnknownOperation:
@@ -45,7 +39,7 @@ def scan(storage: Storage, ranges: Ranges, *question: Any, probed_max: int = UNL
         except ValueTooLarge:
             pass  # too many ranges for one call
     reader = PagedReader(storage._execute, database, prefix)
-    answer: Answer = yield CallBlocking(partial(reader.scan, question, probed_max, ranges))
+    answer: Answer = yield CallBlocking(partial(reader.scan, question, others, ranges))
     return answer
 
 

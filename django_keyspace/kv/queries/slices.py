@@ -8,11 +8,11 @@ from django_keyspace.kv.queries.matches import FIRST_ROWS, KeyWalk, Listing
 from django_keyspace.kv.queries.paged_reader import EXACT_MAX
 from django_keyspace.kv.queries.planner import QueryPlan
 from django_keyspace.kv.queries.scan_warning import note_examined
-from django_keyspace.kv.queries.scans import PROBED_MAX, PROBES_PER_OBJECT, SMALL, cheapest, scan
+from django_keyspace.kv.queries.scans import cheapest, scan
 from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.queries.ties import levels_of
 from django_keyspace.kv.records import Found
-from django_keyspace.operations.scanner import UNLIMITED
+from django_keyspace.operations.scanner import PROBES_PER_OBJECT, SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -34,23 +34,27 @@ class Slice:
         rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered and ordered.rest.children]
         if not rivals:
             return (yield from self.by(ordered))
+        if ordered.is_decided:
+            if (found := (yield from self._walk(ordered, UNLIMITED, rivals))) is not None:
+                return found
+            narrow, _ = (yield from cheapest(self._storage, rivals, UNLIMITED)) if len(rivals) > 1 else (None, 0)
+            return (yield from self.by(narrow or rivals[0]))
+        # In the order of the key, a decided rival needs to load only the slice. The walk then gets just one short page.
         is_by_key = not ordered.uses_index and not ordered.sort
-        listable = next((plan for plan in rivals if plan.is_decided and is_by_key), None)
+        decided = next((plan for plan in rivals if plan.is_decided and is_by_key), None)
         narrow, most = None, SMALL
         while narrow is None:
             narrow, size = yield from cheapest(self._storage, rivals, most)
-            loaded_max = 4 * FIRST_ROWS if listable else size // 2
-            probed_max = PROBES_PER_OBJECT * size if narrow else PROBED_MAX
-            if (ordered.is_decided and not narrow) or self._high <= min(loaded_max, size // 2):
-                if (found := (yield from self._walk(ordered, 1 if listable else loaded_max, probed_max))) is not None:
+            if self._high <= size // (PROBES_PER_OBJECT if decided else 4):
+                if (found := (yield from self._walk(ordered, 1 if decided else size // 4, rivals))) is not None:
                     return found
-            narrow, most = narrow or listable, UNLIMITED
+            narrow, most = narrow or decided, UNLIMITED
         return (yield from self._by_key(narrow, ordered.forward) if is_by_key and narrow.sort else self.by(narrow))
 
     def by(self, plan: QueryPlan) -> Steps[list[Found]]:
         """Read the slice by one plan."""
         if plan.is_ordered:
-            return (yield from self._walk(plan, UNLIMITED, UNLIMITED)) or []
+            return (yield from self._walk(plan, UNLIMITED, [])) or []
         storage = self._storage
         matches = (yield from Listing.of_all(storage, plan, self._where)) if plan.uses_index else KeyWalk(storage, plan)
         return (yield from matches.in_order(self._high))[self._low :]
@@ -62,19 +66,19 @@ class Slice:
         listing.keys, listing.rows = sorted(listing.keys, reverse=not forward)[skipped:], self._high - skipped
         return (yield from listing.between(self._low - skipped, self._high - skipped)) or []
 
-    def _walk(self, plan: QueryPlan, loaded_max: int, probed_max: int) -> Steps[list[Found] | None]:
+    def _walk(self, plan: QueryPlan, loaded_max: int, rivals: list[QueryPlan]) -> Steps[list[Found] | None]:
         """Read an ordered plan. Returns None if that takes too many objects or probes."""
         offset = self._low if plan.is_decided else 0
         size = self._high - offset + (0 if plan.is_decided else _SPARE_ROWS)
         needs_scan = plan.sort or (plan.is_exact and (offset or len(plan.ranges) > 1))
         if plan.uses_index or needs_scan:
-            return (yield from self._scan(plan, offset, size, loaded_max, probed_max))
+            return (yield from self._scan(plan, offset, size, loaded_max, rivals))
         walk = KeyWalk(self._storage, plan, size)
         walk.warns = loaded_max == UNLIMITED
         return (yield from walk.between(self._low, self._high, loaded_max))
 
     def _scan(
-        self, plan: QueryPlan, offset: int, size: int, loaded_max: int, probed_max: int
+        self, plan: QueryPlan, offset: int, size: int, loaded_max: int, rivals: list[QueryPlan]
     ) -> Steps[list[Found] | None]:
         """List some keys and load their objects. If too few match, list twice as many from the same start.
 
@@ -85,7 +89,7 @@ class Slice:
         (ranges, *_), examined = levels[0], 0
         while True:
             question = "slice", levels, plan.probes, offset, min(size, UNLIMITED), 0 if dropped else SMALL
-            answer = yield from scan(storage, ranges, *question, probed_max=probed_max)
+            answer = yield from scan(storage, ranges, *question, rivals=rivals if plan.probes else ())
             if answer.result is None:
                 return None
             keys, lead, records = answer.result

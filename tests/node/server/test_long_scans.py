@@ -23,7 +23,7 @@ from tests.waiting import until
 
 
 def count(prefix: bytes, time_ms: int = 3000) -> tuple[Any, ...]:
-    return "scan", MODELS_BASE, prefix, ("count", [], [], 1), 0, time_ms
+    return "scan", MODELS_BASE, prefix, ("count", [], [], 1), [], time_ms
 
 
 async def test_long_scans_hold_up_no_other_call(store_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
