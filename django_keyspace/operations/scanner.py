@@ -70,7 +70,7 @@ class Reader(Protocol):
         """Return a true value for each of these rows that exists."""
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records of as many of the first objects as the reply has room for."""
+        """Return the records of some objects, or an empty list if the reply has no room for them."""
 
     def reserve(self, items: Sequence[bytes]) -> None:
         """Note that some keys become part of the reply."""

@@ -102,7 +102,7 @@ class _Snapshot:
             self._check_time()
             record = self._get(self._record_prefix + key)
             if (room_bytes := room_bytes - len(record or b"") - _BYTES_PER_ITEM) < 0:
-                break
+                return []
             found.append(record)
         return found
 

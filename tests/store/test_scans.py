@@ -45,7 +45,7 @@ def test_the_reply_is_limited(scan: Any, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(scans, "REPLY_BYTES_MAX", 200)
     level = [(b"i", b"j")], True, 1, 0
     _, (keys, _, records) = scan("slice", [level], [], 0, 10, 10)
-    assert len(keys) == 10 > len(records) > 0
+    assert len(keys) == 10 and not records
     assert scan("slice", [level], [], 0, 50, 0) == scan("groups", level, [], [], 50, True) == (False, None)
 
 

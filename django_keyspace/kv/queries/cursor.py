@@ -140,7 +140,7 @@ class Cursor:
 
     def _count_keys(self, plan: QueryPlan) -> Steps[int | None]:
         """Return the number of a plan's objects; None if they have to be loaded."""
-        if plan.keys is not None and len(plan.keys) <= _FEW:
+        if plan.keys is not None and not _FEW < len(plan.keys) < SMALL:
             return None
         if plan.branches:
             listing = yield from Listing.of_all(self.storage, plan, self._where, 0)

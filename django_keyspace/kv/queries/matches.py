@@ -38,7 +38,7 @@ class Matches:
         rows: the size of the next page.
         examined: how many objects were loaded.
         warns: whether loading many objects may cause a ``ScanWarning``.
-        newer: the keys of the matches that were written after their entries were read, and may be out of order.
+        newer: the keys of the objects that were written after their entries were read, and may be out of order.
     """
 
     def __init__(self, storage: Storage, plan: QueryPlan, rows: int) -> None:
@@ -120,7 +120,7 @@ class Listing(Matches):
     """Loads the objects that a scan has named. The record decides: each is tested against the whole condition.
 
     Arguments:
-        records: those of the first keys, if the scan has returned any.
+        records: those of the keys, if the scan has returned them.
 
     Attributes:
         keys: the objects to load. The caller may change them before the first page.
@@ -175,19 +175,17 @@ class Listing(Matches):
         keys, self._position = self.keys[self._position : self._position + rows], self._position + rows
         if not keys:
             return None
-        records = self._records
-        if lacking := [key for key in keys if key not in records]:
-            records = records | dict(zip(lacking, (yield from self._storage.read_many(lacking)), strict=True))
-        return [(key, record) for key in keys if (record := records[key])]
+        if self._records:
+            return [(key, record) for key in keys if (record := self._records[key])]
+        records, revision = (yield from self._storage.read_many(keys)), (self._revision,)
+        found = [(key, record) for key, record in zip(keys, records, strict=True) if record]
+        self.newer.update([key for key, record in found if revision_of(record) > revision])
+        return found
 
     def _matching(self, found: list[Found]) -> list[Found]:
         if self._plan.branches:
-            found = list(filter(self._meets_its_branch, found))
-        elif self._where.children:
-            found = matching(self._storage, self._where, found)
-        revision, scanned = (self._revision,), self._records
-        self.newer.update([key for key, record in found if key not in scanned and revision_of(record) > revision])
-        return found
+            return list(filter(self._meets_its_branch, found))
+        return matching(self._storage, self._where, found) if self._where.children else found
 
     def _meets_its_branch(self, found: Found) -> bool:
         """Test an object against the branches that have listed it, since a union may have thousands."""

@@ -258,8 +258,12 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
     single = fixed_fields(required)
     needed = _needed(meta, order, single)
     useful = {*by_field, needed[0].field} if needed else by_field
-    ranked = []
-    for source in (records, *(each for each in indexes if each.columns[0].name in useful)):
+    ranked: list[tuple[int, QueryPlan]] = []
+    usable = [each for each in indexes if each.columns[0].name in useful]
+    is_key_useful = records.columns[0].name in useful
+    for source in (records, *usable) if is_key_useful else (*usable, records):
+        if source is records and any(plan.used for _, plan in ranked):
+            break  # a scan in no useful order cannot beat a narrowed index
         if candidate := _candidate(source, required, by_field, needed, single):
             if candidate[1].keys is not None and len(candidate[1].keys) <= _FEW_KEYS:
                 return [candidate[1]]
