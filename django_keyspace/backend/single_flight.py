@@ -84,7 +84,7 @@ class Flight(Lease):
         self._expire = expire + stale_ms if isinstance(expire, int) and expire else expire
 
     @cached_property
-    def _full(self) -> bytes:  # most calls find a value and never need this
+    def _full(self) -> bytes:
         return self._cache._key(legible_key(FLIGHT_STEM, str(self._key)), self._version)
 
     def steps(self, computation: Computation, is_looked_up: bool = False) -> Steps[Any]:
@@ -98,8 +98,8 @@ class Flight(Lease):
         value: Any = _MISSING
         stale_record = None
         if not is_looked_up:
-            value, stale_record, is_fresh = yield from self._first_read()
-            if is_fresh:
+            value, stale_record, is_usable = yield from self._first_read()
+            if is_usable:
                 return value
         owner = secrets.token_hex(16).encode()
         try:
@@ -115,11 +115,14 @@ class Flight(Lease):
         return (yield Compute(self._default))
 
     def _first_read(self) -> Steps[tuple[Any, bytes | None, bool]]:
-        """Return the value, its record, and whether it is fresh. Only this read counts in the hit ratio."""
-        cache, record, left_ms = self._cache, None, None
+        """Return the value, its record, and whether it is fresh or already being recomputed.
+
+        Only this read counts in the hit ratio.
+        """
+        cache, record, lease, left_ms = self._cache, None, None, None
         try:
-            (record,) = yield from latest_records(
-                cache._database, [self._value_key], cache._alias_state.config.node_level
+            record, lease = yield from latest_records(
+                cache._database, [self._value_key, self._full], cache._alias_state.config.node_level
             )
             left_ms = yield from ops.ttl(cache._database, self._value_key)
         except OUTAGES as error:
@@ -130,7 +133,8 @@ class Flight(Lease):
             cache._alias_state.counters.misses += 1
             return value, None, False
         cache._alias_state.counters.hits += 1
-        return value, record, left_ms is not None and not (self._stale_ms and 0 <= left_ms <= self._stale_ms)
+        is_fresh = left_ms is not None and not (self._stale_ms and 0 <= left_ms <= self._stale_ms)
+        return value, record, is_fresh or lease is not None
 
     def _value_of(self, record: bytes | None) -> Any:
         self._computation.names.clear()

@@ -480,3 +480,14 @@ def test_memoize_with_a_lock_is_single_flight(local: KeyspaceCache) -> None:
     asyncio.run(tasks())
     assert calls == [1, 2]
     assert asyncio.run(aslow.ainvalidate(2)) is True and aslow.invalidate(2) is False
+
+
+def test_a_stale_hit_during_the_computation_only_reads(cache: KeyspaceCache, location: str) -> None:
+    visitor, calls = KeyspaceCache(location, {}), []
+    send = visitor._send_operation
+    visitor._send_operation = lambda *call: calls.append(call[0]) or send(*call)
+    cache.set("report", "old", 300)
+    found = cache.get_or_set(
+        "report", lambda: visitor.get_or_set("report", "own", stale_timeout=600) + "er", stale_timeout=600
+    )
+    assert (found, calls) == ("older", ["at", "ttl"])
