@@ -48,7 +48,8 @@ BORROWED = {
     "django-redis": "expire pexpire persist pexpire_at pttl keys",
     "Scalien Keyspace": "remove test_and_set set_expiry remove_expiry clear_expiries dirty_get dirty_list_keys "
     "list_keyvalues dirty_list_key_values dirty_list_keyvalues dirty_count",
-    "kt": "exists get_bulk set_bulk remove_bulk replace seize incr_double match_prefix match_regex match_similar report size",
+    "kt": "exists get_bulk set_bulk remove_bulk replace seize incr_double get_part get_range iter_from "
+    "match_prefix match_regex match_similar report size",
 }
 """The cache's methods from other libraries, by library."""
 

@@ -7,9 +7,13 @@ Methods that need several operations one after the other (listings, for example)
 
 from __future__ import annotations
 
+import functools
+import logging
 from collections.abc import Callable
 from inspect import isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Final, Self
+
+from django.conf import settings
 
 from django_keyspace.backend.collections.methods import METHOD_NAMES
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, KeyspaceError, NotSupported, error_from_code
@@ -20,10 +24,12 @@ if TYPE_CHECKING:
     from django_keyspace.backend.interface import CacheCore
     from django_keyspace.operations.steps import Steps
 
+logger = logging.getLogger("django_keyspace.backend")
+
 METHODS: Final = frozenset(
     {"get", "set", "add", "get_many", "set_many", "touch", "delete", "delete_many", "has_key", "length", "clear"}
     | {"incr", "decr", "incr_version", "decr_version", "incr_float", "incr_double", "append", "remove", "pop"}
-    | {"get_with_revision", "cas", "test_and_set", "rename", "prune", "count"}
+    | {"get_with_revision", "cas", "test_and_set", "rename", "prune", "count", "get_part"}
     | {"ttl", "pttl", "expire", "expire_at", "pexpire", "pexpire_at", "persist"}
     | {"set_expiry", "remove_expiry", "clear_expiries"}
     | {"dirty_get", "dirty_count", "exists", "replace", "seize", "get_bulk", "set_bulk", "remove_bulk"}
@@ -85,7 +91,8 @@ class Batch:
     If the block raises an exception, nothing is sent. A block takes up to 100,000 calls.
 
     It accepts the methods that read or write named keys, including those of collections, and ``count``, ``prune`` and ``clear``.
-    It refuses the others: listings, patterns, scans, locks, scripts, ``get_or_set``, ``tags_of`` and ``invalidate_tags``.
+    It refuses the others: listings, patterns, scans, locks, scripts, ``get_range``, ``iter_from``, ``get_or_set``,
+    ``tags_of`` and ``invalidate_tags``.
     In a block, ``cas`` of a serialized value needs a revision.
     """
 
@@ -210,6 +217,9 @@ class Atomic(Batch):
         self._described.append(description)
 
     def _is_needed(self) -> bool:
+        # The package's own blocks are subclasses, and may be empty.
+        if type(self) is Atomic and not (self.replies or self._conditions) and settings.configured and settings.DEBUG:
+            _warn_of_unused_block()
         return bool(self._calls or self._conditions)
 
     def _call(self) -> Call:
@@ -221,3 +231,11 @@ class Atomic(Batch):
             raise ConditionFailed(f"Condition failed: {self._described[results]}. Nothing was changed.")
         for reply, result in zip(self._sent, results, strict=True):
             reply._settle("ok", result)
+
+
+@functools.cache
+def _warn_of_unused_block() -> None:
+    logger.warning(
+        "A cache.atomic() block ended without any calls. Calls on the cache itself are not part of the block. "
+        'Write "with cache.atomic() as block:", and call the methods of "block".'
+    )

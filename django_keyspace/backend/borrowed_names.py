@@ -22,12 +22,14 @@ from django_keyspace.backend.arguments import checked_limit, search_word
 from django_keyspace.backend.keys import KeyMethods
 from django_keyspace.backend.timeouts import Timeout, duration_ms
 from django_keyspace.backend.twins import twins
-from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.exceptions import InvalidArgument, InvalidKey, WrongType
 from django_keyspace.operations import KEY_BYTES_MAX, Call, Expire, ops, searches
+from django_keyspace.operations.range_scans import RecordScan
 from django_keyspace.operations.steps import R, Steppable, Steps, map_calls
 from django_keyspace.status_codes import status_of_answer
 
 _DISTANCE_DEFAULT: Final = 1
+_MISSING: Final = object()
 
 
 class BorrowedNames(KeyMethods, Steppable):
@@ -45,6 +47,7 @@ class BorrowedNames(KeyMethods, Steppable):
     _list_key_values: Callable[..., Steps[dict[str, Any]]]
     _count: Callable[..., Steps[int]]
     _status: Callable[..., Steps[dict[str, Any]]]
+    _readable: Callable[..., Iterator[tuple[str, Any]]]
     iter_keys: Callable[..., Iterator[str]]
     aiter_keys: Callable[..., AsyncIterator[str]]
 
@@ -109,7 +112,7 @@ class BorrowedNames(KeyMethods, Steppable):
         To expire only the current value, use :meth:`touch`.
 
         The expiry also applies to any value that is stored under the key later. It stays when the value is overwritten, deleted,
-        evicted or renamed. If the value has a timeout too, the earlier of the two counts.
+        evicted or renamed. The value keeps its own timeout, by default the alias's ``TIMEOUT``. The earlier of the two counts.
 
         Once the expiry has deleted a value, it is gone. :meth:`remove_expiry`, :meth:`clear_expiries` and :meth:`clear`
         remove it sooner.
@@ -234,6 +237,79 @@ class BorrowedNames(KeyMethods, Steppable):
         return (yield from self._set(key, value, timeout, version, xx=True))
 
     replace, areplace = twins(_replace)
+
+    def _get_part(
+        self, key: Any, start: int | None = None, end: int | None = None, default: Any = None, version: Any = None
+    ) -> Steps[Any]:
+        """Return a part of a ``str`` or ``bytes`` value, or ``default`` if the key is missing. The whole value is read.
+
+        Arguments:
+            start: the part's offset, in characters for text; None or a negative number means 0.
+                An offset beyond the value gives an empty part.
+            end: the part's maximum length, as in kt, and not an index; None or a negative number means the rest of the value.
+        Raises:
+            WrongType: the value is something else.
+        """
+        offset = 0 if start is None else max(checked_integer("start", start, then="."), 0)
+        length = -1 if end is None else checked_integer("end", end, then=".")
+        value = yield from self._get(key, _MISSING, version)
+        if value is _MISSING:
+            return default
+        if not isinstance(value, str | bytes):
+            raise WrongType(f"get_part() needs a str or bytes, but {key!r} holds {type(value).__name__}. Use get().")
+        return value[offset:] if length < 0 else value[offset : offset + length]
+
+    get_part, aget_part = twins(_get_part)
+
+    def _get_range(
+        self, start: str = "", stop: str | None = None, max_keys: int | None = None, version: Any = None
+    ) -> Steps[dict[str, Any]]:
+        """Return the keys from ``start`` up to but excluding ``stop`` with their values, as a dict in byte order.
+
+        Arguments:
+            start: the first key; it need not exist.
+            stop: the key before which the range ends; None for no end.
+            max_keys: the most keys to return; None, 0 or a negative number for all.
+
+        Like :meth:`list_keys`, it reads in pages, and may miss changes that are made meanwhile.
+        """
+        limit = max(checked_limit(max_keys) or 0, 0)
+        scan, reverse = self._record_scan(start, stop, limit, version), self._key_reverser(version)
+        values: dict[str, Any] = {}
+        for call in scan:
+            for key, value in self._readable(scan.take((yield call)), reverse):
+                values[key] = value
+                if len(values) == limit:
+                    return values
+        return values
+
+    get_range, aget_range = twins(_get_range)
+
+    def iter_from(self, start_key: str, version: Any = None) -> Iterator[tuple[str, Any]]:
+        """Yield ``(key, value)`` pairs in byte order, from a key that need not exist to the alias's last key.
+
+        Pages are read as you iterate, so you can stop early. Changes that are made meanwhile may or may not be seen.
+        """
+        scan, reverse = self._record_scan(start_key, None, 0, version), self._key_reverser(version)
+        for call in scan:
+            yield from self._readable(scan.take(self._execute(call)), reverse)
+
+    async def aiter_from(self, start_key: str, version: Any = None) -> AsyncIterator[tuple[str, Any]]:
+        """Async version of :meth:`iter_from`."""
+        scan, reverse = self._record_scan(start_key, None, 0, version), self._key_reverser(version)
+        for call in scan:
+            for pair in self._readable(scan.take(await self._aexecute(call)), reverse):
+                yield pair
+
+    def _record_scan(self, start: str, stop: str | None, wanted_rows: int, version: Any) -> RecordScan:
+        def stored(key: str) -> bytes:
+            if not isinstance(key, str):
+                raise InvalidKey(f"The ends of a range must be str, not {key!r:.60}, because keys are ordered as text.")
+            return self._prefix_key(key, version)
+
+        return RecordScan(
+            self._database, stored(""), stored(start), None if stop is None else stored(stop), wanted_rows
+        )
 
     def _match_prefix(self, prefix: str, max_keys: int | None = None, version: Any = None) -> Steps[list[str]]:
         """Return the keys with a prefix, in byte order: at most ``max_keys``, or all if that is None or negative."""

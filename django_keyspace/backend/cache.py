@@ -1000,16 +1000,20 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.set_many({"n:1": 1, "n:2": 2, "other": 3})
             cache.list_key_values("n:")  # -> {'n:1': 1, 'n:2': 2}
         """
-        values: dict[str, Any] = {}
         reverse = self._key_reverser(version)
-        for key, record in (yield from self._rows(prefix, start_key, count, skip, forward, True, version)):
-            try:
-                values[reverse(key)] = self._decode(record)
-            except Unreadable:
-                continue
-        return values
+        rows = yield from self._rows(prefix, start_key, count, skip, forward, True, version)
+        return dict(self._readable(rows, reverse))
 
     list_key_values, alist_key_values = twins(_list_key_values)
+
+    def _readable(self, rows: list[tuple[bytes, bytes]], reverse: Callable[[bytes], str]) -> Iterator[tuple[str, Any]]:
+        """Yield the user's keys and values for a listing's rows, except those that count as missing."""
+        for key, record in rows:
+            try:
+                value = self._decode(record)
+            except Unreadable:
+                continue
+            yield reverse(key), value
 
     def _count(
         self,
@@ -1143,7 +1147,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         return Batch(self)
 
     def atomic(self) -> Atomic:
-        """Return an :class:`~django_keyspace.backend.batch.Atomic` block, which applies all of its calls or none.
+        """Return an :class:`~django_keyspace.backend.batch.Atomic` block, which applies all the calls made on it, or none.
+
+        Unlike Django's ``transaction.atomic()``, it does not cover other code in the ``with`` statement: a call on the cache
+        itself takes effect immediately. With ``DEBUG``, the first block that ends unused logs a warning.
 
         Example:
             cache.set("stock", 5)

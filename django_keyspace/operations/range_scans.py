@@ -12,6 +12,7 @@ No snapshot is held between parts: keys that are added or deleted meanwhile may 
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from django_keyspace.operations.steps import Steps
 
 SLICE_KEYS: Final = 1000
 """Deleting this many keys takes a few milliseconds, during which other writers wait."""
+_FIRST_PAGE_ROWS: Final = 64
 
 
 def shorter_slice(keys: int, error: NoSpace) -> int:
@@ -95,6 +97,55 @@ class RangeScan:
             if self._left is not None:
                 self._left -= len(page)
         return page
+
+    def double_pages(self) -> None:
+        """Ask for twice as many rows from now on."""
+        self._page_rows = min(2 * self._page_rows, PAGE_ROWS_MAX)
+
+
+class RecordScan:
+    """The ``(key, record)`` rows from a key on, in pages that start small, because the caller may need only a few.
+
+    ``list`` takes no stop key. With one, the scan lists a page of keys first, and then only the records before the stop.
+
+    Arguments:
+        database, prefix, start: see :class:`RangeScan`.
+        stop: the key before which the scan ends, or None.
+        wanted_rows: how many rows the caller expects to need; 0 if that is unknown.
+    """
+
+    def __init__(
+        self, database: int, prefix: bytes, start: bytes, stop: bytes | None = None, wanted_rows: int = 0
+    ) -> None:
+        self._database, self._prefix, self._stop = database, prefix, stop
+        page_rows = min(wanted_rows or _FIRST_PAGE_ROWS, _FIRST_PAGE_ROWS)
+        self._pages = RangeScan(database, prefix, start, with_values=stop is None, page_rows=page_rows)
+        self._unread: list[bytes] = []
+
+    def __iter__(self) -> Iterator[Call]:
+        for call in self._pages:
+            yield call
+            while self._unread:
+                yield "list", self._database, self._prefix, self._unread[0], False, True, len(self._unread), True
+            self._pages.double_pages()
+
+    def take(self, answer: tuple[list[Any], bool]) -> list[tuple[bytes, bytes]]:
+        """Return the rows of an answer, which may be none, and advance the scan."""
+        if self._stop is None:
+            return self._pages.take(answer)
+        if not self._unread:
+            keys = self._pages.take(answer)
+            self._unread = keys[: bisect_left(keys, self._stop)]
+            if len(self._unread) < len(keys):
+                self._pages.more = False
+            return []
+        rows, _ = answer
+        if not rows:
+            self._unread, self._pages.more = [], False
+            return []
+        (last_read, _), last_listed = rows[-1], self._unread[-1]
+        del self._unread[: bisect_right(self._unread, last_read)]
+        return [(key, record) for key, record in rows if key <= last_listed]  # some keys may have been deleted
 
 
 class RangeCount:

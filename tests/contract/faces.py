@@ -12,7 +12,7 @@ from django_keyspace.backend.batch import Batch
 
 NO_TWIN = frozenset({"batch", "atomic", "lock", "memoize", "last_status", "last_read", "shutdown"})
 """Public names that have no a-twin: the first four make objects with both faces, the others wait for nothing."""
-ITERATORS = ("iter_keys", "sscan_iter")
+ITERATORS = ("iter_keys", "iter_from", "sscan_iter")
 
 
 class Face:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported
+from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported, WrongType
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract
@@ -109,3 +109,33 @@ def test_with_a_key_function(make_face: Any) -> None:
     for call in (one_way.match_regex, one_way.match_similar, one_way.match_prefix):
         with pytest.raises(NotSupported, match="reverse_key_function"):
             call("b")
+
+
+@covers("get_range", "iter_from")
+def test_ranges(filled: Face) -> None:
+    filled.set("news:0", 1, tags="outdated"), filled.set("news:2", None, tags="current"), filled.sadd("news:00", 1)
+    filled.invalidate_tags("outdated")
+    pairs = [(key, None if key == "news:2" else 1) for key in sorted(NAMES)]
+    for start, stop in [("", "mitten"), ("kittens", "news:2"), ("mü", "mý"), ("n", "z"), ("n", "k"), ("k", "")]:
+        assert list(filled.get_range(start, stop).items()) == [pair for pair in pairs if start <= pair[0] < stop]
+    assert filled.get_range("n", "o", 1) == filled.get_range("n", max_keys=1) == {"news:1": 1}
+    assert filled.get_range("") == filled.get_range("", None, 0) == filled.get_range("", "z", -1) == dict(pairs)
+    assert filled.iter_from("n") == pairs[-4:] and filled.iter_from("z") == []
+    assert filled.get_range("o", "p", version=2) == dict(filled.iter_from("o", version=2)) == {"other": 1}
+    with pytest.raises(InvalidKey, match="must be str, not 10"):
+        filled.get_range("1", 10)
+
+
+@covers("get_part")
+def test_get_part(face: Face) -> None:
+    face.set_many({"text": "Zürich", "bytes": b"abc", "number": 123})
+    parts = {(): "Zürich", (1, 3): "üri", (-2, 2): "Zü", (4, -1): "ch", (4, 9): "ch", (1, 0): "", (9,): ""}
+    assert {bounds: face.get_part("text", *bounds) for bounds in parts} == parts
+    assert (face.get_part("none"), face.get_part("text", default=7, version=2)) == (None, 7)
+    with face.block("batch") as batch:
+        reply = batch.get_part("bytes", 1, 1)
+    assert reply.result == b"b"
+    with pytest.raises(WrongType, match="holds int"):
+        face.get_part("number")
+    with pytest.raises(InvalidArgument, match="start"):
+        face.get_part("text", "1")

@@ -24,6 +24,7 @@ EXEMPT = {
     "is touch with another unit of time": "expire_at pexpire pexpire_at",
     "only shows when time passes; tests/store/test_stateful.py has a clock": "set_expiry remove_expiry clear_expiries",
     "lists keys like keys() and match_regex(), without reading values": "iter_keys match_similar",
+    "returns a part of what get() or list_key_values() does": "get_part get_range iter_from",
     "runs Lua on stored bytes, without the alias's serializer": "script load_script",
     "has a model of its own in test_collections.py": " ".join(vars(CollectionMethods)),
     "holds no value and never degrades to a miss": "lock",
