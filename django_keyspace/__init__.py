@@ -6,6 +6,6 @@ import sys
 
 from django_keyspace.former_names import FormerNames
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 sys.meta_path.append(FormerNames())

@@ -34,7 +34,7 @@ from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
-from django_keyspace.backend.fallbacks import OUTAGES
+from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.celery_writes import RECOVERABLE, DirectAtomic, guarded
 from django_keyspace.exceptions import ConditionFailed, ConfigurationError, KeyspaceError, NoSpace, UnknownOutcome
 

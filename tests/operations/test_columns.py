@@ -10,7 +10,8 @@ import pytest
 
 from django_keyspace import operations
 from django_keyspace._utils.build_form import IS_COMPILED
-from django_keyspace.backend import fallbacks, outdated_keys, planner
+from django_keyspace.backend import planner
+from django_keyspace.backend.outages import fallbacks, outdated_keys
 from django_keyspace.backend.tagging import checking
 from django_keyspace.client import retries, retry_limits
 from django_keyspace.node.state.entries import ENTRY_VERSION
@@ -25,7 +26,8 @@ LISTS: dict[str, Collection[str]] = {
     "backend/planner.py: must it be rewritten for tags or MAX_ENTRIES?": planner.PLANNED
     - {"delete_range", "invalidate"},
     "backend/tagging/checking.py: can its answer hold a tagged value?": checking.UNCHECKED_ON_NODE,
-    "backend/fallbacks.py: what does it answer during an outage?": fallbacks.MISS_ANSWERS.keys() & OPERATIONS.keys(),
+    "backend/outages/fallbacks.py: what does it answer during an outage?": fallbacks.MISS_ANSWERS.keys()
+    & OPERATIONS.keys(),
     "client/retries.py: does it run elsewhere than on the leader, or longer?": retries._OTHER_WAYS,
     "client/retry_limits.py: does its result contain a list?": retry_limits.SHAPES,
     "store/recent_changes.py: does it leave all live records unchanged?": recent_changes._CHANGE_NO_LIVE_RECORD,
@@ -89,7 +91,7 @@ def test_a_failed_write_outdates_its_keys_or_is_exempt(name: str) -> None:
     samples |= {"calls": [("delete", 0, b"k")]}
     call = (name, *(samples.get(parameter, 1) for parameter, _ in OPERATIONS[name].parameters))
     outdated = list(outdated_keys.outdated_by(call, evictable=True))
-    assert bool(outdated) is (name not in OUTDATE_NOTHING), "See outdated_by in backend/outdated_keys.py."
+    assert bool(outdated) is (name not in OUTDATE_NOTHING), "See outdated_by in backend/outages/outdated_keys.py."
 
 
 @pytest.mark.parametrize("row", OPERATIONS.values(), ids=list(OPERATIONS))
