@@ -65,7 +65,8 @@ def figures_of_alias(target: Target) -> dict[str, Any]:
         "where": plain(target.name),
         "where_parts": re.split("(?<=[,/])", plain(target.name)),
         "number": figures["records"],
-        "records": f"{figures['records'] + sum(figures['model_records_by_database']):,}",
+        "records": _records(figures, slice(None)),
+        "own_records": _records(figures, slice(target.database, target.database + 1)),
         "used": size(used),
         "most": size(most),
         "used_percent": min(round(100 * used / most), 100) if most else 0,
@@ -73,6 +74,11 @@ def figures_of_alias(target: Target) -> dict[str, Any]:
         "evicted": f"{figures.get('evicted', 0):,}",
         "evicted_idle": duration(figures["evicted_idle_s"] * 1000) if figures.get("evicted_idle_s") else "",
     }
+
+
+def _records(figures: dict[str, Any], databases: slice) -> dict[str, str]:
+    cache, models = (sum(figures[name][databases]) for name in ("records_by_database", "model_records_by_database"))
+    return {"cache": f"{cache:,}", "models": f"{models:,}" if models else ""}
 
 
 def health_and_nodes(target: Target) -> tuple[Verdict, list[dict[str, Any]]]:

@@ -78,6 +78,15 @@ def test_store_and_key_pages(place: Place) -> None:
     assert "x" * 50 in key and "Delete" not in key
 
 
+def test_the_list_counts_the_records_of_each_alias(place: Place) -> None:
+    caches["default"].set_many({"a": 1, "b": 2})
+    place.put("of another alias", "x", 1)
+    place.put("player", "x", MODELS_BASE)
+    client = client_of("view_store")
+    assert b">2 <small>and 1 for models" in client.get(reverse("admin:django_keyspace_store_changelist")).content
+    assert b">3 <small>and 1 for models" in client.get(STORE).content
+
+
 def test_a_missing_and_a_nearly_full_store(tmp_path: Path, settings: Any) -> None:
     settings.CACHES = {"default": alias_at(tmp_path / "records", max_bytes=10**6)}
     client, pages = client_of("view_store"), (STORE, reverse("admin:django_keyspace_store_changelist"))

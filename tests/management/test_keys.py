@@ -83,6 +83,7 @@ def test_commands_say_where_model_instances_are(place: Place) -> None:
     for command in (("keyspace_keys", *at), ("keyspace_clear", "--database", 0, *at)):
         assert "keyspace_dump_models" in run(*command, on_terminal=True).err
         assert not run(*command, "--json", on_terminal=True).err
+    assert "keyspace_dump_models" in run("keyspace_keys", *at).err, "an empty table is explained in a pipe, too"
     status = run("keyspace_status", *at, on_terminal=True)
     assert "model record" in status.out and "index entries" in status.err
 

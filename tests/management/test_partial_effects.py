@@ -105,3 +105,14 @@ def test_a_restore_accounts_for_every_record(flag: str, tmp_path: Path) -> None:
     caches["default"].delete_many(range(53))
     out = run("keyspace_restore", tmp_path / "backup", "--alias=default", flag, "--yes").out
     assert "53 records" in out and "Skipped 71 records of the backup: in the store already" in out
+
+
+@pytest.mark.parametrize("words", [["--alias=default", "--replace"], ["--alias=default"], ["--alias=small"]])
+def test_a_complete_restore_of_objects_skips_nothing(words: list[str], tmp_path: Path) -> None:
+    for text in "abc":
+        Note.objects.create(text=text)
+    run("keyspace_backup", "--to", tmp_path / "backup")
+    Note.objects.all().delete()
+    out = run("keyspace_restore", tmp_path / "backup", *words, "--yes").out
+    assert "3 model instances" in out and "Skipped" not in out
+    assert "Skipped" in run("keyspace_restore", tmp_path / "backup", words[0], "--keep-existing").out

@@ -69,7 +69,10 @@ class Command(KeyspaceCommand):
         if options["json"] or options["csv"]:
             return
         if not options["prefix"] and (hint := keys.models_hint()):
-            self.write_hint(hint, options)
+            if options["verbosity"] and next(keys.rows(""), None) is None:  # the store would seem empty
+                self.stderr.write(hint, str)
+            else:
+                self.write_hint(hint, options)
         if limit and next(rows, None) is not None:
             self.stderr.write("There are more keys. Use --limit 0 to list all.", str)
 

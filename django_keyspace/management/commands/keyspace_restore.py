@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 from argparse import ArgumentParser
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -269,7 +270,7 @@ class Command(KeyspaceCommand):
             warnings = list(plan_warnings(source, target, plan, is_explicit=options["database"] is not None))
             total = _records_in(source, plan)
             with self._restored as progress:
-                number = RecordCopy(
+                copy = RecordCopy(
                     source,
                     target,
                     plan,
@@ -278,9 +279,10 @@ class Command(KeyspaceCommand):
                     copies_locks=False,
                     skip_ids=options["skip_ids"],
                     warnings=warnings,
-                ).run()
+                )
+                number = copy.run()
         sentence = f"{counted(number, 'record')} of {file} restored into {target.name}{plan.renumbering}."
-        sentence += _about_the_rest(total - number, warnings)
+        sentence += _explain_count([copy], total - number)
         return sentence, {"location": target.name, "records": number, "warnings": warnings}
 
     def _replace(self, jobs: list[tuple[Target, Options]], options: Options) -> Result:
@@ -305,7 +307,7 @@ class Command(KeyspaceCommand):
         names = ", ".join(dict.fromkeys(one.target.name for one in replacements))
         sentence = f"Returned {names} to the backup: {counted(written, 'record')} written, {deleted:,} deleted."
         warnings = [warning for one in replacements for warning in one.warnings]
-        sentence += _about_the_rest(total - written, warnings)
+        sentence += _explain_count(replacements, total - written)
         return sentence, {"location": names, "records": written, "deleted": deleted, "warnings": warnings}
 
     def _prepare(self, jobs: list[tuple[Target, Options]], stack: ExitStack, advance: Advance) -> list[Replacement]:
@@ -342,14 +344,19 @@ def _records_in(source: Target, plan: CopyPlan) -> int:
     return sum(counts[number] for number in plan.databases)
 
 
-def _about_the_rest(records: int, warnings: list[str]) -> str:
-    """Return a line that says why fewer records were written than the backup has, or an empty string."""
-    if records <= 0:
-        return ""
-    return (
-        f"\nSkipped {counted(records, 'record')} of the backup: in the store already, expired, or locks and values with "
-        f"tags, which are never restored.{' See also the warnings.' if warnings else ''}"
-    )
+def _explain_count(copies: Sequence[RecordCopy], unwritten: int) -> str:
+    """Return lines that say why the number of records written is not that of the backup's keys and objects."""
+    lines = ""
+    if objects := sum(copy.objects for copy in copies):
+        lines += (
+            f"\nThe backup has {counted(objects, 'model instance')}. Index entries and metadata also count as records."
+        )
+    if (skipped := unwritten - sum(copy.metadata_kept for copy in copies)) > 0:
+        lines += (
+            f"\nSkipped {counted(skipped, 'record')} of the backup: in the store already, expired, or locks and values with "
+            f"tags, which are never restored.{' See also the warnings.' if any(copy.warnings for copy in copies) else ''}"
+        )
+    return lines
 
 
 def _require_undamaged(file: str) -> None:

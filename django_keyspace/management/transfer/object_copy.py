@@ -19,6 +19,7 @@ from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, call_for, fingerprint
 from django_keyspace.operations import Call
 from django_keyspace.operations.ordered_encoding import read_ordered
+from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.store.record import ValueType, payload_of, revision_of, unchanged
 
 OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA = b"r", b"i", b"u", b"s", b"m"
@@ -69,6 +70,7 @@ class ModelCopy:
         prefix: the model's prefix, with its separator.
         advance: called with the number of records written.
         warn: called with each problem that the operator has to resolve.
+        metadata_written: how many of the written records were schemas and sequences.
     """
 
     source: Database
@@ -76,6 +78,7 @@ class ModelCopy:
     prefix: bytes
     advance: Callable[[int], None]
     warn: Callable[[str], None]
+    metadata_written: int = 0
 
     def run(self, *, keeps_existing: bool, skip_ids: int, replaces: bool = False) -> None:
         """Copy the model. If the target's sequence is behind the source's, it continues ``skip_ids`` after it.
@@ -88,11 +91,19 @@ class ModelCopy:
             for kind in (SCHEMA, INDEX, UNIQUE, OBJECT):  # objects last, so that none exists without its entries
                 for rows in self.source.pages(kind + self.prefix):
                     self.target.put(rows, self.advance)
+                    self.metadata_written += len(rows) if kind == SCHEMA else 0
         else:
             self._merge(keeps_existing, replaces)
         if self._source_state() != before:
             self._raise_sequence(skip_ids)
             self._trust_indexes(None, "changed during the copy")
+
+    def count_source(self, kind: bytes) -> int:
+        """Return the number of the source's records of a kind, such as ``OBJECT``."""
+        total = RangeCount(self.source.number, kind + self.prefix)
+        for call in total:
+            total.take(self.source.execute(*call))
+        return total.number
 
     def delete_extra(self) -> int:
         """Delete the objects that the source lacks, atomically with their entries. Returns the number of records deleted."""
@@ -129,6 +140,7 @@ class ModelCopy:
         if theirs is not None and (ours is None or int(payload_of(ours)) < int(payload_of(theirs))):
             self.target.raise_counter(key, int(payload_of(theirs)) + skip_ids)
             self.advance(1)
+            self.metadata_written += 1
 
     def _report(self, text: str) -> None:
         self.warn(f"{self.prefix[:-1].decode(errors='replace')}: {text}")

@@ -13,7 +13,7 @@ from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import TIMEOUT_MS, Target
 from django_keyspace.management.transfer.collection_copy import CollectionWriter, copy_collections, is_collection
 from django_keyspace.management.transfer.copy_plan import CopyPlan
-from django_keyspace.management.transfer.object_copy import ModelCopy, find_models
+from django_keyspace.management.transfer.object_copy import OBJECT, SCHEMA, SEQUENCE, ModelCopy, find_models
 from django_keyspace.management.transfer.record_pages import Database, belongs_to_tags, intact, is_lease, write_all
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.operations import MODELS_BASE, Call
@@ -104,6 +104,8 @@ class RecordCopy:
         skip_ids: how many automatic ids to skip, because they may have been handed out after the source's state.
         warnings: problems that the operator has to resolve; filled by :meth:`run`.
         replaced: how many of the target's keys were overwritten, models aside; None to spare the reads that count them.
+        objects: how many objects the source has; set by :meth:`run`.
+        metadata_kept: how many of the source's schemas and sequences the target did not need; set by :meth:`run`.
     """
 
     source: Target
@@ -115,6 +117,8 @@ class RecordCopy:
     skip_ids: int = 0
     warnings: list[str] = field(default_factory=list)
     replaced: int | None = None
+    objects: int = field(default=0, init=False)
+    metadata_kept: int = field(default=0, init=False)
 
     def run(self) -> int:
         """Return the number of records copied, including those of an interrupted run. An error undoes nothing."""
@@ -179,7 +183,10 @@ class RecordCopy:
     def _copy_models(self, source: Database, target: Database) -> None:
         prefixes, others = find_models(source)
         for prefix in prefixes:
-            self._copy_model(ModelCopy(source, target, prefix, self._count, self.warnings.append))
+            copy = ModelCopy(source, target, prefix, self._count, self.warnings.append)
+            self._copy_model(copy)
+            self.objects += copy.count_source(OBJECT)
+            self.metadata_kept += copy.count_source(SCHEMA) + copy.count_source(SEQUENCE) - copy.metadata_written
         rows = [(key, record) for key in others if (record := source.get(key))]
         target.put(rows, self._count, keeps_existing=self.plan.keeps_existing)
 
