@@ -1,7 +1,9 @@
-"""Isolates tests under pytest, and provides two fixtures. pytest loads this plugin as soon as the package is installed.
+"""Isolates tests under pytest, and provides three fixtures. pytest loads this plugin as soon as the package is installed.
 
 ``keyspace_caches``
     Puts a temporary folder or node for every alias into ``settings.CACHES``, and deletes their cache records before the test.
+``keyspace_cluster``
+    Moves every alias to three nodes for one test, which may kill them.
 ``keyspace_node``
     A node for one test, such as ``keyspace_node.location``; :class:`~django_keyspace.testing.RunningNode` can stop and kill it.
 """
@@ -21,7 +23,8 @@ from django_keyspace.testing.sandbox import is_ours
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from django_keyspace.testing import RunningNode
+    from django_keyspace.testing import RunningCluster, RunningNode
+    from django_keyspace.testing.shared_cluster import SharedCluster
 
 _NOTICE: Final = "keyspace: tests use temporary stores in place of those in CACHES (see ISOLATE_TESTS)"
 _HAS_NOTICE: Final = pytest.StashKey[bool]()
@@ -97,6 +100,21 @@ def keyspace_caches(_keyspace_stores: dict[str, dict[str, Any]]) -> dict[str, di
 
     clear_caches()
     return _keyspace_stores
+
+
+@pytest.fixture(scope="session")
+def _keyspace_shared_cluster() -> Iterator[SharedCluster]:
+    from django_keyspace.testing.shared_cluster import SharedCluster
+
+    with contextlib.closing(SharedCluster()) as shared:
+        yield shared
+
+
+@pytest.fixture
+def keyspace_cluster(_keyspace_shared_cluster: SharedCluster) -> Iterator[RunningCluster]:
+    """Move every alias to three nodes without the data of earlier tests. The test may kill them."""
+    with _keyspace_shared_cluster.serving_site() as cluster:
+        yield cluster
 
 
 @pytest.fixture

@@ -151,7 +151,11 @@ def test_internals_are_not_shown(text: str) -> None:
 
 def test_fixtures_are_listed() -> None:
     section = page("reference/testing").partition("## Fixtures")[2]
-    assert re.findall(r"^- `(\w+)`", section, flags=re.MULTILINE) == ["keyspace_caches", "keyspace_node"]
+    assert re.findall(r"^- `(\w+)`", section, flags=re.MULTILINE) == [
+        "keyspace_caches",
+        "keyspace_cluster",
+        "keyspace_node",
+    ]
 
 
 def test_methods_come_in_three_tiers() -> None:

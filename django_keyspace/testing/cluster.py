@@ -18,6 +18,7 @@ from django_keyspace.client import remote
 from django_keyspace.exceptions import KeyspaceError, NoLeader
 from django_keyspace.node.process import NodeDidNotStart, RunningNode, is_free, option_flags, peer_flags
 from django_keyspace.node.process import free_ports as _free_ports
+from django_keyspace.node.server.server import UNIX_PATH_BYTES_MAX
 from django_keyspace.protocol.addresses import SOCKET_FILE, Endpoint, parse_listen
 from django_keyspace.protocol.security import make_security
 
@@ -170,7 +171,7 @@ class RunningCluster:
 
 
 def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = ASK_TIMEOUT_S) -> Any:
-    """Execute an operation on a node, over a new connection to its Unix socket, or to its port on Windows.
+    """Execute an operation on a node, over a new connection to its Unix socket, or to its port if it has none.
 
     Arguments:
         node: a running node.
@@ -180,9 +181,9 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
     Raises:
         KeyspaceError: the node returned an error, or did not answer.
     """
-    endpoint = (
-        Endpoint(path=str(node.data / SOCKET_FILE)) if HAS_UNIX_SOCKETS else Endpoint(*parse_listen(node.address))
-    )
+    path = os.path.abspath(node.data / SOCKET_FILE)
+    has_socket = HAS_UNIX_SOCKETS and len(os.fsencode(path)) <= UNIX_PATH_BYTES_MAX
+    endpoint = Endpoint(path=path) if has_socket else Endpoint(*parse_listen(node.address))
     security = make_security(uses_tls=False, secret=node.options.get("secret"), environment={})
     return remote.ask_node(endpoint, security, name, *arguments, timeout_ms=int(timeout_s * 1000))
 

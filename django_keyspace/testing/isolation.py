@@ -65,6 +65,14 @@ def clear_caches() -> None:
         keyspace_cache(alias)._execute(("clear", config.database, True))
 
 
+def site_addresses() -> dict[Hashable, str]:
+    """Return the aliases of the site's stores and of the active sandboxes' by address. Older overrides still name them."""
+    found = aliases_by_address(possible_stores(site_settings().CACHES))
+    for outer in sandboxes:
+        found |= aliases_by_address(outer.read_settings()) | outer._site
+    return found
+
+
 class _SettingsSandbox(Sandbox):
     """A sandbox whose stores are those of the entries that :meth:`move_aliases` returns."""
 
@@ -96,11 +104,7 @@ class _SettingsSandbox(Sandbox):
                 entries[alias]["OPTIONS"] = options[alias] = kept | {"database": numbers[alias]}
             self._moved[alias] = read_config(locations[first], options[alias])
             self._made.add(self._moved[alias].location)
-        # An override that was built before this block still names the site's stores, or those of an enclosing block.
-        enclosing: dict[Hashable, str] = aliases_by_address(site)
-        for outer in sandboxes:
-            enclosing |= aliases_by_address(outer.read_settings()) | outer._site
-        self._site, self._entries = enclosing | present, site | current
+        self._site, self._entries = site_addresses() | present, site | current
         return entries
 
     def _stand_in(self, alias: str, config: Config) -> Config:

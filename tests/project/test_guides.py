@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from django_keyspace._platform import IS_WINDOWS
 from tests.doc_pages import ROOT, blocks, read
 from tests.project.site import Site
 
@@ -62,7 +63,8 @@ def test_a_saved_product_refreshes_its_page(tmp_path: Path, is_registered: bool)
 def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=False)
     site.write("test_page.py", "\n".join(examples("docs/testing.md")))
-    assert "2 passed" in site.pytest("test_page.py")
+    selection, outcome = ("not leader", "2 passed") if IS_WINDOWS else ("", "3 passed")
+    assert outcome in site.pytest("test_page.py", "-k", selection)
     assert not (tmp_path / "var").exists()
 
 

@@ -1,0 +1,87 @@
+"""Moves a site's aliases to a cluster that tests use one after another. This is the ``keyspace_cluster`` fixture."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from django.conf import settings
+
+from django_keyspace.backend.conf import Config, read_config
+from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.operations import DATABASES_DEFAULT
+from django_keyspace.testing import rollback
+from django_keyspace.testing.cluster import RunningCluster, running_cluster
+from django_keyspace.testing.isolation import clear_caches, site_addresses
+from django_keyspace.testing.sandbox import Sandbox, aliases_by_address, possible_stores, site_settings
+
+_ANSWER_TIMEOUT_S: Final = 2.0
+
+
+class SharedCluster:
+    """Three nodes that start with their first test, and run until a test stops or adds one.
+
+    The next test then gets a new cluster. Restarting the old one is not enough, because clients remember an outage:
+    they bypass its addresses, and later delete the keys of failed writes.
+    """
+
+    def __init__(self) -> None:
+        self._stack = contextlib.ExitStack()
+        self._cluster: RunningCluster | None = None
+        self._processes: list[object] = []
+
+    @contextlib.contextmanager
+    def serving_site(self) -> Iterator[RunningCluster]:
+        """Move the aliases to the cluster during a block, with the present objects and without cache records."""
+        cluster, objects = self._intact_cluster(), rollback.dump_objects()
+        with _ClusterSandbox(cluster):
+            aliases = [alias for alias, _ in rollback.temporary_aliases()]
+            clear_caches()
+            rollback.load_objects({alias: objects.get(alias, {}) for alias in aliases})
+            yield cluster
+
+    def close(self) -> None:
+        """Stop the nodes, and delete their data."""
+        self._cluster = None
+        self._stack.close()
+
+    def _intact_cluster(self) -> RunningCluster:
+        if self._cluster is None or _processes(self._cluster) != self._processes or not _all_answer(self._cluster):
+            self.close()
+            databases = max(DATABASES_DEFAULT, len(settings.CACHES))
+            self._cluster = self._stack.enter_context(running_cluster(databases=databases))
+            self._processes = _processes(self._cluster)
+        return self._cluster
+
+
+def _processes(cluster: RunningCluster) -> list[object]:
+    return [node._process for node in cluster.nodes.values() if node.is_running()]
+
+
+def _all_answer(cluster: RunningCluster) -> bool:
+    try:
+        for name in cluster.nodes:
+            cluster.ask(name, "members", timeout_s=_ANSWER_TIMEOUT_S)
+    except (KeyspaceError, OSError):
+        return False
+    return True
+
+
+class _ClusterSandbox(Sandbox):
+    """Gives each of the site's databases its own on the cluster, whatever ``ISOLATE_TESTS`` says."""
+
+    def __init__(self, cluster: RunningCluster) -> None:
+        super().__init__()
+        self._cluster = read_config(cluster.location.removesuffix("/0"), cluster.options)
+        self._made.add(self._cluster.location)
+        self._numbers: dict[tuple[str, int], int] = {}
+        current = possible_stores(settings.CACHES)
+        self._entries = possible_stores(site_settings().CACHES) | current
+        self._site = site_addresses() | aliases_by_address(current)
+
+    def _stand_in(self, alias: str, config: Config) -> Config:
+        number = self._numbers.setdefault((alias, config.database), len(self._numbers))
+        cluster = self._cluster
+        return replace(config, location=cluster.location, is_remote=True, database=number, secret=cluster.secret)
