@@ -181,7 +181,7 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
     Raises:
         KeyspaceError: the node returned an error, or did not answer.
     """
-    path = os.path.abspath(node.data / SOCKET_FILE)
+    path = str(node.data.absolute() / SOCKET_FILE)
     has_socket = HAS_UNIX_SOCKETS and len(os.fsencode(path)) <= UNIX_PATH_BYTES_MAX
     endpoint = Endpoint(path=path) if has_socket else Endpoint(*parse_listen(node.address))
     security = make_security(uses_tls=False, secret=node.options.get("secret"), environment={})

@@ -23,16 +23,25 @@ _savepoints: list[Savepoint] = []
 
 
 @contextlib.contextmanager
-def rolled_back() -> Iterator[None]:
-    """Undo a block's changes to objects."""
+def savepoint() -> Iterator[Savepoint]:
+    """Yield the present objects. During the block, :func:`kept` adds its changes to them."""
     saved = _snapshot()
     _savepoints.append(saved)
     try:
-        yield
+        yield saved
     finally:
         _savepoints[:] = [other for other in _savepoints if other is not saved]
-        for database, config in _databases().items():
-            _write(config, saved.get(database, {}))
+
+
+@contextlib.contextmanager
+def rolled_back() -> Iterator[None]:
+    """Undo a block's changes to objects."""
+    with savepoint() as saved:
+        try:
+            yield
+        finally:
+            for database, config in _databases().items():
+                _write(config, saved.get(database, {}))
 
 
 @contextlib.contextmanager

@@ -37,10 +37,16 @@ class SharedCluster:
         """Move the aliases to the cluster during a block, with the present objects and without cache records."""
         cluster, objects = self._intact_cluster(), rollback.dump_objects()
         with _ClusterSandbox(cluster):
-            aliases = [alias for alias, _ in rollback.temporary_aliases()]
+            databases = {alias: (config.location, config.database) for alias, config in rollback.temporary_aliases()}
             clear_caches()
-            rollback.load_objects({alias: objects.get(alias, {}) for alias in aliases})
-            yield cluster
+            rollback.load_objects({alias: objects.get(alias, {}) for alias in databases})
+            with rollback.savepoint() as saved:
+                yield cluster
+        # Migrations and fixtures of a wider scope may have run during this test. Later tests need their objects.
+        with rollback.kept():
+            rollback.load_objects(
+                {alias: saved[database] for alias, database in databases.items() if database in saved}
+            )
 
     def close(self) -> None:
         """Stop the nodes, and delete their data."""
@@ -77,7 +83,7 @@ class _ClusterSandbox(Sandbox):
         self._cluster = read_config(cluster.location.removesuffix("/0"), cluster.options)
         self._made.add(self._cluster.location)
         self._numbers: dict[tuple[str, int], int] = {}
-        current = possible_stores(settings.CACHES)
+        current = {alias: settings.CACHES[alias] for alias, _ in rollback.temporary_aliases()}
         self._entries = possible_stores(site_settings().CACHES) | current
         self._site = site_addresses() | aliases_by_address(current)
 

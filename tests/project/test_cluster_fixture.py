@@ -49,6 +49,10 @@ def test_each_test_starts_empty_on_intact_nodes(site: Site) -> None:
     assert not (site.root / "var").exists() and not list(site.temporary.iterdir())
 
 
+def test_existing_tests_pass_with_their_migrations_and_own_locations(tmp_path: Path) -> None:
+    Site(tmp_path, has_model=True).pytest("-o", "usefixtures=keyspace_cluster")
+
+
 def test_a_site_on_a_node_with_a_secret_and_the_other_fixture(site: Site) -> None:
     site.configure(ON_A_NODE)
     site.environment["KEYSPACE_SECRET"] = "only for this test, and long enough"
