@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Final
 
 from django.conf import settings
 
@@ -16,8 +15,6 @@ from django_keyspace.testing import rollback
 from django_keyspace.testing.cluster import RunningCluster, running_cluster
 from django_keyspace.testing.isolation import clear_caches, site_addresses
 from django_keyspace.testing.sandbox import Sandbox, aliases_by_address, possible_stores, site_settings
-
-_ANSWER_TIMEOUT_S: Final = 2.0
 
 
 class SharedCluster:
@@ -69,7 +66,7 @@ def _processes(cluster: RunningCluster) -> list[object]:
 def _all_answer(cluster: RunningCluster) -> bool:
     try:
         for name in cluster.nodes:
-            cluster.ask(name, "members", timeout_s=_ANSWER_TIMEOUT_S)
+            cluster.ask(name, "members")
     except (KeyspaceError, OSError):
         return False
     return True
