@@ -587,6 +587,35 @@ def test_only_the_checks_of_a_request_use_the_lease_and_only_on_demand(address: 
     assert levels == [check, "dirty", "safe", "safe"]
 
 
+def test_a_dirty_fetch_does_not_count_as_the_check_of_another_request(address: str) -> None:
+    """A deposed leader still answers dirty reads."""
+    (cache, _), levels, later = connect(address), [], contextvars.Context()
+    engine = cache._alias_state.engine
+    engine._execute = lambda call: levels.append(call[1]) or engine.engine.execute(*call)
+    cache.get("checks")
+    later.run(begin_request)
+    cache.get("follows")
+    later.run(cache.get, "checks")
+    assert levels == ["safe", "dirty", "safe"]
+
+
+def test_an_overtaken_answer_does_not_bring_back_an_old_record(address: str) -> None:
+    (cache, _), other, later = connect(address), OtherProcess(address), contextvars.Context()
+    engine = cache._alias_state.engine
+    other.set("k", "old")
+    cache.get("checks")
+    execute = engine._execute
+
+    def answer_late(call: Any) -> Any:
+        answer, engine._execute = execute(call), execute
+        other.set("k", "new")
+        assert later.run(read_in_request, cache) == "new"
+        return answer
+
+    engine._execute = answer_late
+    assert (cache.get("k"), later.run(cache.get, "k")) == ("old", "new")
+
+
 class SlowAnswer:
     """Keeps back the answer to a cache's next call, whose state is older than any write that follows."""
 

@@ -97,6 +97,24 @@ def test_a_save_does_not_rewind_a_counter(model: Any, step: str, is_outdated: bo
     assert stored(model) == ("old", 9)
 
 
+@pytest.mark.parametrize("step", ["obj.incr('views')", "obj.refresh(['views'])"])
+def test_a_save_after_a_call_for_one_field_keeps_the_changes_of_others(model: Any, step: str) -> None:
+    obj = model.objects.get()
+    model.objects.update(title="theirs")
+    exec(step)
+    obj.save()
+    assert model.objects.get().title == "theirs"
+
+
+@pytest.mark.parametrize("theirs", [["a"], {"a": 1}])
+def test_a_second_save_keeps_the_list_or_dict_of_another_process(model: Any, theirs: Any) -> None:
+    obj = model.objects.get()
+    model.objects.update(tags=theirs)
+    obj.save()
+    obj.save()
+    assert model.objects.get().tags == obj.tags == theirs
+
+
 class Encrypted(f.TextField):
     """Stores a value differently each time, under the first of its keys."""
 
