@@ -25,14 +25,20 @@ _ITEMS_MAX: Final = 20_000
 # A form is a type, a range of integers, a list with the form of all its items, or a dict of named parts in their order.
 _NUMBER, _POSITIVE = range(INT64_MAX + 1), range(1, INT64_MAX + 1)
 _RANGES: Final = [{"low": bytes, "high": bytes}]
-_LEVEL: Final = {"ranges": _RANGES, "forward": bool, "prefix_bytes": _NUMBER, "columns": range(KEY_BYTES_MAX)}
+_RUNS: Final = {"prefix_bytes": _NUMBER, "columns": range(KEY_BYTES_MAX)}
+_LEVEL: Final = {"ranges": _RANGES, "forward": bool, **_RUNS, "can_probe": bool}
+_GROUPING: Final = {"ranges": _RANGES, **_RUNS}
 _QUESTIONS: Final[dict[str, dict[str, Any]]] = {
     "count": {"ranges": _RANGES, "probes": [bytes], "most": _NUMBER},
-    "cheapest": {"candidates": [{"ranges": _RANGES, "weight": _POSITIVE}], "cost_max": _NUMBER},
-    "keys": {"parts": [{"ranges": _RANGES, "probes": [bytes]}], "forward": bool, "records_max": _NUMBER},
+    "cheapest": {"candidates": [{"ranges": _RANGES, "further": _NUMBER, "weight": _POSITIVE}], "cost_max": _NUMBER},
+    "keys": {
+        "parts": [{"ranges": _RANGES, "probes": [bytes], "rows": [bytes]}],
+        "forward": bool,
+        "records_max": _NUMBER,
+    },
     "slice": {"levels": [_LEVEL], "probes": [bytes], "offset": _NUMBER, "size": _POSITIVE, "records_max": _NUMBER},
-    "groups": {"level": _LEVEL, "probes": [bytes], "intervals": [bytes], "samples": _POSITIVE, "counts": bool},
-    "spans": {"level": _LEVEL, "value_bytes": _NUMBER},
+    "groups": {"grouping": _GROUPING, "probes": [bytes], "intervals": [bytes], "samples": _POSITIVE, "counts": bool},
+    "spans": {"grouping": _GROUPING, "value_bytes": _NUMBER},
 }
 
 
@@ -84,7 +90,7 @@ def _check(name: str, value: Any, form: Any, items_left: int) -> int:
             items_left = _check(part, item, inner, items_left)
     else:
         if (items_left := items_left - len(value)) < 0:
-            raise ValueTooLarge(f"A scan may have at most {_ITEMS_MAX:,} ranges and probes. Split the call.")
+            raise ValueTooLarge(f"A scan may have at most {_ITEMS_MAX:,} ranges and keys. Split the call.")
         for item in value:
             items_left = _check(name, item, form[0], items_left)
     return items_left

@@ -23,13 +23,17 @@ Bounds = tuple[bytes, bytes]
 """An inclusive lower bound and an exclusive upper bound."""
 Ranges = Sequence[Bounds]
 """Bounds in ascending order that do not overlap."""
-Probes = Sequence[bytes]
-Level = tuple[Ranges, bool, int, int]
-"""One step of an order: ``(ranges, forward, prefix_bytes, columns)``.
+Probes = Sequence[bytes | set[bytes]]
+"""Prefixes. Within a scan, a set of objects' keys can stand in for one."""
+Level = tuple[Ranges, bool, int, int, bool]
+"""One step of an order: ``(ranges, forward, prefix_bytes, columns, can_probe)``.
 
 The next level orders the runs that agree in ``columns`` values after the prefix; with 0 columns, the order is complete. A later
-level without ranges walks the run itself. One with ranges walks those of another index, and uses the run as a probe.
+level without ranges walks the run itself. One with ranges walks those, and keeps the run's objects. With ``can_probe``, a run's
+prefix is a probe for its objects. Otherwise their keys are listed first.
 """
+Grouping = tuple[Ranges, int, int]
+"""Ranges, and the ``prefix_bytes`` and ``columns`` that divide them into runs."""
 
 UNLIMITED: Final = sys.maxsize
 SMALL: Final = 4_096
@@ -69,6 +73,9 @@ class Reader(Protocol):
     def contains(self, rows: list[bytes]) -> Sequence[object]:
         """Return a true value for each of these rows that exists."""
 
+    def look_up(self, rows: Sequence[bytes]) -> list[bytes]:
+        """Return the objects' keys for those of some rows that exist."""
+
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records of some objects, or an empty list if the reply has no room for them."""
 
@@ -94,7 +101,7 @@ class Scanner:
     """
 
     def __init__(self, reader: Reader, rivals: Sequence[Ranges]) -> None:
-        self._reader, self._rivals = reader, [(ranges, 1) for ranges in rivals]
+        self._reader, self._rivals = reader, [(ranges, 0, 1) for ranges in rivals]
         self._probed = self._compare_at = 0
 
     def __call__(self, question: str, arguments: Sequence[Any]) -> Any:
@@ -109,44 +116,52 @@ class Scanner:
         number, _ = self._skip(ranges, probes, True, most)
         return number
 
-    def cheapest(self, candidates: Sequence[tuple[Ranges, int]], cost_max: int) -> tuple[int | None, int]:
-        """Compare ranges, each with a cost per row. Counts in growing steps, so a large candidate costs little.
+    def cheapest(self, candidates: Sequence[tuple[Ranges, int, int]], cost_max: int) -> tuple[int | None, int]:
+        """Compare ``(ranges, further rows, cost per row)``. Counts in growing steps, so a large candidate costs little.
 
         Returns the position and the cost of the cheapest; None and ``cost_max`` if none costs less than that.
         """
         best, cost = None, 0
         while best is None and cost < cost_max:
             cost = min(8 * cost or 64, cost_max)
-            for position, (ranges, weight) in enumerate(candidates):
-                if (counted := weight * self.count(ranges, (), -(-cost // weight))) < cost:
+            for position, (ranges, further, weight) in enumerate(candidates):
+                if (counted := weight * (further + self.count(ranges, (), -(-cost // weight)))) < cost:
                     best, cost = position, counted
         return best, cost
 
-    def keys(self, parts: Sequence[tuple[Ranges, Probes]], forward: bool, records_max: int) -> tuple[Any, ...]:
-        """Return the objects' keys for each part, and their records unless there are more than ``records_max``."""
-        found = [self._take(ranges, probes, forward, UNLIMITED) for ranges, probes in parts]
+    def keys(
+        self, parts: Sequence[tuple[Ranges, Probes, Sequence[bytes]]], forward: bool, records_max: int
+    ) -> tuple[Any, ...]:
+        """Return the objects' keys for each part, and their records unless there are more than ``records_max``.
+
+        A part is ``(ranges, probes, rows)``. If it names rows, those are looked up instead.
+        """
+        found = [
+            self._reader.look_up(rows) if rows else self._take(ranges, probes, forward, UNLIMITED)
+            for ranges, probes, rows in parts
+        ]
         are_few = sum(map(len, found)) <= records_max
         return found, self._reader.records(list(chain.from_iterable(found))) if are_few else []
 
     def slice(
         self, levels: Sequence[Level], probes: Probes, offset: int, size: int, records_max: int
     ) -> tuple[Any, ...]:
-        """Return ``(keys, lead, records)`` for a slice of an order. The caller sorts the runs.
+        """Return ``(keys, lead, is_full, records)`` for a slice of an order. The caller sorts the runs.
 
         A run at either end that the levels cannot order is returned whole. ``lead`` objects then come before the slice.
         """
-        keys, lead = self._slice(levels, probes, offset, size)
-        return keys, lead, self._reader.records(keys) if len(keys) <= records_max else []
+        keys, lead, is_full = self._slice(levels, probes, offset, size)
+        return keys, lead, is_full, self._reader.records(keys) if len(keys) <= records_max else []
 
     def groups(
-        self, level: Level, probes: Probes, intervals: Sequence[bytes], samples: int, counts: bool
+        self, grouping: Grouping, probes: Probes, intervals: Sequence[bytes], samples: int, counts: bool
     ) -> list[tuple[bytes, list[bytes], int]]:
         """Return the first row of each run, the keys of its first ``samples`` objects, and with ``counts`` its length.
 
         Arguments:
             intervals: starts and ends in turn, ascending. In the last column, the values of an interval count as equal.
         """
-        ranges, _, prefix_bytes, columns = level
+        ranges, prefix_bytes, columns = grouping
         found: list[tuple[bytes, list[bytes], int]] = []
         for low, high in ranges:
             rest: Bounds | None = low, high
@@ -170,9 +185,9 @@ class Scanner:
                     rest, size = (max(unread, end), high), _FIRST_ROWS
         return found
 
-    def spans(self, level: Level, value_bytes: int) -> list[Bounds]:
+    def spans(self, grouping: Grouping, value_bytes: int) -> list[Bounds]:
         """Return the first and the last row of each run, comparing only the first bytes of the last column."""
-        ranges, _, prefix_bytes, columns = level
+        ranges, prefix_bytes, columns = grouping
         found = []
         for low, high in ranges:
             while first := self._first_row((low, high), True):
@@ -181,36 +196,40 @@ class Scanner:
                 self._reader.reserve(span)
         return found
 
-    def _slice(self, levels: Sequence[Level], probes: Probes, offset: int, size: int) -> tuple[list[bytes], int]:
-        ranges, forward, prefix_bytes, columns = levels[0]
+    def _slice(self, levels: Sequence[Level], probes: Probes, offset: int, size: int) -> tuple[list[bytes], int, bool]:
+        ranges, forward, prefix_bytes, columns, _ = levels[0]
         _, rest = self._skip(ranges, probes, forward, offset)
         rows: list[bytes] = []
         keys = self._take(rest, probes, forward, size, rows if columns else None)
         if not rows:
-            return keys, 0
+            return keys, 0, len(keys) == size
         # Only the first and the last run may be incomplete. Each is replaced by as many objects in the next level's order.
         lead, (first, last) = 0, (_run_of(row, prefix_bytes, columns) for row in (rows[0], rows[-1]))
         if last != first:
             taken = sum(row.startswith(last) for row in rows)
-            keys[-taken:], _ = self._slice_of_run(levels, probes, rows[-1], 0, taken)
+            keys[-taken:], _, _ = self._slice_of_run(levels, probes, rows[-1], 0, taken)
         if offset or last == first:
             before = _within(ranges, beyond((first, _above(first)), rows[0], not forward)) if offset else []
             taken = sum(row.startswith(first) for row in rows)
-            keys[:taken], lead = self._slice_of_run(levels, probes, rows[0], self.count(before, probes, offset), taken)
-        return keys, lead
+            keys[:taken], lead, _ = self._slice_of_run(
+                levels, probes, rows[0], self.count(before, probes, offset), taken
+            )
+        return keys, lead, len(rows) == size
 
     def _slice_of_run(
         self, levels: Sequence[Level], probes: Probes, row: bytes, offset: int, size: int
-    ) -> tuple[list[bytes], int]:
-        (ranges, _, prefix_bytes, columns), *later = levels
+    ) -> tuple[list[bytes], int, bool]:
+        (ranges, _, prefix_bytes, columns, can_probe), *later = levels
         prefix = _run_of(row, prefix_bytes, columns)
         run = _within(ranges, (prefix, _above(prefix)))
         if later and len(row) <= EXACT_BYTES:  # hashed entries are not in order
-            (other, forward, prefix_bytes, columns), *later = later
-            if not other or self.count(run, probes, _SORTED_RUN_MAX) == _SORTED_RUN_MAX:
-                level = other or run, forward, prefix_bytes, columns
-                return self._slice([level, *later], [prefix, *probes] if other else probes, offset, size)
-        return self._take(run, probes, True, UNLIMITED), offset
+            following, *after = later
+            if not following[0]:
+                return self._slice([(run, *following[1:]), *after], probes, offset, size)
+            if self.count(run, probes, _SORTED_RUN_MAX) == _SORTED_RUN_MAX:
+                probes = [prefix, *probes] if can_probe else [set(self._take(run, probes, True, UNLIMITED))]
+                return self._slice(later, probes, offset, size)
+        return self._take(run, probes, True, UNLIMITED), offset, True
 
     def _skip(self, ranges: Ranges, probes: Probes, forward: bool, most: int) -> tuple[int, Ranges]:
         """Pass over ``most`` rows, or all. Returns their number, and the ranges that remain."""
@@ -263,13 +282,18 @@ class Scanner:
             self._compare_at = self._probed * 3 // 2 + _ROWS_MAX
         rows, keys, rest = self._reader.page(bounds, forward, most)
         self._probed += len(rows)
-        for prefix in probes:
-            entries = [prefix + key for key in keys]
-            if max(map(len, entries), default=0) > KEY_BYTES_MAX:
-                entries = list(map(short_entry, entries))
-            exist = self._reader.contains(entries)
+        for probe in probes:
+            exist = self._probe(probe, keys)
             rows, keys = list(compress(rows, exist)), list(compress(keys, exist))
         return Page(rows, keys, rest)
+
+    def _probe(self, probe: bytes | set[bytes], keys: list[bytes]) -> Sequence[object]:
+        if isinstance(probe, set):
+            return [key in probe for key in keys]
+        entries = [probe + key for key in keys]
+        if max(map(len, entries), default=0) > KEY_BYTES_MAX:
+            entries = list(map(short_entry, entries))
+        return self._reader.contains(entries)
 
 
 def _run_of(row: bytes, prefix_bytes: int, columns: int) -> bytes:

@@ -96,6 +96,15 @@ class _Snapshot:
         self._check_time()
         return list(map(self._cursor.set_key if self._are_all_live else self._get, rows))
 
+    def look_up(self, rows: Sequence[bytes]) -> list[bytes]:
+        keys, prefix = [], self._record_prefix
+        for row in rows:
+            self._check_time()
+            if value := self._get(row):
+                keys.append(row[len(prefix) :] if row.startswith(prefix) else value[HEADER_BYTES:])
+        self.reserve(keys)
+        return keys
+
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
         found, room_bytes = [], min(self._room_bytes, RECORD_BYTES_MAX)
         for key in keys:

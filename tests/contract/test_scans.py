@@ -39,17 +39,20 @@ def fill(do: Do) -> list[bytes]:
 def test_questions(do: Do) -> None:
     keys = fill(do)
     assert [ask(do, "count", INDEX, *each) for each in [([], 999), ([], 70), ([b"e"], 999)]] == [100, 70, 50]
-    assert ask(do, "cheapest", [(INDEX, 1), ([(b"e", b"f")], 3)], 999) == [0, 100]
-    assert ask(do, "keys", [(RECORDS, [b"o"])], False, 49) == [[keys[::-2]], []]
-    found, lead, records = ask(do, "slice", [(INDEX, True, 1, 1), ([], False, 1, 0)], [], 18, 3, 3)
+    assert ask(do, "cheapest", [(INDEX, 0, 1), ([(b"e", b"f")], 0, 3)], 999) == [0, 100]
+    assert ask(do, "keys", [(RECORDS, [b"o"], []), ([], [], [b"e" + keys[1], b"e" + keys[2]])], False, 49) == [
+        [keys[::-2], [keys[2]]],
+        [],
+    ]
+    found, lead, _, records = ask(do, "slice", [(INDEX, True, 1, 1, False), ([], False, 1, 0, False)], [], 18, 3, 3)
     assert found == list(map(payload_of, records)) == [keys[11], keys[10], keys[29]] and not lead
-    assert ask(do, "slice", [(INDEX, True, 1, 1)], [], 18, 3, 0) == [keys[10:30], 8, []]
-    groups = ask(do, "groups", (INDEX, True, 1, 1), [b"e"], [keys[1], keys[9]], 1, True)
+    assert ask(do, "slice", [(INDEX, True, 1, 1, False)], [], 18, 3, 0) == [keys[10:30], 8, True, []]
+    groups = ask(do, "groups", (INDEX, 1, 1), [b"e"], [keys[1], keys[9]], 1, True)
     assert [rest for _, *rest in groups] == [[[keys[0]], 5], [[keys[10]], 40], [[keys[90]], 5]]
 
 
 @pytest.mark.covers("scan")
 def test_limits(do: Do) -> None:
     fill(do)
-    assert ask(do, "slice", [(INDEX, True, 1, 0)], [b"x"], 0, 1, 1, rivals=[[(b"x", b"y")]]) is None
+    assert ask(do, "slice", [(INDEX, True, 1, 0, False)], [b"x"], 0, 1, 1, rivals=[[(b"x", b"y")]]) is None
     assert do("scan", MODELS_BASE, b"r", ("count", INDEX, [], 999), [], 0) == (False, None)

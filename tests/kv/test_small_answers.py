@@ -18,6 +18,7 @@ from django.db.models import Count, Q
 from django.utils import timezone
 
 from django_keyspace import kv
+from django_keyspace.store.queries import READS
 from tests.kv.other_client import between_calls
 from tests.kv.scan_limits import shrink_pages, use_reader
 from tests.kv.test_against_orm import SEEDS
@@ -217,3 +218,44 @@ def test_a_unique_index_lacks_the_objects_with_none(define: Define, monkeypatch:
     model.objects.bulk_create(model(x=n if n % 2 else None) for n in range(40))
     assert model.objects.exclude(x=1).count() == 39
     assert [each.x for each in model.objects.order_by("y", "x")[19:21]] == [None, 1]
+
+
+@pytest.mark.parametrize("reader", ["store", "old node"])
+def test_many_unique_values_are_looked_up_together(
+    define: Define, monkeypatch: pytest.MonkeyPatch, reader: str
+) -> None:
+    model = define(x=f.IntegerField(unique=True), y=f.IntegerField(db_index=True))
+    model.objects.bulk_create(model(x=n, y=n) for n in range(100))
+    use_reader(monkeypatch, model, reader)
+    monkeypatch.delitem(READS, "list")
+    found = model.objects.filter(x__in=range(50, 150))
+    assert (found.count(), found.order_by("-x")[1].x, len(found)) == (50, 98, 50)
+
+
+@pytest.mark.parametrize("tie", ["-pk", "z"])
+def test_ties_in_the_first_field_of_an_index(define: Define, monkeypatch: pytest.MonkeyPatch, tie: str) -> None:
+    monkeypatch.setattr("django_keyspace.operations.scanner._SORTED_RUN_MAX", 5)
+    model = define(meta={"indexes": [("x", "y"), "z"]}, x=f.IntegerField(), y=f.IntegerField(), z=f.IntegerField())
+    model.objects.bulk_create(model(pk=n, x=n % 2, y=n % 7, z=-n) for n in range(100))
+    answers = between_calls(monkeypatch, model, lambda: None)
+    assert [each.pk for each in model.objects.order_by("x", tie)[48:52]] == [2, 0, 99, 97]
+    assert len(msgpack.packb(answers[-1])) < 500
+
+
+@pytest.mark.parametrize("is_union", [False, True])
+def test_an_object_that_moves_before_it_is_loaded(
+    define: Define, monkeypatch: pytest.MonkeyPatch, is_union: bool
+) -> None:
+    monkeypatch.setattr("django_keyspace.store.scans.RECORD_BYTES_MAX", 0)
+    model = define(x=f.IntegerField(db_index=True))
+    model.objects.bulk_create(model(pk=n, x=n) for n in range(3))
+    read_many = model._storage().read_many
+
+    def move_and_read(keys: Any) -> Any:
+        monkeypatch.setattr(model._storage(), "read_many", read_many)
+        model(pk=0).update(x=9)
+        return read_many(keys)
+
+    monkeypatch.setattr(model._storage(), "read_many", move_and_read)
+    found = model.objects.filter(Q(x=0) | Q(x__gt=5)) if is_union else model.objects.order_by("x")[:1]
+    assert [each.x for each in found] == [9 if is_union else 1]

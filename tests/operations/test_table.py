@@ -85,7 +85,7 @@ GOOD: dict[str, list[Any]] = {
     "value_type": [0, 255],
     "time_ms": [0, 60_000],
     "rivals": [[], [[(b"a", b"b")]]],
-    "question": [("count", [(b"a", b"b")], [b"p"], 5), ["slice", [([], True, 0, 0)], [], 0, 1, 0]],
+    "question": [("count", [(b"a", b"b")], [b"p"], 5), ["slice", [([], True, 0, 0, False)], [], 0, 1, 0]],
     "session": [b"s" * 24],
     "sessions": [[], [b"s" * 24]],
     "sequence": [1, 2**63 - 1],
@@ -162,7 +162,7 @@ BAD: dict[str, list[Any]] = {
     "question": [
         *("count", (), ([],), ("_take",), ("count",), ("count", None, [], 5), ("count", [(b"a",)], [], 5)),
         *(("count", [("a", "b")], [], 5), ("count", [], [b""], 5), ("count", [], [], -1), ("keys", [], 1, 0)),
-        *(("cheapest", [([], 0)], 5), ("slice", [], [], 0, 1, 0), ("count", [(b"a", b"b")] * 20_001, [], 5)),
+        *(("cheapest", [([], 0, 0)], 5), ("slice", [], [], 0, 1, 0), ("count", [(b"a", b"b")] * 20_001, [], 5)),
     ],
     "session": [None, b"", b"s" * 23, "s" * 24],
     "sessions": [None, [b"s"], b"s" * 24],

@@ -37,16 +37,16 @@ def test_expired_rows(scan: Any, ranges: Any) -> None:
         assert scan("count", ranges, probes, 999) == (True, len(live))
         for step in (1, -1):
             for offset in range(70):
-                _, (keys, _, _) = scan("slice", [(ranges, step > 0, 0, 0)], probes, offset, 3, 0)
+                _, (keys, _, _, _) = scan("slice", [(ranges, step > 0, 0, 0, False)], probes, offset, 3, 0)
                 assert keys == live[::step][offset : offset + 3]
 
 
 def test_the_reply_is_limited(scan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scans, "REPLY_BYTES_MAX", 200)
-    level = [(b"i", b"j")], True, 1, 0
-    _, (keys, _, records) = scan("slice", [level], [], 0, 10, 10)
+    level = [(b"i", b"j")], True, 1, 0, False
+    _, (keys, _, _, records) = scan("slice", [level], [], 0, 10, 10)
     assert len(keys) == 10 and not records
-    assert scan("slice", [level], [], 0, 50, 0) == scan("groups", level, [], [], 50, True) == (False, None)
+    assert scan("slice", [level], [], 0, 50, 0) == scan("groups", (level[0], 1, 0), [], [], 50, True) == (False, None)
 
 
 def test_no_write_can_carry_a_scan_into_the_log() -> None:

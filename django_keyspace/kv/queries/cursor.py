@@ -69,7 +69,7 @@ class Cursor:
             return KeyWalk(self.storage, plan)
         listing = yield from Listing.of_all(self.storage, plan, self._where, FIRST_ROWS if self.streams else SMALL)
         if self.streams:
-            listing.rows = FIRST_ROWS
+            listing.rows, listing.rows_max = FIRST_ROWS, 5 * FIRST_ROWS
         return listing
 
     def _is_one_page(self) -> bool:
@@ -142,7 +142,7 @@ class Cursor:
         """Return the number of a plan's objects; None if they have to be loaded."""
         if plan.keys is not None and not _FEW < len(plan.keys) < SMALL:
             return None
-        if plan.branches:
+        if not plan.ranges:
             listing = yield from Listing.of_all(self.storage, plan, self._where, 0)
             number, is_reliable = len(listing.keys), listing.is_snapshot
         else:

@@ -16,7 +16,7 @@ from django_keyspace.kv.queries.scans import cheapest, scan
 from django_keyspace.kv.queries.terms import Column, Row, Sort, Term, fields_of
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.ordered_encoding import EXACT_BYTES, ordered
-from django_keyspace.operations.scanner import SMALL, UNLIMITED, Level
+from django_keyspace.operations.scanner import SMALL, UNLIMITED, Grouping
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class Runs:
     ) -> None:
         self._storage, self._plan, self._names, self._period, self._rivals = storage, plan, names, period, rivals
         self._ranges = plan.bounds()
-        self._level: Level = self._ranges, True, len(plan.source.prefix), len(names)
+        self._grouping: Grouping = self._ranges, len(plan.source.prefix), len(names)
         self._intervals: list[bytes] | None = None
 
     @classmethod
@@ -123,7 +123,7 @@ class Runs:
         """Return the bounds of the periods near the stored values. A value outside them makes a run of its own."""
         # Four bytes of a datetime span 13 days, and three 9 years. Three bytes of a date span 256 days.
         is_fine = period.column.kind is datetime.datetime and period.unit in ("week", "day", "date")
-        answer = yield from scan(self._storage, self._ranges, "spans", self._level, 4 if is_fine else 3)
+        answer = yield from scan(self._storage, self._ranges, "spans", self._grouping, 4 if is_fine else 3)
         spans: list[list[Any]] = [
             [self._values(row)[period.column.name] for row in span]
             for span in answer.result
@@ -140,7 +140,7 @@ class Runs:
     def _scan(self, samples: int, counts: bool) -> Steps[Answer | None]:
         if self._intervals is None:
             self._intervals = (yield from self._periods(self._period)) if self._period else []
-        question = "groups", self._level, self._plan.probes, self._intervals, samples, counts
+        question = "groups", self._grouping, self._plan.probes, self._intervals, samples, counts
         answer = yield from scan(self._storage, self._ranges, *question, rivals=self._rivals)
         runs = list(map(_Run._make, answer.result or ()))
         is_hashed = any(len(run.first_row) > EXACT_BYTES for run in runs)

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.kv.queries.batches import matching
 from django_keyspace.kv.queries.lookups import joined
 from django_keyspace.kv.queries.paged_reader import Answer
@@ -24,9 +25,6 @@ from django_keyspace.operations.scanner import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import revision_of
 
-if TYPE_CHECKING:
-    from django_keyspace.kv.persistence.storage import Storage
-
 FIRST_ROWS: Final = 50
 """Rows of the first page; each further page has twice as many, up to the most that one call returns."""
 
@@ -35,7 +33,7 @@ class Matches:
     """Base class of the sources of records.
 
     Attributes:
-        rows: the size of the next page.
+        rows, rows_max: the size of the next page, and of the largest one.
         examined: how many objects were loaded.
         warns: whether loading many objects may cause a ``ScanWarning``.
         newer: the keys of the objects that were written after their entries were read, and may be out of order.
@@ -43,7 +41,7 @@ class Matches:
 
     def __init__(self, storage: Storage, plan: QueryPlan, rows: int) -> None:
         self._storage, self._plan, self.rows = storage, plan, rows
-        self.examined, self.warns = 0, True
+        self.rows_max, self.examined, self.warns = PAGE_ROWS_MAX, 0, True
         self.newer: set[bytes] = set()
 
     def _load(self, rows: int) -> Steps[list[Found] | None]:
@@ -54,7 +52,7 @@ class Matches:
 
     def next_page(self) -> Steps[list[Found] | None]:
         """Return the next records that match, which may be none; None at the end."""
-        storage, rows = self._storage, min(self.rows, PAGE_ROWS_MAX)
+        storage, rows = self._storage, min(self.rows, self.rows_max)
         if (found := (yield from self._load(rows))) is None:
             return None
         if self.warns:
@@ -63,13 +61,15 @@ class Matches:
         return self._matching((yield from storage.filled(found)) if storage.schema.known.unfilled else found)
 
     def between(self, low: int, high: int, examined_max: int = UNLIMITED) -> Steps[list[Found] | None]:
-        """Return a slice in the source's order; None if it lies beyond ``examined_max`` objects."""
+        """Return a slice in the source's order; None if the matches so far put it beyond ``examined_max`` objects."""
         found, position = list[Found](), 0
         while position < high and (page := (yield from self.next_page())) is not None:
             found += page[max(low - position, 0) : high - position]
             position += len(page)
-            if position < high and self.examined >= examined_max:
-                return None
+            if position < high and examined_max != UNLIMITED:
+                if (needed := self.examined * high // (position + 1)) >= examined_max:
+                    return None
+                self.rows = max(self.rows, needed)
         return found
 
     def in_order(self, most: int = UNLIMITED) -> Steps[list[Found]]:
@@ -124,6 +124,7 @@ class Listing(Matches):
 
     Attributes:
         keys: the objects to load. The caller may change them before the first page.
+        records: the records that need no loading, by key.
     """
 
     def __init__(
@@ -138,15 +139,15 @@ class Listing(Matches):
         super().__init__(storage, plan, PAGE_ROWS_MAX)
         self._where, self._revision, self.is_snapshot = where, answer.revision, answer.is_snapshot
         self.keys, self._position = list(dict.fromkeys(keys)), 0
-        self._records = dict(zip(keys, records, strict=False))
+        self.records = dict(zip(keys, records, strict=False))
         self._branch_tests: dict[bytes, list[Callable[[Data], object]]] = {}
 
     @classmethod
     def of_all(cls, storage: Storage, plan: QueryPlan, where: Term, records_max: int = SMALL) -> Steps[Listing]:
         """List all objects of a plan."""
         leaves = plan.leaves()
-        parts = [(leaf.bounds(), leaf.probes) for leaf in leaves]
-        ranges = [each for bounds, _ in parts for each in bounds]
+        parts = [(leaf.bounds(), leaf.probes, leaf.keys or ()) for leaf in leaves]
+        ranges = [each for bounds, *_ in parts for each in bounds]
         answer = yield from scan(storage, ranges, "keys", parts, plan.forward, records_max)
         keys_by_leaf, records = answer.result
         listing = cls(storage, plan, where, answer, list(chain.from_iterable(keys_by_leaf)), records)
@@ -175,12 +176,14 @@ class Listing(Matches):
         keys, self._position = self.keys[self._position : self._position + rows], self._position + rows
         if not keys:
             return None
-        if self._records:
-            return [(key, record) for key in keys if (record := self._records[key])]
-        records, revision = (yield from self._storage.read_many(keys)), (self._revision,)
-        found = [(key, record) for key, record in zip(keys, records, strict=True) if record]
-        self.newer.update([key for key, record in found if revision_of(record) > revision])
-        return found
+        known, loaded = self.records, {}
+        if lacking := [key for key in keys if key not in known]:
+            loaded, revision = (
+                dict(zip(lacking, (yield from self._storage.read_many(lacking)), strict=True)),
+                (self._revision,),
+            )
+            self.newer.update([key for key, record in loaded.items() if record and revision_of(record) > revision])
+        return [(key, record) for key in keys if (record := loaded.get(key) or known.get(key))]
 
     def _matching(self, found: list[Found]) -> list[Found]:
         if self._plan.branches:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from django_keyspace.kv.queries.planner import Range
+from django_keyspace.kv.queries.planner import RANGES_MAX, Range
 from django_keyspace.operations import PAGE_ROWS_MAX, Call, safe_read
 from django_keyspace.operations.scanner import Bounds, Page, Ranges, Scanner, beyond
 from django_keyspace.store.record import HEADER_BYTES
@@ -54,24 +54,25 @@ class PagedReader:
     def __init__(self, execute: Callable[[Call], Any], database: int, record_prefix: bytes) -> None:
         self._execute, self._database, self._record_prefix = execute, database, record_prefix
         self._copies: list[_Copy] = []
-        self._probed: dict[bytes, bool] = {}
+        self._values: dict[bytes, bytes | None] = {}
         self._revisions: set[int] = set()
-        self._room = _COPIED_MAX
+        self._room, self._is_repeated = _COPIED_MAX, False
 
     def scan(self, question: Sequence[Any], rivals: Sequence[Ranges], ranges: Ranges) -> Answer:
         """Answer a question. If it has several ranges, one batch reads the beginning of each."""
         name, *arguments = question
         if name in ("cheapest", "spans"):  # these only prepare another question
             self._room = 0
-        for low, high in sorted(ranges) if len(ranges) > 1 else ():
+        for low, high in sorted(ranges)[:RANGES_MAX] if len(ranges) > 1 else ():
             if not self._copies or self._copies[-1].high <= low:
                 self._copies.append(_Copy(low, high, [], []))
         for _ in range(_ATTEMPTS):
-            if self._copies:
+            if self._copies or self._values:
                 self._read_again()
             result = Scanner(self, rivals)(name, arguments)
             if len(self._revisions) <= 1 or self._room <= 0 or result is None:
                 break
+            self._is_repeated = True
         return Answer(result, min(self._revisions, default=0), len(self._revisions) <= 1)
 
     def page(self, bounds: Bounds, forward: bool, most: int) -> Page:
@@ -105,11 +106,13 @@ class PagedReader:
         return number, rest
 
     def contains(self, rows: list[bytes]) -> Sequence[object]:
-        """Look rows up. An object that matches throughout has these entries at any revision."""
-        known = self._probed if self._room > 0 else {}
-        if unknown := [row for row in rows if row not in known]:
-            known.update(zip(unknown, map(bool, self._execute(("get_many", self._database, unknown))), strict=True))
-        return [known[row] for row in rows]
+        """Probe rows. The few that a repeated scan adds cause no further attempt, or a busy model would never settle."""
+        return self._get(rows, self._execute if self._is_repeated else self._read)
+
+    def look_up(self, rows: Sequence[bytes]) -> list[bytes]:
+        """Return the objects' keys for the rows that exist."""
+        prefix, pairs = self._record_prefix, zip(rows, self._get(rows, self._read), strict=True)
+        return [row[len(prefix) :] if row.startswith(prefix) else value[HEADER_BYTES:] for row, value in pairs if value]
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return none, so that the query loads them."""
@@ -117,6 +120,12 @@ class PagedReader:
 
     def reserve(self, items: Sequence[bytes]) -> None:
         """No-op: this answer is not sent anywhere."""
+
+    def _get(self, rows: Sequence[bytes], read: Callable[[Call], Any]) -> list[bytes | None]:
+        known = self._values if self._room > 0 else {}
+        if unknown := [row for row in rows if row not in known]:
+            known.update(zip(unknown, read(("get_many", self._database, unknown)), strict=True))
+        return [known[row] for row in rows]
 
     def _copy_at(self, bounds: Bounds, forward: bool, most: int) -> _Copy:
         """Return the copy that covers one end of a range. Copies never overlap."""
@@ -139,7 +148,7 @@ class PagedReader:
             self._listing((low, high), True, min(len(rows) * 5 // 4 + _SPARE_ROWS, PAGE_ROWS_MAX))
             for low, high, rows, _ in self._copies
         ]
-        calls.append(("get_many", self._database, list(self._probed)))
+        calls.append(("get_many", self._database, list(self._values)))
         self._revisions.clear()
         # A read that failed in the batch raises its error when it is sent alone.
         *listings, entries = (
@@ -149,7 +158,7 @@ class PagedReader:
         self._copies = [
             self._copy((old.low, old.high), True, *new) for old, new in zip(self._copies, listings, strict=True)
         ]
-        self._probed = dict(zip(self._probed, map(bool, entries), strict=True))
+        self._values = dict(zip(self._values, entries, strict=True))
 
     def _listing(self, bounds: Bounds, forward: bool, rows: int) -> Call:
         wanted = Range.of(bounds)

@@ -169,9 +169,15 @@ class QueryPlan(NamedTuple):
         return [leaf._replace(rest=joined(leaf.rest, self.rest)) for leaf in leaves] or [self]
 
     def bounds(self) -> list[Bounds]:
-        """Return all that the plan reads, as a scan takes it."""
-        found = [each.bounds for each in self.ranges] + [(key, key + b"\0") for key in self.keys or ()]
-        return sorted(found + [each for branch in self.branches for each in branch.bounds()])
+        """Return all ranges that the plan reads, as a scan takes them."""
+        return sorted(
+            [each.bounds for each in self.ranges] + [each for plan in self.branches for each in plan.bounds()]
+        )
+
+    @property
+    def lookups(self) -> int:
+        """The number of keys that the plan looks up besides."""
+        return len(self.keys or ()) + sum(branch.lookups for branch in self.branches)
 
     @property
     def uses_index(self) -> bool:
@@ -289,7 +295,7 @@ def _with_probes(
 ) -> QueryPlan:
     """Let a plan look its objects up in the indexes for whose fields the query has one value each."""
     probes, undecided = [], list(plan.rest.children)
-    for source in indexes if plan.source.index and undecided else ():
+    for source in indexes if plan.source.index and plan.ranges and undecided else ():
         if (index := source.index) and not index.unique and single.issuperset(index.field_names):
             beginnings, columns, _, _, used = _narrow(Source(index, index.prefix, index.plans), by_field, 1)
             if columns == len(index.plans) and not {*used}.isdisjoint(undecided):

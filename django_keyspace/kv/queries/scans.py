@@ -27,7 +27,8 @@ _ask_from_s: WeakKeyDictionary[Storage, float] = WeakKeyDictionary()
 
 def scan(storage: Storage, ranges: Ranges, *question: Any, rivals: Sequence[QueryPlan] = ()) -> Steps[Answer]:
     """Return the answer to a question about some ranges. Its result is None if a rival has turned out to be cheaper."""
-    database, prefix, others = storage.database, storage.meta.record_prefix, [plan.bounds() for plan in rivals]
+    database, prefix = storage.database, storage.meta.record_prefix
+    others = [plan.bounds() for plan in rivals if not plan.lookups]
     if monotonic() >= _ask_from_s.get(storage, 0):
         time_ms = min(storage.alias_state.config.timeout_ms * 2 // 5, TIME_MS_MAX)  # leaves time for a retry
         try:
@@ -37,7 +38,7 @@ def scan(storage: Storage, ranges: Ranges, *question: Any, rivals: Sequence[Quer
         except UnknownOperation:
             _ask_from_s[storage] = monotonic() + _OLD_NODE_RETRY_S
         except ValueTooLarge:
-            pass  # too many ranges for one call
+            pass  # too many keys for one call
     reader = PagedReader(storage._execute, database, prefix)
     answer: Answer = yield CallBlocking(partial(reader.scan, question, others, ranges))
     return answer
@@ -51,7 +52,9 @@ def cheapest(
     Arguments:
         weights: how many times a row of each plan counts.
     """
-    candidates = [(plan.bounds(), weight) for plan, weight in zip(plans, weights or [1] * len(plans), strict=True)]
-    ranges = [each for bounds, _ in candidates for each in bounds]
+    candidates = [
+        (plan.bounds(), plan.lookups, weight) for plan, weight in zip(plans, weights or [1] * len(plans), strict=True)
+    ]
+    ranges = [each for bounds, *_ in candidates for each in bounds]
     position, cost = (yield from scan(storage, ranges, "cheapest", candidates, cost_max)).result
     return None if position is None else plans[position], cost
