@@ -38,6 +38,7 @@ class Row(NamedTuple):
 
 STORED = "cache.set(key, 1)"
 TAGGED = "cache.set(key, 1, tags=['prices'])"
+BEING_RECOMPUTED = "cache.set(key, 1, 300); cache.set(f'flight:{key}', 'another caller')"
 SESSION = "session = SessionStore(); session['user'] = 1; session.save()"
 OBJECT = "visit = Visit.objects.create(user=key)"
 COSTS = {
@@ -69,6 +70,8 @@ COSTS = {
         Row("with cache.lock(key): pass", 2, 2, 1000),
         Row("cache.get_or_set('item:0', compute, lock=True)", 1, 0, 100),
         Row("cache.get_or_set(key, compute, lock=True)", 5, 3, 1400),
+        Row("cache.get_or_set('item:0', compute, stale_timeout=600)", 2, 0, 200),
+        Row("cache.get_or_set(key, compute, stale_timeout=600)", 2, 0, 400, BEING_RECOMPUTED),
         # Tags
         Row(TAGGED, 1, 1, 300),
         Row("cache.get(tagged_key)", 2, 0, 400, f"{TAGGED}; tagged_key = key"),

@@ -491,3 +491,11 @@ def test_a_stale_hit_during_the_computation_only_reads(cache: KeyspaceCache, loc
         "report", lambda: visitor.get_or_set("report", "own", stale_timeout=600) + "er", stale_timeout=600
     )
     assert (found, calls) == ("older", ["at", "ttl"])
+
+
+def test_a_stale_value_is_recomputed_while_another_version_is(local: KeyspaceCache) -> None:
+    def other_version() -> str:
+        return local.get_or_set("report", "new", version=2, stale_timeout=600)
+
+    local.set("report", "old", 300, version=2)
+    assert local.get_or_set("report", other_version, stale_timeout=600) == "new"

@@ -14,6 +14,7 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.backend.batch import Atomic
+from django_keyspace.celery_writes import DirectAtomic
 from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, UnknownOutcome, ValueTooLarge
 from tests.celery_broker.project import jobs_alias
 from tests.waiting import await_condition
@@ -143,6 +144,28 @@ def test_more_workers_search_less_often_but_once_per_lease(
     monkeypatch.setattr(session, "_reclaim", lambda: searches.append(len(rounds)) or reclaim())
     session._run()
     assert searches == list(range(searches[0], 31, rounds_apart))
+
+
+@pytest.mark.parametrize(("has_failed", "first_search_s"), [(False, 106), (True, 115)])
+def test_other_workers_get_time_to_renew_their_leases_after_a_pause_or_an_outage(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, has_failed: bool, first_search_s: int
+) -> None:
+    session, searches = connect(lease=10).default_channel.session, []
+    times_s = [0, 1, *range(101, 120)]
+    if has_failed:
+        session.failed_s = 100
+    monkeypatch.setattr("django_keyspace.celery_broker.steady_s", lambda: times_s[0])
+    monkeypatch.setattr(session._closing, "wait", lambda seconds: times_s.pop(0) == 119)
+    monkeypatch.setattr(session, "_reclaim", lambda: searches.append(times_s[0]) or 0)
+    session._run()
+    assert searches[0] == first_search_s
+
+
+def test_an_interrupted_block_changes_nothing(connect: Connect) -> None:
+    with pytest.raises(SystemExit), DirectAtomic(caches["Jobs"]) as block:
+        block.rpush("queue", "job")
+        raise SystemExit
+    assert caches["Jobs"].llen("queue") == 0
 
 
 def test_a_lease_that_is_renewed_at_the_last_moment_keeps_its_messages(
