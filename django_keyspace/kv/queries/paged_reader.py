@@ -56,7 +56,7 @@ class PagedReader:
         self._copies: list[_Copy] = []
         self._values: dict[bytes, bytes | None] = {}
         self._revisions: set[int] = set()
-        self._room, self._is_repeated = _COPIED_MAX, False
+        self._room, self._probes_may_lag = _COPIED_MAX, False
 
     def scan(self, question: Sequence[Any], rivals: Sequence[Ranges], ranges: Ranges) -> Answer:
         """Answer a question. If it has several ranges, one batch reads the beginning of each."""
@@ -72,7 +72,8 @@ class PagedReader:
             result = Scanner(self, rivals)(name, arguments)
             if len(self._revisions) <= 1 or self._room <= 0 or result is None:
                 break
-            self._is_repeated = True
+            # An object that matches throughout passes a filter's probe at any revision, unlike one that places it in an order.
+            self._probes_may_lag = name != "slice" or not any(other for other, *_ in arguments[0][1:])
         return Answer(result, min(self._revisions, default=0), len(self._revisions) <= 1)
 
     def page(self, bounds: Bounds, forward: bool, most: int) -> Page:
@@ -106,8 +107,8 @@ class PagedReader:
         return number, rest
 
     def contains(self, rows: list[bytes]) -> Sequence[object]:
-        """Probe rows. The few that a repeated scan adds cause no further attempt, or a busy model would never settle."""
-        return self._get(rows, self._execute if self._is_repeated else self._read)
+        """Probe rows."""
+        return self._get(rows, self._execute if self._probes_may_lag else self._read)
 
     def look_up(self, rows: Sequence[bytes]) -> list[bytes]:
         """Return the objects' keys for the rows that exist."""
