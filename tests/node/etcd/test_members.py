@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 
-import grpc.aio
 import pytest
 
 from django_keyspace.node.etcd.connecting import connect
@@ -18,6 +17,8 @@ from django_keyspace.node.etcd.rpc.quota import read_quota
 from django_keyspace.protocol.addresses import Endpoint
 from tests.node.etcd.conftest import Heard, ask
 from tests.node.etcd.servers import RealEtcd
+
+grpc = pytest.importorskip("grpc", reason="needs the test extra")
 
 STATUS = messages.encode("StatusResponse", leader=1, raft_term=1)
 """A leader, in term 1."""
