@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from django_keyspace.testing.shared_cluster import SharedCluster
 
 _NOTICE: Final = "keyspace: tests use temporary stores in place of those in CACHES (see ISOLATE_TESTS)"
+_ON_CLUSTER: Final = "_keyspace_site_on_cluster"
 _HAS_NOTICE: Final = pytest.StashKey[bool]()
 _HAS_SAVEPOINT: Final = pytest.StashKey[bool]()
 
@@ -61,6 +62,8 @@ def pytest_fixture_setup(request: pytest.FixtureRequest) -> Iterator[None]:
     """Roll back the objects of a test's own fixtures, and keep those of fixtures that outlive it."""
     if request.scope == "function":
         _roll_back_after(request.node)
+        if _ON_CLUSTER in request.fixturenames and request.fixturename != _ON_CLUSTER:
+            request.getfixturevalue(_ON_CLUSTER)  # first, or this fixture's values would stay behind in a folder
         yield
     else:
         with rollback.kept():
@@ -111,10 +114,15 @@ def _keyspace_shared_cluster() -> Iterator[SharedCluster]:
 
 
 @pytest.fixture
-def keyspace_cluster(_keyspace_shared_cluster: SharedCluster) -> Iterator[RunningCluster]:
-    """Move every alias to three nodes without the data of earlier tests. The test may kill them."""
+def _keyspace_site_on_cluster(_keyspace_shared_cluster: SharedCluster) -> Iterator[RunningCluster]:
     with _keyspace_shared_cluster.serving_site() as cluster:
         yield cluster
+
+
+@pytest.fixture
+def keyspace_cluster(_keyspace_site_on_cluster: RunningCluster) -> RunningCluster:
+    """Move every alias to three nodes without the data of earlier tests. The test may kill them."""
+    return _keyspace_site_on_cluster
 
 
 @pytest.fixture

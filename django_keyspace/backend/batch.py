@@ -155,7 +155,7 @@ class Batch:
 
     def __exit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._is_open = False
-        if kind is None and self._is_needed():
+        if self._is_needed() and kind is None:
             self._finish(self._cache._execute(self._call()))
 
     async def __aenter__(self) -> Self:
@@ -163,7 +163,7 @@ class Batch:
 
     async def __aexit__(self, kind: type[BaseException] | None, error: Any, traceback: Any) -> None:
         self._is_open = False
-        if kind is None and self._is_needed():
+        if self._is_needed() and kind is None:
             self._finish(await self._cache._aexecute(self._call()))
 
     def _is_needed(self) -> bool:

@@ -24,3 +24,7 @@ async def test_an_unused_block_is_logged_once(
         with cache.atomic():
             cache.decr("stock", default=5)
     assert caplog.text.count("without any calls") == debug
+    batch._warn_of_unused_block.cache_clear()
+    with pytest.raises(ValueError), cache.atomic():
+        cache.decr("missing")
+    assert caplog.text.count("without any calls") == 2 * debug

@@ -38,7 +38,13 @@ def test_one_cluster_serves_all(keyspace_cluster, turn):
     assert len(set(locations)) == 1
 
 
-def test_the_leader_is_killed(keyspace_cluster):
+@pytest.fixture
+def stock():
+    records.set("stock", 5)
+
+
+def test_the_leader_is_killed(stock, keyspace_cluster):
+    assert records.get("stock") == 5
     use_the_site()
     keyspace_cluster.leader().kill()
     assert records.incr("visits") == 2
