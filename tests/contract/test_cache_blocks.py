@@ -55,6 +55,7 @@ def test_a_batch_has_a_reply_per_call(face: Face) -> None:
 
 
 ARGUMENTS: dict[str, tuple[object, ...]] = {
+    "get_part": ("s", 1, 2),
     "get_many": (["k"],),
     "set_many": ({"k": 1},),
     "delete_many": (["k"],),
