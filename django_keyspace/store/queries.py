@@ -303,7 +303,7 @@ def at(
     max_staleness_ms: int | None,
     call: Sequence[Any],
 ) -> tuple[Any, int, int, str]:
-    """Run a read on an unreplicated store, where every level sees the latest state.
+    """Run a read on this store's latest state. A cluster's member has already waited for what the level requires.
 
     Returns (result, revision, 0, "").
     """

@@ -118,7 +118,6 @@ class Machine:
     ) -> None:
         self._disk = disk
         self._options = dataclasses.replace(options, durability="none", replicated=True)
-        self.reply_bytes_max = options.reply_bytes_max
         self._boot_id = boot_id
         self._random = generator
         self._make = make

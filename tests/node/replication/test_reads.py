@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from django_keyspace.exceptions import NotLeader, Overloaded, TooStale
 from django_keyspace.node.raft import Heartbeat, HeartbeatResponse, from_wire
 from django_keyspace.node.replication.reading.pending_reads import Batch, WaitingReads
@@ -380,3 +382,23 @@ def test_rule_30_log_time_is_steady_after_a_first_leader_that_never_ticked(make_
     before_ms = second.runtime.log_time_ms()
     second.clock.jump(-3_600_000)
     assert second.runtime.log_time_ms() >= before_ms
+
+
+# --- Beside the applier -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_reply_shows_the_store_at_its_index(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_batch: bool) -> None:
+    """The applier's thread can commit just before any transaction begins."""
+    leader, get = cluster.leader(), ("get", 0, b"n")
+    view, read, record_at = leader.view(), leader.machine.read, {}
+
+    def read_after_a_commit(*arguments: Any) -> Any:
+        leader.write(incr(b"n"))
+        record_at[leader.machine.applied_index] = read(0, *get)
+        return read(*arguments)
+
+    monkeypatch.setattr(leader.machine, "read", read_after_a_commit)
+    result, index, _, _ = view.answer(("batch", [get, get]) if is_batch else get)
+    record = record_at.get(index)
+    assert record and result == ([("ok", record), ("ok", record)] if is_batch else record)

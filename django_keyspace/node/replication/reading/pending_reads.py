@@ -8,8 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.commit_log import Ready
-from django_keyspace.operations import Call
-from django_keyspace.store.queries import carry_out
+from django_keyspace.operations import Call, safe_read
 
 
 class Readable(Protocol):
@@ -22,10 +21,6 @@ class Readable(Protocol):
     @property
     def log_ms(self) -> int:
         """The log clock at that entry."""
-
-    @property
-    def reply_bytes_max(self) -> int:
-        """The limit of one reply."""
 
     def read(self, now_ms: int, name: str, *arguments: Any) -> Any:
         """Run a read operation at a log time."""
@@ -55,9 +50,9 @@ class StoreView:
         return self._machine.read(self.now_ms, name, *arguments)
 
     def answer(self, call: Call) -> tuple[Any, int, int, str]:
-        """See :meth:`View.answer`."""
-        index = self._machine.applied_index  # later than self.index if the reply was held back
-        return carry_out(self.read, 0, index, call, self._machine.reply_bytes_max), index, self.age_ms, self.node
+        """See :meth:`View.answer`. One transaction reads the result and its index, since the applier may commit meanwhile."""
+        result, index, _, _ = self._machine.read(self.now_ms, *safe_read(call))
+        return result, index, self.age_ms, self.node
 
 
 class Batch(NamedTuple):
