@@ -64,7 +64,7 @@ settings.configure(
     ALLOWED_HOSTS=["127.0.0.1"],
     ROOT_URLCONF=__name__,
     CACHES={"default": _CACHE},
-    # Session reads are set up as docs/consistency.md describes.
+    # Session reads are set up as docs/deploy/consistency.md describes.
     MIDDLEWARE=["django_keyspace.middleware.SessionTokenMiddleware"]
     * (_CACHE.get("OPTIONS", {}).get("consistency") == "session"),
 )

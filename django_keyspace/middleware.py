@@ -1,6 +1,6 @@
 """``SessionTokenMiddleware``: each visitor reads their own writes, whichever worker and node serves them.
 
-For aliases of a cluster with the ``consistency`` option set to ``session``. See docs/consistency.md.
+For aliases of a cluster with the ``consistency`` option set to ``session``. See docs/deploy/consistency.md.
 """
 
 from __future__ import annotations

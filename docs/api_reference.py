@@ -78,7 +78,7 @@ REMEDIES = {
     "KeyspaceError": "Raised by itself, it means that a node failed unexpectedly (see its log), or that a newer release "
     "sent an unknown error.",
     "KeyTooLong": "Shorten or hash it.",
-    "ValueTooLarge": "Compress the value, split the call, or raise [the limit](../limits.md#sizes).",
+    "ValueTooLarge": "Compress the value, split the call, or raise [the limit](limits.md#sizes).",
     "UnknownOperation": "Upgrade the node.",
     "MissingKey": "`incr`, `incr_float` and `incr_version` raise it. Give the first two a `default`.",
     "CannotSerialize": "With `pickle`, this is also a `pickle.PickleError`.",
@@ -91,22 +91,22 @@ REMEDIES = {
     "Run `manage.py check`.",
     **dict.fromkeys(
         ["StorageError", "NoSpace", "LockTimeout", "DamagedStore", "UncleanStore", "ForeignStore"],
-        "See [the remedies](../trouble.md#by-error).",
+        "See [the remedies](../operate/trouble.md#by-error).",
     ),
-    "UnsafeFork": "C programs such as [uWSGI](../deployment.md#processes) can do that.",
-    "TransportError": "No node ran the call, even after [retries](../failures.md#retries). Try again later, and see "
-    "[Failures](../failures.md#failures-of-nodes-and-clusters). Logs may also name errors such as `NotLeader`, which "
+    "UnsafeFork": "C programs such as [uWSGI](../deploy/deployment.md#processes) can do that.",
+    "TransportError": "No node ran the call, even after [retries](../deploy/outages.md#retries). Try again later, and see "
+    "[Failures](../deploy/outages.md#failures-of-nodes-and-clusters). Logs may also name errors such as `NotLeader`, which "
     "need no action, because the client retries those calls.",
-    "NoConnection": "The node may also require [TLS](../node.md#tls) or a client certificate.",
+    "NoConnection": "The node may also require [TLS](../deploy/node.md#tls) or a client certificate.",
     "DeadlineExceeded": "The `timeout_ms` option sets the limit.",
     "ProtocolError": "The server may not be a node. It may also lack TLS, belong to another cluster, or have an "
     "incompatible release.",
     "AuthenticationFailed": "The node's certificate may be untrusted, or for another host. "
-    "See [Security](../node.md#security).",
+    "See [Security](../deploy/node.md#security).",
     "NoLeader": "The message quotes each node.",
-    "TooStale": "See [`max_staleness_ms`](../consistency.md#limit-the-age-of-an-answer).",
-    "Overloaded": "See [a node's limits](../limits.md#calls-to-a-node).",
-    "UnknownOutcome": "See [what to do](../trouble.md#unknownoutcome).",
+    "TooStale": "See [`max_staleness_ms`](../deploy/consistency.md#limit-the-age-of-an-answer).",
+    "Overloaded": "See [a node's limits](limits.md#calls-to-a-node).",
+    "UnknownOutcome": "See [what to do](../operate/trouble.md#unknownoutcome).",
 }
 """What the reference adds to the docstring of an error: its usual causes, and what to do."""
 
@@ -229,7 +229,7 @@ def cache_page() -> Iterator[Part]:
     yield "## Names from other libraries"
     yield (
         "These methods keep the names that they have in other libraries.\n"
-        "[Keyspace and Kyoto operations on the cache](../keyspace-and-kyoto.md) shows when to use them."
+        "[Keyspace and Kyoto operations on the cache](../start/keyspace-and-kyoto.md) shows when to use them."
     )
     for library, names in BORROWED.items():
         yield f"### From {library}"
@@ -434,8 +434,8 @@ PAGES: dict[str, Callable[[], Iterable[Part]]] = {
     "reference/commands": commands_page,
     "reference/errors": errors_page,
     "reference/django-redis": django_redis_page,
-    "keyspace-api": keyspace_page,
-    "kyoto-api": kyoto_page,
+    "reference/keyspace-api": keyspace_page,
+    "reference/kyoto-api": kyoto_page,
 }
 """The generated pages, by their path in docs/."""
 

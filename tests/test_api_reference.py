@@ -108,7 +108,7 @@ def test_the_backend_for_django_redis_lists_each_method_that_differs(declared: l
 
 @pytest.mark.parametrize("module", ["tags", "kv", "testing", "kyoto"])
 def test_every_export_is_listed(module: str, declared: list[str]) -> None:
-    in_a_table = {codes(cells[0])[0] for cells in table_rows(page("kyoto-api"), "Constant")}
+    in_a_table = {codes(cells[0])[0] for cells in table_rows(page("reference/kyoto-api"), "Constant")}
     names = set(import_module(f"django_keyspace.{module}").__all__) - in_a_table
     assert {f"{module}.{name}" for name in names} <= set(declared)
 
@@ -172,7 +172,9 @@ def test_twins_take_the_same_arguments() -> None:
     for method in filter(lambda method: method.twin, methods):
         assert inspect.signature(method.twin).parameters == inspect.signature(method.value).parameters, method.path
     without_twin = {name for name in RECOMMENDED + BORROWED if not hasattr(KeyspaceCache, f"a{name}")}
-    (paragraph,) = [each for each in read("docs/cache.md").split("\n\n") if "keep their names in async code" in each]
+    (paragraph,) = [
+        each for each in read("docs/start/cache.md").split("\n\n") if "keep their names in async code" in each
+    ]
     assert without_twin == set(codes(paragraph)) - {"async with"}
 
 
@@ -261,7 +263,7 @@ def test_examples_of_models(path: str, store_folder: Path, settings: Any) -> Non
     aliases = enumerate(["default", "records", "archive"])
     settings.CACHES = {alias: our_cache(store_folder, database=number)["default"] for number, alias in aliases}
     namespace = {"__name__": "shop.models"}
-    model, objects = next(blocks(read("docs/models.md"))), next(blocks(described("kv.QuerySet")))
+    model, objects = next(blocks(read("docs/start/models.md"))), next(blocks(described("kv.QuerySet")))
     for example in (model.text, objects.text, MODEL_EXAMPLES[path]):
         run_example(example, namespace)
 

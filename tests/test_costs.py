@@ -198,7 +198,7 @@ def test_the_manual_shows_these_costs() -> None:
     pinned = {row.statement: (row.trips, row.writes) for rows in COSTS.values() for row in rows}
     shown = {
         statement.replace('"', "'"): (int(trips), int(writes))
-        for calls, trips, writes in table_rows(read("docs/speed.md"), "Call")
+        for calls, trips, writes in table_rows(read("docs/reference/speed.md"), "Call")
         for statement in codes(calls)
     }
     assert shown and shown == {statement: pinned[statement] for statement in shown}

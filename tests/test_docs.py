@@ -55,7 +55,10 @@ PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "benchmarks").glob("*.md")),
 ]
-TESTED_ELSEWHERE = {"docs/keyspace-api.md", "docs/kyoto-api.md"}  # on every engine, by tests/keyspace/ and tests/kyoto/
+TESTED_ELSEWHERE = {
+    "docs/reference/keyspace-api.md",
+    "docs/reference/kyoto-api.md",
+}  # on every engine, by tests/keyspace/ and tests/kyoto/
 EXECUTED = [
     name
     for name, text in ((page.relative_to(ROOT).as_posix(), page.read_text(encoding="utf-8")) for page in PAGES)
@@ -135,7 +138,7 @@ def test_blocks_run(name: str, store_folder: Path, loop: asyncio.AbstractEventLo
             if "OPTIONS" in namespace:
                 make_config(str(store_folder), namespace.pop("OPTIONS"))
     assert ran or "<!-- not run: " in read(name)
-    if name in ("README.md", "docs/cache.md", "docs/keyspace-and-kyoto.md", "docs/models.md"):
+    if name in ("README.md", "docs/start/cache.md", "docs/start/keyspace-and-kyoto.md", "docs/start/models.md"):
         assert compared >= 5
 
 
@@ -164,7 +167,7 @@ def test_the_view_of_the_readme(store_folder: Path, rf: Any) -> None:
     assert pages == [{"visits": 1, "seat:a1": "free"}, {"visits": 2, "seat:a1": "free"}]
 
 
-# --- docs/keyspace-and-kyoto.md ---------------------------------------------------------------------------------------
+# --- docs/start/keyspace-and-kyoto.md ---------------------------------------------------------------------------------------
 
 KEYSPACE_OPERATIONS = """
     set_global_timeout set_master_timeout set test_and_set rename add delete remove prune set_expiry remove_expiry clear_expiries
@@ -180,7 +183,7 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
         "Kyoto|Tyrant": (kyoto.TokyoTyrant, TOKYO),
         "Embedded": (kyoto.EmbeddedServer, ["run", "stop", "client"]),
     }
-    rows = table_rows(read("docs/keyspace-and-kyoto.md"), "Client method")
+    rows = table_rows(read("docs/start/keyspace-and-kyoto.md"), "Client method")
     for label, (client, documented) in clients.items():
         listed = [name for original, _, _ in rows if re.search(label, original) for name in codes(original)]
         assert sorted(listed) == sorted(documented), label
@@ -189,7 +192,7 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
     assert [name for _, on_cache, _ in rows for name in codes(on_cache) if not hasattr(KeyspaceCache, name)] == []
 
 
-# --- docs/failures.md -------------------------------------------------------------------------------------------------
+# --- docs/deploy/outages.md -------------------------------------------------------------------------------------------------
 
 # For each operation, a cache method that uses it, and the method's arguments.
 OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
@@ -212,7 +215,9 @@ OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
 
 def outage_answers() -> dict[str, str]:
     """The page's answer for each method."""
-    return {name: cells[1] for cells in table_rows(read("docs/failures.md"), "Methods") for name in codes(cells[0])}
+    return {
+        name: cells[1] for cells in table_rows(read("docs/deploy/outages.md"), "Methods") for name in codes(cells[0])
+    }
 
 
 def test_every_operation_documents_its_outage_behavior() -> None:
@@ -247,11 +252,11 @@ def test_answers_during_an_outage() -> None:
                 block.set("k", 1)
 
 
-# --- docs/settings.md -------------------------------------------------------------------------------------------------
+# --- docs/reference/settings.md -------------------------------------------------------------------------------------------------
 
 
 def option_rows() -> dict[str, list[str]]:
-    return {codes(cells[0])[0]: cells for cells in table_rows(read("docs/settings.md"), "Option")}
+    return {codes(cells[0])[0]: cells for cells in table_rows(read("docs/reference/settings.md"), "Option")}
 
 
 def option_default(name: str) -> Any:
@@ -314,14 +319,14 @@ def test_options_of_the_store_are_marked() -> None:
 
 @pytest.mark.skipif(IS_WINDOWS, reason="Unix sockets are not available on Windows")
 def test_locations_of_the_page_are_legal() -> None:
-    rows = table_rows(read("docs/settings.md"), "Form")
+    rows = table_rows(read("docs/reference/settings.md"), "Form")
     assert len(rows) >= 3
     for cells in rows:
         assert is_legal(codes(cells[0])[0]), cells[0]
 
 
 def test_system_checks_are_documented() -> None:
-    rows = {codes(cells[0])[0] for cells in table_rows(read("docs/settings.md"), "Id")}
+    rows = {codes(cells[0])[0] for cells in table_rows(read("docs/reference/settings.md"), "Id")}
     sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "django_keyspace").rglob("*.py"))
     assert rows == set(re.findall(r"keyspace\.[EWI]\d+", sources))
 
@@ -363,11 +368,11 @@ def test_administrative_requests_are_documented() -> None:
 def test_loggers_are_documented() -> None:
     sources = [path.read_text(encoding="utf-8") for path in (ROOT / "django_keyspace").rglob("*.py")]
     in_code = set(re.findall(r'getLogger\("([^"]+)"\)', "".join(sources)))
-    assert {codes(cells[0])[0] for cells in table_rows(read("docs/deployment.md"), "Logger")} == in_code
+    assert {codes(cells[0])[0] for cells in table_rows(read("docs/deploy/deployment.md"), "Logger")} == in_code
 
 
 def test_nodes_take_the_flags_of_the_container_example(tmp_path: Path) -> None:
-    command = re.search(r"command: python -m django_keyspace.node (.+)", read("docs/howto/one-host.md"))
+    command = re.search(r"command: python -m django_keyspace.node (.+)", read("docs/deploy/one-host.md"))
     assert command
     secret = tmp_path / "secret"
     secret.write_text("only for this test, and long enough")
@@ -384,7 +389,7 @@ def test_nodes_take_the_flags_of_the_container_example(tmp_path: Path) -> None:
 )
 @pytest.mark.exhaustive
 def test_nodes_and_clients_take_the_certificates_of_the_page(tmp_path: Path) -> None:
-    (commands,) = (block.text for block in blocks(read("docs/node.md")) if "openssl req" in block.text)
+    (commands,) = (block.text for block in blocks(read("docs/deploy/node.md")) if "openssl req" in block.text)
     here = commands.replace("/etc/keyspace", str(tmp_path)).replace("DNS:cache.example.org,IP:10.0.0.1", "IP:127.0.0.1")
     subprocess.run(["sh", "-ec", here], check=True, capture_output=True)
     ca, cert, key = (str(tmp_path / name) for name in ("ca.pem", "node.pem", "node-key.pem"))
@@ -404,7 +409,7 @@ def test_files_of_a_store_are_documented(store_folder: Path) -> None:
 
 @pytest.mark.skipif(IS_WINDOWS, reason="LMDB's tool cannot open a store that is in use")
 def test_documented_live_copy_opens_after_a_reboot(store_folder: Path, tmp_path: Path) -> None:
-    """docs/limits.md, "Copy a store by hand": lmdb's tool and the state file."""
+    """docs/reference/limits.md, "Copy a store by hand": lmdb's tool and the state file."""
     copy = tmp_path / "copy"
     options = {"durability": "commit", "evictable": False}
     with configured(our_cache(store_folder, **options)):

@@ -1,6 +1,6 @@
 """Converts an entry of ``settings.CACHES`` to a frozen :class:`Config`. Every option is checked, and none is ignored.
 
-An unknown option is an error that names the nearest known one. docs/settings.md describes the options.
+An unknown option is an error that names the nearest known one. docs/reference/settings.md describes the options.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Locks that expire, with fencing tokens.
 
 A holder that is paused beyond its timeout does not notice that another process has the lock. ``lease.token`` grows with every
-acquisition, so the protected resource can refuse writes from an earlier holder. See docs/locks.md.
+acquisition, so the protected resource can refuse writes from an earlier holder. See docs/howto/locks.md.
 
 A lock is a record whose value is a random owner. It is created only if absent, and extended or deleted only if the owner still
 matches. Its token is the record's revision.

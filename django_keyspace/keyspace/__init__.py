@@ -1,7 +1,7 @@
 """Scalien Keyspace's Python API: change ``import keyspace`` to ``from django_keyspace import keyspace``.
 
 Provides everything in the original's documentation, with the same names, arguments and return values, on nodes or on a
-folder. ``docs/keyspace-api.md`` lists the differences from the original. Works without Django's settings.
+folder. ``docs/reference/keyspace-api.md`` lists the differences from the original. Works without Django's settings.
 """
 
 from __future__ import annotations

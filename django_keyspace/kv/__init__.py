@@ -1,4 +1,4 @@
-"""Key-value models: ``from django_keyspace import kv``, then ``class Visitor(kv.Model)``. See docs/models.md."""
+"""Key-value models: ``from django_keyspace import kv``, then ``class Visitor(kv.Model)``. See docs/start/models.md."""
 
 from __future__ import annotations
 

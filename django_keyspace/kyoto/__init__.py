@@ -6,7 +6,7 @@ Change one import, and a program that was written for kt runs::
 
     db = KyotoTycoon("127.0.0.1", 1978)
 
-docs/kyoto-api.md lists the differences from kt. Needs no Django settings.
+docs/reference/kyoto-api.md lists the differences from kt. Needs no Django settings.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ SESSION_ID_BYTES: Final = 24
 SESSION_WINDOW: Final = 1_024
 """The maximum number of unanswered writes in one session."""
 LEVELS: Final[tuple[str, ...]] = ("safe", "lease", "session", "dirty")
-"""The consistency levels of reads, from the strictest to the loosest. See docs/consistency.md."""
+"""The consistency levels of reads, from the strictest to the loosest. See docs/deploy/consistency.md."""
 MEMBER_CHANGES: Final = ("promote", "remove")
 """The membership changes that an operator can request. New members join by themselves."""
 MEMBER_CHARACTERS_MAX: Final = 200

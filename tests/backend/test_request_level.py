@@ -841,7 +841,7 @@ def lock_by_add(cache: KeyspaceCache) -> Iterator[None]:
 
 @pytest.mark.slow
 def test_a_lock_protects_a_stock_at_every_level_that_is_documented_for_locks() -> None:
-    rows = table_rows(read("docs/consistency.md"), "Level")
+    rows = table_rows(read("docs/deploy/consistency.md"), "Level")
     levels = [codes(cells[0])[0] for cells in rows if cells[3] != "no"]
     assert levels == ["safe", "request", "lease", "session"]
     with (

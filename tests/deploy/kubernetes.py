@@ -1,6 +1,7 @@
-"""``python -m tests.deploy.kubernetes``: runs the manifest of docs/kubernetes.md in network namespaces, under a site's traffic.
+"""``python -m tests.deploy.kubernetes``: runs the manifest of docs/deploy/kubernetes.md in network namespaces.
 
-Each pod gets a new IP address. Packets to a former address vanish, and lookups of a missing pod's name hang.
+A site sends traffic meanwhile. Each pod gets a new IP address.
+Packets to a former address vanish, and lookups of a missing pod's name hang.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from tests.doc_pages import blocks, read
 from tests.waiting import WAIT_S, await_condition
 
 NAME_SERVER = "10.0.0.254"
-PAGE = read("docs/kubernetes.md")
+PAGE = read("docs/deploy/kubernetes.md")
 BLOCKS = [block.text for block in blocks(PAGE)]
 TOKEN = "a-token-for-the-metrics"
 

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/howto/one-host.md, and the shutdown handler of docs/deployment.md."""
+"""Runs the commands of docs/deploy/one-host.md, and the shutdown handler of docs/deploy/deployment.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django_keyspace.testing import running_node
 from tests.doc_pages import blocks, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="the recipes are for Linux")]
-PAGE = read("docs/howto/one-host.md")
+PAGE = read("docs/deploy/one-host.md")
 SETTINGS = """
 import os
 SECRET_KEY, INSTALLED_APPS = "k" * 50, ["django_keyspace"]
@@ -111,7 +111,7 @@ def test_a_reader_leaves_a_failed_sync_alone(host: Host) -> None:
 
 
 def test_the_lifespan_handler_keeps_everything_across_a_reboot(host: Host) -> None:
-    (recipe,) = (block.text for block in blocks(read("docs/deployment.md")) if "lifespan" in block.text)
+    (recipe,) = (block.text for block in blocks(read("docs/deploy/deployment.md")) if "lifespan" in block.text)
     server = """
 import asyncio
 events = asyncio.Queue()
@@ -126,7 +126,7 @@ asyncio.run(application({"type": "lifespan"}, events.get, asyncio.Queue().put))
 
 @pytest.mark.node
 def test_the_records_follow_the_site_to_a_node(host: Host) -> None:
-    (copy,) = re.findall("^shop-manage keyspace_copy .*", read("docs/node.md"), re.MULTILINE)
+    (copy,) = re.findall("^shop-manage keyspace_copy .*", read("docs/deploy/node.md"), re.MULTILINE)
     host.site(WRITE)
     with running_node() as node:
         with (host.root / "env").open("a") as file:

@@ -17,7 +17,7 @@ def test_imports_are_public():
             if isinstance(node, ast.Import | ast.ImportFrom):
                 prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
                 imported |= {prefix + alias.name for alias in node.names}
-    # Add only paths that docs/upgrading.md calls public.
+    # Add only paths that docs/operate/upgrading.md calls public.
     assert {name for name in imported if name.startswith(("django_keyspace", "demo", "docsite"))} == {
         "django_keyspace.cache.cache",
         "django_keyspace.cache.get_cache",

@@ -195,7 +195,7 @@ def test_caches_see_the_same_values_and_numbers(client: Client, place: Place) ->
     assert client.result.command_status() == Status.FAILED
     assert "serialized" in str(client.result.error)
     cache.set("k", "10")
-    assert client.add(full, 1) is None  # text of a cache is text: see docs/keyspace-api.md
+    assert client.add(full, 1) is None  # text of a cache is text: see docs/reference/keyspace-api.md
 
 
 def test_test_and_set_compares_text_that_a_cache_has_compressed(client: Client, place: Place) -> None:

@@ -1,4 +1,4 @@
-"""docs/keyspace-api.md: its examples run on every engine, and its tables match the code."""
+"""docs/reference/keyspace-api.md: its examples run on every engine, and its tables match the code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django_keyspace import keyspace
 from tests.contract.engines import EmbeddedPlace, Place
 from tests.doc_pages import blocks, codes, read, run_block, table_rows
 
-PAGE = "docs/keyspace-api.md"
+PAGE = "docs/reference/keyspace-api.md"
 SEED_EXAMPLES = """
     client.set("key", "value") client.add("key", 3) client.delete("key") client.remove("key") client.prune("j")
     client.set_expiry("key", 60) client.remove_expiry("key") client.clear_expiries() client.get("key")

@@ -1,7 +1,7 @@
 """Generates statements for a model ``M`` as source text, so that a failure shows what to type.
 
-The values avoid what docs/models.md lists as differing from SQLite: case in ``contains``, and inexact decimals. They also keep
-wildcards out of expressions after ``iexact``, which the ORM does not escape on SQLite.
+The values avoid what docs/start/models.md lists as differing from SQLite: case in ``contains``, and inexact decimals.
+They also keep wildcards out of expressions after ``iexact``, which the ORM does not escape on SQLite.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from django.core.management.base import BaseCommand
 from django_keyspace.kv.persistence import index_repair
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("models.md", "reference/model-rules.md"))
+PAGE = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("start/models.md", "reference/model-rules.md"))
 COMMANDS = {
     "keyspace_reindex": {"--using", "--all", "--mark", "--discard", "--dry-run", "--narrow"},
     "keyspace_check_models": {"--using", "--fix", "--json"},

@@ -2,7 +2,7 @@
 
 A row is a call and its answer, after some preparation, on an empty database. ``db`` is a KyotoTycoon, ``tt`` a TokyoTyrant.
 An answer that is a class of errors means that the call raises it and changes nothing. The number is the section of our notes
-on the originals; "better" marks rows where they differ from the original on purpose, and docs/kyoto-api.md says why.
+on the originals; "better" marks rows where they differ from the original on purpose, and docs/reference/kyoto-api.md says why.
 """
 
 from __future__ import annotations

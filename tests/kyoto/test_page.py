@@ -1,4 +1,4 @@
-"""docs/kyoto-api.md: its examples run on every engine, and its tables match the code."""
+"""docs/reference/kyoto-api.md: its examples run on every engine, and its tables match the code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django_keyspace.dialects.kyoto.misc import COMMANDS
 from tests.contract.engines import Place
 from tests.doc_pages import blocks, codes, read, run_block, table_rows
 
-PAGE = "docs/kyoto-api.md"
+PAGE = "docs/reference/kyoto-api.md"
 
 
 @pytest.mark.contract

@@ -1,4 +1,4 @@
-"""docs/cluster.md, docs/failures.md and docs/node.md against the code: flags, columns, configurations, and what logs say."""
+"""The pages on nodes, clusters and outages against the code: flags, columns, configurations, and what logs say."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def is_said(phrase: str) -> bool:
 
 
 def failure_rows() -> list[list[str]]:
-    return table_rows(read("docs/failures.md"), "Trouble")
+    return table_rows(read("docs/deploy/outages.md"), "Trouble")
 
 
 def test_failure_tables_are_complete() -> None:
@@ -76,7 +76,7 @@ def test_failure_tables_are_complete() -> None:
 PHRASES = [(cells[0], phrase) for cells in failure_rows() for phrase in codes(cells[2])]
 PHRASES += [
     ("A node does not start", phrase)
-    for cells in table_rows(read("docs/failures.md"), "The log says")
+    for cells in table_rows(read("docs/deploy/outages.md"), "The log says")
     for phrase in codes(cells[0])
 ]
 
@@ -92,7 +92,7 @@ def test_invented_message_is_detected(phrase: str) -> None:
 
 
 def test_columns_of_the_status() -> None:
-    named = [name for cells in table_rows(read("docs/cluster.md"), "Column") for name in codes(cells[0])]
+    named = [name for cells in table_rows(read("docs/deploy/cluster.md"), "Column") for name in codes(cells[0])]
     assert sorted(named) == sorted([*HEADS])
 
 
@@ -100,9 +100,9 @@ ALL_COMMANDS = {*COMMANDS, *(name for name in get_commands() if name.startswith(
 
 
 def test_commands() -> None:
-    named = [name for cells in table_rows(read("docs/operating.md"), "Purpose") for name in codes(cells[1])]
+    named = [name for cells in table_rows(read("docs/operate/operating.md"), "Purpose") for name in codes(cells[1])]
     assert sorted(named) == sorted(ALL_COMMANDS)
-    assert set(re.findall(r"keyspace_members ([a-z]+)", read("docs/cluster.md"))) | {"list"} == set(ACTIONS)
+    assert set(re.findall(r"keyspace_members ([a-z]+)", read("docs/deploy/cluster.md"))) | {"list"} == set(ACTIONS)
 
 
 def flags_of(name: str) -> set[str]:
@@ -119,7 +119,15 @@ def test_flags() -> None:
     known = set().union(*map(flags_of, ALL_COMMANDS), {"--deploy", "--format"})
     text = "".join(
         read(f"docs/{page}.md")
-        for page in ("cluster", "kubernetes", "failures", "operating", "node", "howto/switch", "models")
+        for page in (
+            "deploy/cluster",
+            "deploy/kubernetes",
+            "deploy/outages",
+            "operate/operating",
+            "deploy/node",
+            "howto/switch",
+            "start/models",
+        )
     )
     text = re.sub(r"(?:scripts/\w+|kubectl|useradd|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))
@@ -138,7 +146,7 @@ def node_of(words: list[str], environment: dict[str, str]) -> NodeConfig:
 
 
 def test_the_configurations_of_a_host(secret: dict[str, str], tmp_path: Path) -> None:
-    founder, tls, joiner = (block.text for block in blocks(read("docs/cluster.md")) if block.language == "toml")
+    founder, tls, joiner = (block.text for block in blocks(read("docs/deploy/cluster.md")) if block.language == "toml")
     assert "secret_file" in tomllib.loads(founder)
     file, key = tmp_path / "node.toml", tmp_path / "key.pem"
     key.touch(mode=0o600)
@@ -166,8 +174,10 @@ def command_lines(text: str) -> list[list[str]]:
 
 
 def test_documented_node_commands_are_valid(secret: dict[str, str]) -> None:
-    configs = [node_of(words, secret) for words in command_lines(read("docs/cluster.md"))]
-    (compose,) = (yaml.safe_load(block.text) for block in blocks(read("docs/cluster.md")) if "services:" in block.text)
+    configs = [node_of(words, secret) for words in command_lines(read("docs/deploy/cluster.md"))]
+    (compose,) = (
+        yaml.safe_load(block.text) for block in blocks(read("docs/deploy/cluster.md")) if "services:" in block.text
+    )
     for service in compose["services"].values():
         configs.append(config := node_of(shlex.split(f"{service['entrypoint']} {service['command']}")[3:], secret))
         assert f":{config.http[1]}/readyz" in service["healthcheck"]["test"][-1]

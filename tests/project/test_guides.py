@@ -62,7 +62,7 @@ def test_a_saved_product_refreshes_its_page(tmp_path: Path, is_registered: bool)
 
 def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=False)
-    site.write("test_page.py", "\n".join(examples("docs/testing.md")))
+    site.write("test_page.py", "\n".join(examples("docs/howto/testing.md")))
     selection, outcome = ("not leader", "2 passed") if IS_WINDOWS else ("", "3 passed")
     assert outcome in site.pytest("test_page.py", "-k", selection)
     assert not (tmp_path / "var").exists()
@@ -70,7 +70,7 @@ def test_the_tests_of_the_page_pass(tmp_path: Path) -> None:
 
 def test_the_set_up_of_the_page_empties_a_durable_store(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=False, settings='CACHES["default"] = CACHES["records"]')
-    site.write("test_page.py", examples("docs/testing.md")[0] + "\nclass Again(VisitTests): pass")
+    site.write("test_page.py", examples("docs/howto/testing.md")[0] + "\nclass Again(VisitTests): pass")
     assert "Ran 2 tests" in site.manage("test", "test_page")
 
 
@@ -80,7 +80,7 @@ def test_the_commands_of_the_page_move_all_models(tmp_path: Path) -> None:
     site.write("shop/models.py", models.replace('"records"', '"default"  # before the move'))
     site.shell("Player.objects.create(name='ada')")
     site.write("shop/models.py", models)
-    (commands,) = (block.text for block in blocks(read("docs/models-fields.md")) if "objects.jsonl" in block.text)
+    (commands,) = (block.text for block in blocks(read("docs/start/models-fields.md")) if "objects.jsonl" in block.text)
     for line in commands.splitlines():
         site.python(*line.split()[1:])
     assert site.shell("print(Player.objects.get().name)") == "ada"
@@ -112,14 +112,14 @@ def recipe(page: str, alias: str) -> str:
 def test_copied_sessions_keep_visitors_logged_in(tmp_path: Path) -> None:
     site = Site(tmp_path, has_model=False)
     visit = VISIT.format(key=site.shell(LOG_IN))
-    site.configure(recipe("docs/howto/sessions.md", "sessions"))
-    (loop,) = examples("docs/howto/sessions.md")
+    site.configure(recipe("docs/start/sessions.md", "sessions"))
+    (loop,) = examples("docs/start/sessions.md")
     hours_left = "print([round(caches['sessions'].ttl(key) / 3600) for key in caches['sessions'].list_keys()])"
     assert site.shell(visit + loop + visit + hours_left).split() == ["302", "200", "[1]"]
 
 
 def test_a_site_of_the_recipes_needs_no_options(tmp_path: Path) -> None:
-    recipes = [recipe("docs/howto/sessions.md", "sessions"), recipe("docs/howto/celery.md", "jobs")]
+    recipes = [recipe("docs/start/sessions.md", "sessions"), recipe("docs/howto/celery.md", "jobs")]
     site = Site(tmp_path, has_model=True, settings="\n".join(recipes))
     site.configure("assert [len(entry) for entry in CACHES.values()] == [2] * 4")
     site.configure("SILENCED_SYSTEM_CHECKS = ['keyspace.W011', 'keyspace.W024']  # about this machine")

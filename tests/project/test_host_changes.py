@@ -1,4 +1,4 @@
-"""docs/host-process.md lists what the package changes in a process."""
+"""docs/reference/host-process.md lists what the package changes in a process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.doc_pages import ROOT, codes, read, table_rows
 
-PAGE = read("docs/host-process.md")
+PAGE = read("docs/reference/host-process.md")
 
 
 def listed(table: str) -> set[str]:

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 PAGE = list(blocks(read("docs/howto/leave.md")))
 NEW_ALIAS, SCRIPT, SQL_MODEL = (block.text for block in PAGE if block.language == "python")
 DUMP, LOAD = (block.text for block in PAGE if block.language == "sh")
-(SESSIONS,) = (block.text for block in blocks(read("docs/howto/sessions.md")) if "SESSION_ENGINE" in block.text)
+(SESSIONS,) = (block.text for block in blocks(read("docs/start/sessions.md")) if "SESSION_ENGINE" in block.text)
 WITHOUT_PACKAGE = "INSTALLED_APPS.remove('django_keyspace'); import sys; sys.modules['django_keyspace'] = None\n"
 
 IMPORTS = """

@@ -84,7 +84,7 @@ def test_mypy(site: Site, tmp_path_factory: pytest.TempPathFactory) -> None:
         "[mypy.plugins.django-stubs]\ndjango_settings_module = mysite.settings\n",
     )
     modules = ["apps", "models", "admin", "typed"] if site.has_model else ["apps"]
-    for name, page in {"seats": "README.md", "login": "docs/cache.md"}.items():
+    for name, page in {"seats": "README.md", "login": "docs/start/cache.md"}.items():
         code = [block.text for block in blocks(read(page))]
         (cache_import,) = re.findall(r"^from \S+ import cache\b", "\n".join(code), re.MULTILINE)
         (view,) = (text for text in code if f"def {name}(" in text)

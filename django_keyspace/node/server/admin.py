@@ -128,7 +128,7 @@ class Control:
         if self.runtime is None:
             raise NotSupported(
                 f"Node {self._server.config.node_id} runs alone, so it has no members and no leadership to transfer. "
-                "Nothing was changed. To form a cluster, see docs/cluster.md."
+                "Nothing was changed. To form a cluster, see docs/deploy/cluster.md."
             )
         return self.runtime
 

@@ -1,4 +1,4 @@
-"""Many clients, slow or vanishing clients, and full disks. See the limits in ``docs/limits.md``."""
+"""Many clients, slow or vanishing clients, and full disks. See the limits in ``docs/reference/limits.md``."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ def test_a_rehearsal_stops_reading_when_its_time_is_up(
 
 
 def test_the_manual_lists_every_limit() -> None:
-    page = (Path(__file__).parents[3] / "docs/limits.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/limits.md").read_text(encoding="utf-8")
     old = {"MEMBERS_VISITED_MAX", "PAGES_READ_MAX"}
     for name, limit in vars(table).items():
         if name.endswith("_MAX") and name[0] != "_" and name not in old:
