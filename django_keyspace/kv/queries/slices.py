@@ -93,7 +93,8 @@ class Slice:
         the slice, so it does not count towards enough.
         """
         storage, levels, dropped = self._storage, levels_of(self._storage, plan), set[bytes]()
-        (ranges, *_), examined, settled = levels[0], 0, dict[bytes, bytes | None]()
+        ranges, *_ = levels[0]
+        examined = 0
         while True:
             question = "slice", levels, plan.probes, offset, min(size, UNLIMITED), 0 if dropped else SMALL
             answer = yield from scan(storage, ranges, *question, rivals=rivals if plan.probes else ())
@@ -107,12 +108,11 @@ class Slice:
                 continue
             listing = Listing(storage, plan, self._where, answer, keys, records)
             listing.keys, listing.warns = [key for key in listing.keys if key not in dropped], False
-            listing.records = listing.records or (settled if dropped else {})
             if not offset:
                 yield from listing.complete()
             low, high = self._low - offset + lead, self._high - offset + lead
             found = yield from listing.in_order(high + size)
-            settled = {key: record for key, record in found if key not in listing.newer}
+            settled = [key for key, _ in found if key not in listing.newer]
             if len(settled) >= high:
                 return found[low:high]
             if loaded_max == UNLIMITED:
