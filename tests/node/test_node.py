@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,13 @@ from tests.node.helpers import put, value
 from tests.waiting import await_condition
 
 pytestmark = pytest.mark.node
+
+
+@pytest.fixture(autouse=True)
+def _start_empty(request: pytest.FixtureRequest) -> None:
+    """Delete what earlier tests have left on the shared node, also for the tests that only have raw clients."""
+    if "shared_node" in request.fixturenames:
+        request.getfixturevalue("engine")
 
 
 def resident_bytes(pid: int) -> int:
@@ -127,9 +135,9 @@ def test_node_without_a_unix_socket_serves_tcp(tmp_path: Path) -> None:
 def test_unix_socket_serves_the_same_store(shared_node: RunningNode, engine: RemoteEngine) -> None:
     path = shared_node.data / "node.sock"
     assert path.stat().st_mode & 0o077 == 0
-    local = RemoteEngine(parse_location(f"keyspace+unix://{path}").endpoints)
-    put(local, b"k", b"by unix")
-    assert engine.execute("get", 0, b"k") == local.execute("get", 0, b"k")
+    with closing(RemoteEngine(parse_location(f"keyspace+unix://{path}").endpoints)) as local:
+        put(local, b"k", b"by unix")
+        assert engine.execute("get", 0, b"k") == local.execute("get", 0, b"k")
 
 
 # --- Operations over the wire
