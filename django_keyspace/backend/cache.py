@@ -119,9 +119,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         timeout = params.get("timeout", params.get("TIMEOUT"))
         if timeout is not None and type(timeout) is not int:
             self.default_timeout = default_timeout(timeout)
-        if type(location) is str and "," in location:
-            list_addresses(location)
         try:
+            if type(location) is str and "," in location:
+                list_addresses(location)
             state = get_alias_state(location, params.get("OPTIONS") or _NO_OPTIONS)
         except (ConfigurationError, ImproperlyConfigured, ImportError) as error:
             if not runs_checks():

@@ -142,6 +142,8 @@ def parse_location(location: str) -> Location:
         ConfigurationError: it is not such a URL.
     """
     location = tidy_url(location)
+    if location.count("://") > 1:
+        raise _several_urls(location)
     try:
         parts = split_url(location)
     except ValueError as error:
@@ -177,6 +179,15 @@ def _parse_database(location: str, text: str) -> int:
             f"the database {shown(text, 40)} is not a number; by default they are 0 to {DATABASES_DEFAULT - 1}",
         )
     return int(text)
+
+
+def _several_urls(location: str) -> ConfigurationError:
+    scheme = "keyspaces" if location.startswith("keyspaces:") else "keyspace"
+    addresses = ",".join(f"HOST{number}:{PORT_DEFAULT}" for number in (1, 2, 3))
+    return ConfigurationError(
+        f"LOCATION {shown(location)} cannot be used: it has several URLs. Write a cluster as one URL, with commas between "
+        f"its addresses: {scheme}://{addresses}/0."
+    )
 
 
 def _bad_location(location: str, why: str) -> ConfigurationError:

@@ -62,6 +62,24 @@ def test_options(check: Any, options: dict[str, Any], wanted: str) -> None:
     assert check(**options) == [wanted]
 
 
+@pytest.mark.parametrize("backend", ["KeyspaceCache", "DurableCache", "DjangoRedisCache"])
+@pytest.mark.parametrize(
+    ("location", "advice"),
+    [
+        ("keyspace://127.0.0.1:1/0,keyspace://127.0.0.1:2/0", "keyspace://HOST1:7080,HOST2:7080,HOST3:7080/0"),
+        ("keyspace://127.0.0.1:1;keyspace://127.0.0.1:2", "keyspace://HOST1:7080,"),
+        ("keyspaces://127.0.0.1:1/0, keyspaces://127.0.0.1:2/0", "keyspaces://HOST1:7080,"),
+        (["keyspace://127.0.0.1:1/0,keyspace://127.0.0.1:2/0"], "several URLs"),
+        ("keyspace://127.0.0.1:1,127.0.0.1:1/0", "an address appears twice"),
+    ],
+)
+def test_an_invalid_cluster_is_reported(settings: Any, backend: str, location: Any, advice: str) -> None:
+    settings.CACHES = {"default": {"BACKEND": f"django_keyspace.backend.{backend}", "LOCATION": location}}
+    messages = registry.run_checks(tags=[Tags.caches], include_deployment_checks=True)
+    (error,) = [message for message in messages if message.id == "keyspace.E001"]
+    assert advice in error.msg
+
+
 def test_a_node_on_another_machine_without_tls(check: Any) -> None:
     assert check("keyspace://127.0.0.1:1,cache.example.org:1/0") == ["keyspace.W006"]
     assert check("keyspaces://cache.example.org:1/0") == []
