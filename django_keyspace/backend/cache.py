@@ -95,6 +95,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
       call your method.
 
     With the subclass below, ``prune("")`` deletes the current tenant's records, but ``clear()`` deletes those of all tenants.
+    The subclass does not separate the objects of key-value models, which ignore ``make_key``. Give those a tenant field.
 
     Example:
         class TenantCache(KeyspaceCache):

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final
 
 from django.core.cache.backends.base import BaseCache, default_key_func
 
-from django_keyspace.exceptions import InvalidKey, NotSupported
+from django_keyspace.exceptions import InvalidKey, KeyTooLong, NotSupported
 from django_keyspace.operations import KEY_BYTES_MAX, key_too_long
 
 _REFUSED_KEYS: Final = (bytes, bytearray, list, tuple, dict, set, frozenset, type(None))
@@ -52,15 +52,10 @@ class KeyMethods(BaseCache):
             return full.encode()  # Fast path: it can be encoded, and is shorter than the limit
         if key == "":
             raise InvalidKey(_EMPTY)
-        try:
-            encoded = full.encode()
-        except (UnicodeEncodeError, AttributeError) as error:
-            raise InvalidKey(
-                f"The key {full!r:.80} cannot be encoded as UTF-8: {error}. Nothing was changed."
-            ) from error
-        if not encoded or len(encoded) > KEY_BYTES_MAX:
-            raise key_too_long(len(encoded)) if encoded else InvalidKey("KEY_FUNCTION returned an empty key.")
-        return encoded
+        encoded = utf8_key(full)
+        if not encoded:
+            raise InvalidKey("KEY_FUNCTION returned an empty key.")
+        return self._within_limit(encoded)
 
     def _made_key(self, key: Any, version: Any) -> bytes:
         """Replace :meth:`_key` in subclasses that make or validate keys themselves."""
@@ -68,7 +63,15 @@ class KeyMethods(BaseCache):
             raise _no_key(key)
         if key == "":
             raise InvalidKey(_EMPTY)
-        return _encoded(self.make_and_validate_key(key, version))
+        return self._within_limit(utf8_key(self.make_and_validate_key(key, version)))
+
+    def _within_limit(self, key: bytes) -> bytes:
+        """Return a key that fits into the store, or raise ``KeyTooLong``. ``DjangoRedisCache`` shortens the key instead."""
+        if len(key) > KEY_BYTES_MAX:
+            raise KeyTooLong(
+                f"{key_too_long(len(key))} The backend django_keyspace.backend.DjangoRedisCache accepts longer keys."
+            )
+        return key
 
     def _keys(self, keys: Iterable[Any], version: Any) -> dict[bytes, Any]:
         """Map the stored keys to the user's keys, without duplicates."""
@@ -161,12 +164,17 @@ def _no_key(key: object) -> InvalidKey:
     return InvalidKey(f"The key must be a str, a number or a UUID, not {key!r:.60}. Nothing was changed.")
 
 
-def _encoded(full: str) -> bytes:
-    """Encode a key or prefix for the store. Raises :class:`InvalidKey` or ``KeyTooLong``."""
+def utf8_key(full: str) -> bytes:
+    """Encode a key of any length. Raises :class:`InvalidKey`."""
     try:
-        encoded = full.encode()
+        return full.encode()
     except (UnicodeEncodeError, AttributeError) as error:
         raise InvalidKey(f"The key {full!r:.80} cannot be encoded as UTF-8: {error}. Nothing was changed.") from error
+
+
+def _encoded(prefix: str) -> bytes:
+    """Encode a prefix of keys for the store. Raises :class:`InvalidKey` or ``KeyTooLong``."""
+    encoded = utf8_key(prefix)
     if len(encoded) > KEY_BYTES_MAX:
         raise key_too_long(len(encoded))
     return encoded

@@ -19,22 +19,25 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.arguments import KeyMatcher
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.collections.methods import METHOD_NAMES
-from django_keyspace.backend.django_redis.client import Client
+from django_keyspace.backend.django_redis.client import Client, RedisCacheClient
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.django_redis.lock import DjangoRedisLock
 from django_keyspace.backend.django_redis.options import translate_options
-from django_keyspace.backend.keys import _encoded
+from django_keyspace.backend.django_redis.patterns import KeyPattern
+from django_keyspace.backend.keys import utf8_key
 from django_keyspace.backend.locks import Seconds
 from django_keyspace.backend.overridden_methods import show_async_calls
 from django_keyspace.backend.responses import set_result
 from django_keyspace.backend.settings import runs_checks
 from django_keyspace.backend.timeouts import Timeout, duration_ms
 from django_keyspace.backend.twins import twins
+from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import (
     CommandError,
     ConfigurationError,
     InvalidArgument,
     KeyspaceError,
+    KeyTooLong,
     MissingKey,
     NotANumber,
     NotSupported,
@@ -42,9 +45,9 @@ from django_keyspace.exceptions import (
     WrongType,
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, ops
-from django_keyspace.operations.range_scans import RangeScan
+from django_keyspace.operations.range_scans import RangeScan, RecordScan
 from django_keyspace.operations.steps import Steps
-from django_keyspace.protocol.redis_patterns import Pattern, escape
+from django_keyspace.protocol.redis_patterns import escape
 from django_keyspace.status_codes import Status
 from django_keyspace.store.record import unchanged
 from django_keyspace.store.tag_records import Current
@@ -82,6 +85,8 @@ def _methods(
 class DjangoRedisCache(KeyspaceCache):
     """A replacement for ``django_redis.cache.RedisCache`` that shares its records with ``KeyspaceCache``.
 
+    It also replaces Django's own ``RedisCache``, whose ``cache._cache.get_client()`` it supports. Keys may have any length.
+
     Methods that django-redis does not have are inherited unchanged. A ``client`` argument must be None or the result of
     ``cache.client.get_client()``.
     """
@@ -103,15 +108,50 @@ class DjangoRedisCache(KeyspaceCache):
         """The source of a ``redis.Redis`` for this alias: ``cache.client.get_client()``."""
         return Client(self, self._given_options.get("CONNECTION_POOL_KWARGS") or {})
 
+    @functools.cached_property
+    def _cache(self) -> RedisCacheClient:
+        """Code for Django's own ``RedisCache`` uses this private name, since that backend has no public way to its client."""
+        return RedisCacheClient(self.client)
+
     def _check_client(self, client: object) -> None:
         if client is not None and not self.client.is_own(client):
             raise NotSupported(
                 "This cache cannot use a pipeline or another Redis client. Remove the argument, or use cache.batch()."
             )
 
+    # ------------------------------------------------------------------------------------------- keys
+
     def _key(self, key: object, version: Version) -> bytes:
         """Return the stored key. Like Redis, this accepts any text without warning about memcached's limits."""
-        return _encoded(self.key_func(key, self.key_prefix, self.version if version is None else version))
+        full = self.key_func(key, self.key_prefix, self.version if version is None else version)
+        return stored_key(utf8_key(full))
+
+    def _within_limit(self, key: bytes) -> bytes:
+        """Shorten a long key as the Redis client does, so that both find the same record."""
+        return stored_key(key)
+
+    def _whole_name(self, key: object, version: Version) -> str:
+        """Return the name that a key would have in Redis. Unlike the stored key, it is never shortened."""
+        make: Callable[..., str] = self.make_and_validate_key if self._makes_keys else self.make_key
+        return utf8_key(make(key, version)).decode()
+
+    def _listed_name(self, key: str, version: Version) -> str:
+        """Return the name under which listings show a key. It determines the key's place in their order."""
+        if isinstance(key, str):  # the listing refuses other types
+            try:
+                self._prefix_key(key, version)
+            except KeyTooLong:
+                return self._user_key(self._key(key, version), version)
+        return key
+
+    def _start_key(self, start_key: str, version: Version) -> bytes:
+        return super()._start_key(self._listed_name(start_key, version), version)
+
+    def _record_scan(self, start: str, stop: str | None, wanted_rows: int, version: Version) -> RecordScan:
+        start = self._listed_name(start, version)
+        if stop is not None:
+            stop = self._listed_name(stop, version)
+        return super()._record_scan(start, stop, wanted_rows, version)
 
     # ------------------------------------------------------------------------------------------- values
 
@@ -464,23 +504,19 @@ class DjangoRedisCache(KeyspaceCache):
             async for member in super().asscan_iter(key, match, count, version):
                 yield member
 
-    def _pattern(self, pattern: str, version: Version) -> Pattern:
+    def _pattern(self, pattern: str, version: Version) -> KeyPattern:
         """Return the pattern for stored keys. As in django-redis, it passes through ``KEY_FUNCTION``."""
         if self._makes_keys:
-            return Pattern(_encoded(escape(self._made_head(version)) + pattern))
-        return Pattern(
-            _encoded(
-                self.key_func(
-                    pattern, escape(self.key_prefix), escape(str(self.version if version is None else version))
-                )
-            )
-        )
+            return KeyPattern(escape(self._made_head(version)) + pattern)
+        if version is None:
+            version = self.version
+        return KeyPattern(self.key_func(pattern, escape(self.key_prefix), escape(str(version))))
 
-    def _matches(self, pattern: Pattern, stored: list[bytes], version: Version) -> list[str]:
+    def _matches(self, pattern: KeyPattern, stored: list[bytes], version: Version) -> list[str]:
         if self._reverse is not None or self._makes_keys:
-            return [self._user_key(key, version) for key in pattern.filter(stored)]
+            return [self._user_key(key, version) for key in pattern.names(stored)]
         try:
-            return [key.decode(errors="surrogateescape").split(":", 2)[2] for key in pattern.filter(stored)]
+            return [key.decode(errors="surrogateescape").split(":", 2)[2] for key in pattern.names(stored)]
         except IndexError:
             raise NotSupported("To list keys that were made by this KEY_FUNCTION, set REVERSE_KEY_FUNCTION.") from None
 
@@ -514,7 +550,10 @@ class DjangoRedisCache(KeyspaceCache):
             thread_local: False lets another thread release the lock.
         """
         self._check_client(client)
-        return DjangoRedisLock(self, self._key(key, version), timeout, sleep, blocking, blocking_timeout, thread_local)
+        stored = self._key(key, version)
+        lock = DjangoRedisLock(self, stored, timeout, sleep, blocking, blocking_timeout, thread_local)
+        lock.name = self._whole_name(key, version)  # as in redis-py, even if the stored key is shortened
+        return lock
 
 
 def _add_collection_method(name: str) -> None:

@@ -1,9 +1,9 @@
-"""``cache.client`` of ``DjangoRedisCache``, which ``django_redis.get_redis_connection`` uses."""
+"""The two ways from ``DjangoRedisCache`` to a Redis client: django-redis' ``cache.client`` and Django's ``cache._cache``."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
 from django_keyspace.backend.collections.encoding import _MARKER, encode_item
@@ -82,7 +82,7 @@ class Client:
 
     def make_key(self, key: object, version: int | str | None = None, prefix: str | None = None) -> str:
         """Return the name under which the Redis client finds a cache key."""
-        return self._backend._with_prefix(prefix)._key(key, version).decode()
+        return self._backend._with_prefix(prefix)._whole_name(key, version)
 
     def encode(self, value: object, *, allow_int: bool = True) -> bytes:
         """Return the bytes that the cache stores for a hash value or a list item. ``allow_int`` has no effect.
@@ -107,3 +107,17 @@ class Client:
         if name.startswith("_") or not hasattr(type(self._backend), name):
             raise AttributeError(f"cache.client has no {name}. Use get_client() or the cache's methods.")
         return getattr(self._backend, name)
+
+
+class RedisCacheClient:
+    """Stands in for the class of this name behind Django's own ``RedisCache``. It only hands out the Redis client."""
+
+    def __init__(self, client: Client) -> None:
+        self._source = client
+
+    def get_client(self, key: object = None, *, write: bool = False) -> Redis:
+        """Return the same client as ``cache.client.get_client()``. Both arguments are ignored."""
+        return self._source.get_client()
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(f"cache._cache has no {name}. Use get_client() or the cache's methods.")

@@ -34,6 +34,8 @@ SETTINGS = [
 SEEDS = range(int(os.environ.get("KEYSPACE_SWITCH_SEEDS", len(SETTINGS))))
 KEYS = ["a:1", "a:2", "a:^", "a?b", "a b", "é", "", 7, ("t", 1), None]
 PATTERNS = ["*", "a*", "a:[^1]", "a:[!1]", r"a\?*", "a?b", "?", "??", "a:[2-1]", "*1*", "", "a:[1"]
+LONG_KEYS = ["a:" + "t" * 1400 + "1", "a:" + "t" * 1400 + "2", "b:" + "é" * 600, "c" * 1021, "c" * 1022, "a:1"]
+LONG_PATTERNS = ["*", "a:*", "[ab]:*", "*:t*", "*sha*", "*7*", "a:" + "t" * 900 + "*", *LONG_KEYS]
 VALUES = [
     0,
     -5,
@@ -77,9 +79,9 @@ def assert_same(name, ours, theirs, history):
         assert repr(ours) == repr(theirs), history[-20:]
 
 
-def cache_call(random: Random):
+def cache_call(random: Random, all_keys=KEYS, patterns=PATTERNS):
     pick = random.choice
-    key, keys, value = pick(KEYS), random.sample(KEYS, random.randrange(5)), pick(VALUES)
+    key, keys, value = pick(all_keys), random.sample(all_keys, random.randrange(5)), pick(VALUES)
     timeout = pick([(), *zip(TIMEOUTS)])
     when = int(time.time()) + pick([-1000, 5000])
     moments = [datetime.fromtimestamp(when), datetime.fromtimestamp(when, UTC)]
@@ -95,7 +97,7 @@ def cache_call(random: Random):
             ],
             *[(name, (keys,), {}) for name in ("get_many", "delete_many")],
             *[(name, (key, pick([1, -3, 2**64, 0.25])), {}) for name in ("incr", "decr")],
-            *[(name, (pick(PATTERNS),), {}) for name in ("keys", "iter_keys")],
+            *[(name, (pick(patterns),), {}) for name in ("keys", "iter_keys")],
             ("incr", (key, 2), {"ignore_key_check": True}),
             ("touch", (key, *timeout), {}),
             ("expire", (key, pick([None, 0, 3000, timedelta(hours=2), timedelta(seconds=0.9)])), {}),
@@ -103,7 +105,7 @@ def cache_call(random: Random):
             ("expire_at", (key, pick([when, *moments])), {}),
             ("pexpire_at", (key, pick([when * 1000, *moments])), {}),
             ("delete", (key,), prefix),
-            ("delete_pattern", (pick(PATTERNS),), prefix),
+            ("delete_pattern", (pick(patterns),), prefix),
         ]
     )
     return name, args, kwargs | pick([{}, {}, {}, {"version": 2}])
@@ -126,14 +128,38 @@ def test_keys_values_and_expiries(seed, make_cache, redis_url, runner):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("error::django.core.cache.CacheKeyWarning")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_locks(seed, make_cache, redis_url, runner):
+def test_long_keys(seed, make_cache, redis_url, runner):
+    random = Random(seed)
+    params = SETTINGS[seed % len(SETTINGS)]
+    ours = make_cache(**params)
+    theirs = RedisCache(redis_url, params)
+    theirs.clear()
+    history = []
+    for _ in range(300):
+        call = cache_call(random, LONG_KEYS, LONG_PATTERNS)
+        history.append(call)
+        found = outcome(ours, *call, random.choice([None, runner]))
+        expected = outcome(theirs, *call)
+        if call[0].endswith("keys"):  # listings show only the beginning of a long key
+            found = [name[:200] for name in found]
+            expected = [name[:200] for name in expected]
+        assert_same(call[0], found, expected, history)
+        assert ours.get_many(LONG_KEYS) == theirs.get_many(LONG_KEYS), history[-20:]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["job", "job" * 500], ids=["short", "long"])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_locks(seed, name, make_cache, redis_url, runner):
     random, history = Random(seed), []
     ours, theirs = make_cache(), RedisCache(redis_url, {})
     theirs.clear()
     pairs = [
-        [cache.lock("job", None, timeout, blocking=False) for cache in (ours, theirs)] for timeout in (None, 1000, 2000)
+        [cache.lock(name, None, timeout, blocking=False) for cache in (ours, theirs)] for timeout in (None, 1000, 2000)
     ]
+    assert pairs[0][0].name == pairs[0][1].name
     calls = [
         *[(name,) for name in ("acquire", "acquire", "release", "owned", "locked", "reacquire")],
         ("acquire", (0.001, True, 0.002)),
@@ -145,12 +171,12 @@ def test_locks(seed, make_cache, redis_url, runner):
     for _ in range(200):
         pair, call = random.choice(pairs), random.choice(calls)
         if random.random() < 0.08:
-            pair, call = (ours, theirs), (random.choice(["delete", "delete", "persist"]), ("job",))
+            pair, call = (ours, theirs), (random.choice(["delete", "delete", "persist"]), (name,))
         history.append((getattr(pair[0], "timeout", "cache"), call))
         assert_same(
             "lock", outcome(pair[0], *call, runner=random.choice([None, runner])), outcome(pair[1], *call), history
         )
-        assert_same("ttl", ours.ttl("job"), theirs.ttl("job"), history)
+        assert_same("ttl", ours.ttl(name), theirs.ttl(name), history)
 
 
 @pytest.mark.slow

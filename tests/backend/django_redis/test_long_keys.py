@@ -9,7 +9,6 @@ import redis
 
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.backend.django_redis import connection
-from django_keyspace.exceptions import KeyTooLong
 from django_keyspace.testing import running_node
 
 LONG = "k" * 1100
@@ -81,10 +80,3 @@ def test_listed_names_are_text_and_work_as_keys(client):
 def test_the_stored_names(client):
     client.mset({b"k" * 1024: 1, b"k" * 1025: 2})
     assert client.keys() == [b"k" * 952 + b"#sha256-" + sha256(b"k" * 1025).hexdigest().encode(), b"k" * 1024]
-
-
-@pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
-@pytest.mark.parametrize("method", ["set", "sadd"])
-def test_the_cache_keeps_its_limit(make_cache, method):
-    with pytest.raises(KeyTooLong):
-        getattr(make_cache(), method)(LONG, 1)
