@@ -19,6 +19,7 @@ import lmdb
 
 from django_keyspace._platform import REPLACES_OPEN_FILES
 from django_keyspace._platform.process_id import process_id
+from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
 from django_keyspace.operations import OPERATIONS, WITH_VALUE, Call
 from django_keyspace.operations.collections import COMBINING
@@ -602,6 +603,22 @@ class Store(WritableStore):
         """Count the calls of this process while an operator watches the folder, and only then."""
         self._reads = reads_for(self.path, self._reads)
 
+    def execute_without_expiry(self, name: str, *arguments: Any) -> Any:
+        """Run one operation at time zero, when no record has expired yet. It does not evict, or check ``max_bytes``.
+
+        The rollback of tests saves and restores expired records, because a test that sets the clock back sees them.
+        """
+        if name in READS:
+            return self.read_transaction(name, lambda txn, environment: READS[name](txn, environment, 0, *arguments))
+
+        def apply_at_time_zero(context: WriteContext) -> Any:
+            call = (name, *arguments)
+            context.log_time_ms = 0
+            context.touched = written_keys(call)
+            return apply(context, call)
+
+        return self._write(lambda environment: self._in_transaction(environment, apply_at_time_zero), self._lock_wait_s)
+
     # --- upkeep
 
     def last_revision(self) -> int:
@@ -659,6 +676,8 @@ class Store(WritableStore):
         """
         if clock.is_frozen():
             return False  # a test that fakes the year 2040 must not delete today's records
+        if any(sandbox.owns(self.path) for sandbox in list(sandboxes)):
+            return False  # the next test may set the clock back, and need the objects that were prepared for that date
         with self._inside("look for due records") as environment:
             if environment is None:
                 return False
