@@ -138,7 +138,7 @@ def test_more_workers_search_less_often_but_once_per_lease(
         caches["Jobs"].set_many(dict.fromkeys(keys, ""), None)
     session, rounds, searches = connect(lease=10).default_channel.session, [], []
     reclaim = session._reclaim
-    monkeypatch.setattr("django_keyspace.celery_broker.steady_s", lambda: sum(rounds))
+    monkeypatch.setattr("django_keyspace.celery_broker.session.steady_s", lambda: sum(rounds))
     monkeypatch.setattr("random.uniform", max)
     monkeypatch.setattr(session._closing, "wait", lambda seconds: rounds.append(seconds) or len(rounds) > 30)
     monkeypatch.setattr(session, "_reclaim", lambda: searches.append(len(rounds)) or reclaim())
@@ -154,7 +154,7 @@ def test_other_workers_get_time_to_renew_their_leases_after_a_pause_or_an_outage
     times_s = [0, 1, *range(101, 120)]
     if has_failed:
         session.failed_s = 100
-    monkeypatch.setattr("django_keyspace.celery_broker.steady_s", lambda: times_s[0])
+    monkeypatch.setattr("django_keyspace.celery_broker.session.steady_s", lambda: times_s[0])
     monkeypatch.setattr(session._closing, "wait", lambda seconds: times_s.pop(0) == 119)
     monkeypatch.setattr(session, "_reclaim", lambda: searches.append(times_s[0]) or 0)
     session._run()
@@ -212,7 +212,7 @@ def test_an_event_loop_batches_its_polls_and_delivers_nothing_after_sigterm(
             next(iter(loop.on_tick))()
         return bodies(arrived)
 
-    monkeypatch.setattr("django_keyspace.celery_broker.steady_s", clock := Mock(return_value=100))
+    monkeypatch.setattr("django_keyspace.celery_broker.transport.steady_s", clock := Mock(return_value=100))
     send(connection := connect(), 1, 2, 3, 4)
     arrived: list[Any] = []
     connection.Consumer([kombu.Queue("q")], on_message=arrived.append).consume()

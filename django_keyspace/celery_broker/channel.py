@@ -1,0 +1,163 @@
+"""The channel of kombu: queues, bindings and consumers."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from fnmatch import fnmatchcase
+from queue import Empty
+from typing import TYPE_CHECKING, Any, Final
+
+from kombu.transport import virtual
+from kombu.utils import json
+
+from django_keyspace.celery_broker.keys import BOUND, INBOX, READY, quoted
+from django_keyspace.celery_broker.session import Message
+from django_keyspace.celery_writes import guarded
+
+if TYPE_CHECKING:
+    from django_keyspace.celery_broker.transport import Transport
+
+_REPLIES_S: Final = 3600
+_PRESENCE_EVENTS: Final = ("worker.online", "worker.heartbeat", "worker.offline")
+
+
+class Channel(virtual.Channel):
+    """Maps kombu's exchanges and queues to keys. kombu calls the methods with an underscore."""
+
+    supports_fanout = True
+    from_transport_options = (*virtual.Channel.from_transport_options, "queue_order_strategy")
+    queue_order_strategy = "round_robin"
+
+    def __init__(self, connection: Transport, **kwargs: Any) -> None:
+        super().__init__(connection, **kwargs)
+        self.session = connection.session
+        self.no_ack_queues: set[str] = set()
+        self.has_backlog = False
+
+    def inbox(self, queue: str) -> str:
+        return INBOX + quoted(self.session.owner, queue)
+
+    def lists(self, queue: str, ready: list[str] | None = None) -> list[str]:
+        """Return the keys of a queue's lists that have messages, in the order in which they are served."""
+        ready = self.session.cache.list_keys(READY) if ready is None else ready
+        return [key for key in ready if key.split(":", 3)[3] == quoted(queue)]
+
+    def _subscriptions(self, queue: str) -> dict[str, str | None]:
+        """Return the keys that make broadcasts reach a queue. As with Redis, they exist only while it is consumed."""
+        keys: dict[str, str | None] = {}
+        for exchange, routing_key, _ in self.state.queue_bindings(queue):
+            if self.typeof(exchange).type == "fanout":
+                key = BOUND + quoted(exchange, self.session.owner, queue, routing_key)
+                keys |= {key: json.dumps([routing_key, None, self.inbox(queue)]), self.inbox(queue): None}
+        return keys
+
+    def _is_for_replies(self, exchange: str) -> bool:
+        return exchange.endswith(".pidbox") and self.typeof(exchange).type != "fanout"
+
+    def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
+        if self.typeof(exchange).type != "fanout":
+            is_reply = self._is_for_replies(exchange)
+            key = BOUND + quoted(exchange, queue, routing_key)
+            binding = json.dumps([routing_key, pattern, self.inbox(queue) if is_reply else queue])
+            self.session.with_reserve(lambda: self.session.cache.set(key, binding, _REPLIES_S if is_reply else None))
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *args: Any, **kwargs: Any) -> None:
+        self.state.binding_delete(queue, exchange, routing_key)
+        self.session.delete(BOUND + quoted(exchange, queue, routing_key))
+
+    def get_table(self, exchange: str) -> list[Any]:
+        bindings = self.session.cache.list_key_values(BOUND + quoted(exchange, ""))
+        return [tuple(json.loads(binding)) for binding in bindings.values()]
+
+    def _put(self, queue: str, message: Message, **kwargs: Any) -> None:
+        if queue.startswith(INBOX):
+            self.session.with_reserve(lambda: self.session.broadcast([queue], json.dumps(message)))
+        else:
+            key = f"{READY}{self._get_message_priority(message)}w:{quoted(queue)}"
+            guarded(self.session.alias, lambda: self.session.push(key, json.dumps(message)))
+
+    def _put_fanout(self, exchange: str, message: Message, routing_key: str, **kwargs: Any) -> None:
+        table = self.get_table(exchange)
+        inboxes = [inbox for key, _, inbox in table if fnmatchcase(routing_key or "", (key or "#").replace("#", "*"))]
+        self.session.with_reserve(lambda: self.session.broadcast(inboxes, json.dumps(message)))
+
+    def _get(self, queue: str, timeout: float | None = None) -> Message:
+        for key in self.lists(queue):
+            if messages := self.session.with_reserve(lambda: self.session.take(key, 1)):  # noqa: B023
+                return messages[0]
+        raise Empty
+
+    def _size(self, queue: str) -> int:
+        return sum(map(self.session.cache.llen, self.lists(queue)))
+
+    def _purge(self, queue: str) -> int:
+        keys = [*self.lists(queue), self.inbox(queue)]
+        return guarded(self.session.alias, lambda: self.session.purge(keys))
+
+    def _delete(self, queue: str, exchange: str, routing_key: str, *args: Any, **kwargs: Any) -> None:
+        self.session.delete(BOUND + quoted(exchange, queue, routing_key))
+        self._purge(queue)
+
+    def _restore(self, message: Any) -> None:
+        self.connection.settle(message.delivery_tag, "front")
+
+    def basic_publish(self, message: Message, exchange: str, routing_key: str, **kwargs: Any) -> None:
+        """Send a message. An outage drops heartbeats and replies: a worker would retry them forever, and ignore SIGTERM."""
+        is_presence = routing_key in _PRESENCE_EVENTS and self.typeof(exchange).type == "fanout"
+        is_expendable = is_presence or self._is_for_replies(exchange or "")
+        with self.session.surviving() if is_expendable else contextlib.nullcontext():
+            super().basic_publish(message, exchange, routing_key, **kwargs)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
+        message = super().basic_get(queue, no_ack, **kwargs)
+        if message is not None and no_ack:
+            self.connection.settle(message.delivery_tag, "delete")
+        return message
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        self.basic_reject(delivery_tag, requeue=False)  # both delete the message
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        super().basic_ack(delivery_tag)
+        if not self.closed:
+            self.connection.settle(delivery_tag, "back" if requeue else "delete")
+
+    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **kwargs: Any) -> None:
+        subscriptions = self._subscriptions(queue)
+        for key, value in subscriptions.items():
+            self.session.renew(key, value)
+        self.session.kept.update(subscriptions)
+        if subscriptions or not no_ack:
+            self.session.start()
+        (self.no_ack_queues.add if no_ack else self.no_ack_queues.discard)(queue)
+        super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        if consumer_tag not in self._consumers:  # a gevent worker cancels again after closing the channel
+            return
+        subscriptions = self._subscriptions(self._tag_to_queue[consumer_tag])
+        super().basic_cancel(consumer_tag)
+        for key in subscriptions:
+            self.session.kept.pop(key, None)
+        if self.session.pid == os.getpid():
+            with self.session.surviving():
+                self.session.delete(*subscriptions)
+
+    def fetch(self, ready: list[str], most: int) -> tuple[str, list[Message]]:
+        """Take messages of the most urgent queue, and return them with its name. The queues' order breaks ties."""
+        queues = sorted(self._active_queues) if self.queue_order_strategy == "sorted" else self._active_queues
+        sources = [(key, queue) for queue in queues for key in self.lists(queue, ready)]
+        self.has_backlog = bool(sources)
+        if not sources or not self.qos.can_consume():
+            return "", []
+        key, queue = min(sources, key=lambda source: source[0].removeprefix(READY)[0])
+        if self.queue_order_strategy != "priority":
+            self._active_queues.append(self._active_queues.pop(self._active_queues.index(queue)))
+        if queue in self.no_ack_queues:
+            return queue, self.session.pop(key, 1)
+        # worker_disable_prefetch replaces can_consume, which then has to be asked for each message.
+        number = 1 if "can_consume" in vars(self.qos) else min(most, self.qos.can_consume_max_estimate() or most)
+        messages = self.session.with_reserve(lambda: self.session.take(key, number))
+        self.has_backlog = len(messages) == number or len(sources) > 1
+        return queue, messages
