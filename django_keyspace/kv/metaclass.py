@@ -111,12 +111,12 @@ def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -
     inherited = {name: copy.deepcopy(value) for name, value in cls._contributors.items()}
     cls._contributors = {**contributors, **cls._contributors}  # the first manager is the default one
     for name, value in {**inherited, **contributors}.items():
+        if isinstance(value, models.Field):
+            cls._meta.refuse_unsupported(name, value)  # first, since Django's CompositePrimaryKey must be named pk
         if isinstance(value, models.Field) and (name in reserved or name.startswith("_") or "__" in name):
             raise ConfigurationError(
                 f"{cls.__name__}.{name} cannot be a field: {_why_reserved(name)}. Choose another name."
             )
-        if isinstance(value, models.Field):
-            cls._meta.refuse_unsupported(name, value)
         value.contribute_to_class(cls, name)
 
 
