@@ -39,6 +39,7 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     from django_keyspace.backend.aliases import keyspace_aliases
     from django_keyspace.backend.conf import read_config
     from django_keyspace.backend.settings import native_options, with_defaults
+    from django_keyspace.checks.celery import check_environment, check_results
     from django_keyspace.checks.nodes import check_databases, check_durability
     from django_keyspace.checks.settings import check_entry, check_names
     from django_keyspace.exceptions import ConfigurationError
@@ -64,19 +65,10 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
         *messages,
         *_check_shared_folders(configs),
         *check_databases(configs),
-        *_check_celery_results(configs),
+        *check_results(configs),
+        *check_environment(configs),
         *check_names(),
     ]
-
-
-def _check_celery_results(configs: dict[str, Config]) -> Iterator[CheckMessage]:
-    from django_keyspace.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY
-
-    backend = str(getattr(django_settings, "CELERY_RESULT_BACKEND", ""))
-    if backend.startswith(("django_keyspace.celery_results", "django-cache")):
-        alias = getattr(django_settings, "CELERY_CACHE_BACKEND", None) or "default"
-        if alias in configs and configs[alias].evictable:
-            yield Warning(EVICTABLE_RESULTS.format(alias=alias), hint=EVICTABLE_RESULTS_REMEDY, id="keyspace.W025")
 
 
 def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterator[CheckMessage]:
@@ -252,10 +244,11 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
 
 @register(Tags.caches, deploy=True)
 def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check the operating system, and run the checks that read the stores."""
+    """Check the operating system and Celery's eager mode, and run the checks that read the stores."""
+    from django_keyspace.checks.celery import check_eager_tasks
     from django_keyspace.checks.stores import check_stores
 
-    return [*_check_system(), *check_stores()]
+    return [*_check_system(), *check_eager_tasks(), *check_stores()]
 
 
 def _check_system() -> Iterator[CheckMessage]:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django.apps import AppConfig, apps
 from django.conf import settings
+from django.core.cache.backends.base import BaseCache, default_key_func
 from django.core.checks import WARNING, CheckMessage, Info, Tags, Warning, register
 
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.backend.aliases import valid_configs
+from django_keyspace.backend.aliases import keyspace_cache, valid_configs
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv import signals
 from django_keyspace.kv.django_internals import ModelHooks, check_own_fields
@@ -50,6 +51,35 @@ def check_key_prefixes(app_configs: Apps = None, **kwargs: object) -> list[Check
         for alias, config in configs.items()
         if places[alias] in used and settings.CACHES[alias].get("KEY_PREFIX") and config.model_prefix is None
     ]
+
+
+@register(Tags.models)
+def check_key_functions(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
+    """Warn about an alias with models that makes its own keys, which is the usual way to separate tenants."""
+    used = {model._meta.using for model in _models(app_configs)}
+    found: list[CheckMessage] = []
+    for alias in valid_configs():
+        if alias not in used:
+            continue
+        key_maker = _custom_key_maker(keyspace_cache(alias))
+        if key_maker is not None:
+            text = (
+                f"CACHES[{alias!r}] has {key_maker}, which key-value models ignore: if it separates tenants, they can still "
+                "read each other's objects."
+            )
+            hint = "Give each model a tenant field, and filter every query by it. Then silence this check."
+            found.append(Warning(text, hint=hint, id="keyspace.W117"))
+    return found
+
+
+def _custom_key_maker(cache: BaseCache) -> str | None:
+    """Return words for what replaces Django's way of making a cache's keys, or None if nothing does."""
+    if cache.key_func is not default_key_func:
+        return "a KEY_FUNCTION"
+    for method in ("make_key", "make_and_validate_key"):
+        if getattr(type(cache), method) is not getattr(BaseCache, method):
+            return f"a backend with its own {method}()"
+    return None
 
 
 @register(Tags.models)

@@ -20,7 +20,8 @@ from django.db.models.functions import MD5, Lower, Now
 from django.template import Context, Engine
 
 from django_keyspace import kv
-from django_keyspace.exceptions import NoSpace
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.exceptions import ConfigurationError, NoSpace
 from django_keyspace.kv import checks
 from tests.kv import samples
 from tests.kv.samples import Note, Person, people
@@ -259,6 +260,53 @@ def test_ids_continue_after_a_load(tmp_path: Path) -> None:
     dump.write_text('{"format": 4}')
     with pytest.raises(CommandError, match="Upgrade django-keyspace"):
         call_command("keyspace_load_models", dump, verbosity=0)
+
+
+class TenantCache(KeyspaceCache):
+    def make_key(self, key: Any, version: Any = None) -> str:
+        return super().make_key(f"acme|{key}", version)
+
+
+class ValidatingCache(KeyspaceCache):
+    def validate_key(self, key: Any) -> None:
+        """Accept every key."""
+
+
+@pytest.mark.parametrize(
+    ("entry", "named"),
+    [
+        ({"KEY_FUNCTION": lambda key, prefix, version: f"acme:{key}"}, "KEY_FUNCTION"),
+        ({"BACKEND": f"{__name__}.TenantCache"}, "make_key"),
+        ({"BACKEND": f"{__name__}.ValidatingCache"}, None),
+        ({"KEY_FUNCTION": "django.core.cache.backends.base.default_key_func"}, None),
+    ],
+)
+def test_tenants_that_share_objects_are_reported(settings: Any, entry: dict[str, Any], named: str | None) -> None:
+    plain = settings.CACHES["default"]
+    settings.CACHES = {"default": plain, "pages": plain | entry}
+    assert checks.check_key_functions() == []
+
+    settings.CACHES = {"default": plain | entry}
+    messages = checks.check_key_functions()
+    if named is None:
+        assert messages == []
+    else:
+        (warning,) = messages
+        assert warning.id == "keyspace.W117"
+        assert named in warning.msg
+        assert "tenant field" in warning.hint
+
+
+def test_a_composite_primary_key_is_pointed_to_meta_key() -> None:
+    with pytest.raises(ConfigurationError, match=r"Usage\.pk is a CompositePrimaryKey.*Meta\.key"):
+
+        class Usage(kv.Model):
+            pk = f.CompositePrimaryKey("tenant", "day")
+            tenant = f.IntegerField()
+            day = f.DateField()
+
+            class Meta:
+                app_label = "samples"
 
 
 def test_a_model_prefix_separates_sites(settings: Any) -> None:
