@@ -12,6 +12,7 @@ from kombu.transport import virtual
 from kombu.utils import json
 
 from django_keyspace.celery_broker.keys import BOUND, INBOX, READY, quoted
+from django_keyspace.celery_broker.queue_client import QueueClient
 from django_keyspace.celery_broker.session import Message
 from django_keyspace.celery_writes import guarded
 
@@ -32,6 +33,7 @@ class Channel(virtual.Channel):
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.session = connection.session
+        self.client = QueueClient(self.session.alias, connection.client.transport_options)
         self.no_ack_queues: set[str] = set()
         self.has_backlog = False
 

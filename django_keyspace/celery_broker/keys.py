@@ -13,8 +13,8 @@ They all start with ``celery:``, and names in them are URL-quoted:
 from __future__ import annotations
 
 import functools
-from typing import Final
-from urllib.parse import quote
+from typing import Final, NamedTuple
+from urllib.parse import quote, unquote
 
 READY: Final = "celery:ready:"
 INBOX: Final = "celery:ready:inbox:"
@@ -27,3 +27,16 @@ RESERVE: Final = "celery:reserve"
 @functools.lru_cache(maxsize=1024)
 def quoted(*parts: str | None) -> str:
     return ":".join(quote(part or "", safe="") for part in parts)
+
+
+class Lane(NamedTuple):
+    """The parts of the key of a list with waiting messages."""
+
+    priority: int
+    is_returned: bool
+    queue: str
+
+    @classmethod
+    def of(cls, key: str) -> Lane:
+        lane, queue = key.removeprefix(READY).split(":")
+        return cls(priority=int(lane[0]), is_returned=lane.endswith("r"), queue=unquote(queue))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -16,49 +15,9 @@ from django.core.cache import caches
 from django_keyspace.backend.batch import Atomic
 from django_keyspace.celery_writes import DirectAtomic
 from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, UnknownOutcome, ValueTooLarge
+from tests.celery_broker.connections import Connect, bodies, kombu, listen, send
 from tests.celery_broker.project import jobs_alias
 from tests.waiting import await_condition
-
-kombu = pytest.importorskip("kombu")
-
-Connect = Callable[..., Any]
-
-
-@pytest.fixture
-def connect(settings: Any, store_folder: Path) -> Iterator[Connect]:
-    settings.CACHES = {**settings.CACHES, "Jobs": jobs_alias(store_folder, max_bytes="2M")}
-    with contextlib.ExitStack() as stack:
-
-        def connect(url: str = "cache://Jobs", **options: Any) -> Any:
-            transport = "django_keyspace.celery_broker:Transport"
-            return stack.enter_context(kombu.Connection(url, transport=transport, transport_options=options))
-
-        yield connect
-
-
-def send(connection: Any, *bodies: object, queue: str = "q", **options: Any) -> None:
-    for body in bodies:
-        connection.Producer().publish(body, routing_key=queue, retry=True, retry_policy={"max_retries": 0}, **options)
-
-
-def listen(connection: Any, *queues: Any, **options: Any) -> Callable[[], list[Any]]:
-    """Start a consumer. The result returns the messages that have arrived since its last call."""
-    arrived: list[Any] = []
-    queues = tuple(kombu.Queue(queue) if isinstance(queue, str) else queue for queue in queues or ["q"])
-    connection.Consumer(queues, on_message=arrived.append, **options).consume()
-
-    def receive() -> list[Any]:
-        arrived.clear()
-        with contextlib.suppress(TimeoutError):
-            while True:
-                connection.drain_events(timeout=0)
-        return list(arrived)
-
-    return receive
-
-
-def bodies(messages: list[Any]) -> list[Any]:
-    return [message.payload for message in messages]
 
 
 def test_priorities_come_first_and_queues_take_turns(connect: Connect) -> None:

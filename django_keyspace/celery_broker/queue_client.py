@@ -1,0 +1,108 @@
+"""Lets health checks and metrics read the queues as they would read them in Redis."""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Mapping
+from typing import Any, Final, NoReturn
+
+from kombu.utils.encoding import bytes_to_str
+
+from django_keyspace.backend.aliases import keyspace_cache
+from django_keyspace.celery_broker.keys import INBOX, READY, Lane
+from django_keyspace.exceptions import NotSupported
+
+# The defaults of kombu's transport for Redis.
+_PRIORITY_STEPS: Final = (0, 3, 6, 9)
+_SEPARATOR: Final = "\x06\x16"
+
+
+class _UnknownCommand(NotSupported, AttributeError):
+    """A refusal that also makes ``hasattr`` return False."""
+
+
+class QueueClient:
+    """The ``client`` of a channel. It has redis-py's ``llen``, ``lindex`` and ``lrange``, and refuses other commands.
+
+    In Redis, a queue has one list for each of the ``priority_steps``. The first has the queue's name, and the others
+    add ``sep`` and their step to it. A list starts with its newest message, and workers take the last one.
+
+    Here, each priority has two lanes, from which workers take the first message. So a list of Redis consists of
+    several lanes, each read backward.
+    """
+
+    def __init__(self, alias: str, transport_options: Mapping[str, Any]) -> None:
+        self._alias = alias
+        self._priority_steps = transport_options.get("priority_steps") or _PRIORITY_STEPS
+        self._separator = transport_options.get("sep", _SEPARATOR)
+
+    def llen(self, name: str | bytes) -> int:
+        """Return the number of waiting messages."""
+        return sum(self._lengths(name).values())
+
+    def lindex(self, name: str | bytes, index: int) -> bytes | None:
+        """Return the message at an index as JSON, or None. Workers take the one at -1 next."""
+        messages = self.lrange(name, index, index)
+        return messages[0] if messages else None
+
+    def lrange(self, name: str | bytes, start: int, end: int) -> list[bytes]:
+        """Return the messages in an inclusive range of indexes, each as JSON."""
+        lengths = self._lengths(name)
+        before = 0
+        after = sum(lengths.values())
+        replies = []
+        with keyspace_cache(self._alias).batch() as batch:
+            for key, length in lengths.items():
+                after -= length
+                if part := _part_in_lane(start, end, before, after):
+                    first, last = part
+                    replies.append(batch.lrange(key, _from_other_end(last), _from_other_end(first)))
+                before += length
+        return [text.encode() for reply in replies for text in reversed(reply.result)]
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise _UnknownCommand(
+            f"The client of Celery's broker has no {name!r}. It only reads queues, with llen, lindex and lrange. "
+            "Use Celery's own methods to send or purge jobs, and a cache for other data."
+        )
+
+    def _lengths(self, name: str | bytes) -> dict[str, int]:
+        """Return the key and length of each lane in a list of Redis. The lane that is served first comes last."""
+        cache = keyspace_cache(self._alias)
+        lanes = [key for key in cache.list_keys(READY) if not key.startswith(INBOX)]
+        keys = [key for key in lanes if self._name_in_redis(Lane.of(key)) == bytes_to_str(name)]
+        with cache.batch() as batch:
+            replies = {key: batch.llen(key) for key in reversed(keys)}
+        return {key: reply.result for key, reply in replies.items()}
+
+    def _name_in_redis(self, lane: Lane) -> str:
+        """Return the name of the list in which Redis would keep a lane's messages."""
+        step = self._priority_steps[bisect(self._priority_steps, lane.priority) - 1]
+        return f"{lane.queue}{self._separator}{step}" if step else lane.queue
+
+
+def _part_in_lane(start: int, end: int, before: int, after: int) -> tuple[int, int] | None:
+    """Translate a range of a list for one of its lanes. Returns None if the range starts or ends too far away.
+
+    ``before`` and ``after`` count the messages in the list's other lanes. Each index keeps its sign, so the result does
+    not depend on the lane's own length, which senders and workers may have changed since it was read.
+    """
+    if start >= 0:
+        first = max(start - before, 0)
+    elif start + after < 0:
+        first = start + after
+    else:
+        return None
+
+    if end < 0:
+        last = min(end + after, -1)
+    elif end >= before:
+        last = end - before
+    else:
+        return None
+    return first, last
+
+
+def _from_other_end(index: int) -> int:
+    """Return the index that an item has in the reversed list: 0 becomes -1, and -1 becomes 0."""
+    return -1 - index

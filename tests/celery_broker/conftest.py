@@ -1,0 +1,24 @@
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.celery_broker.project import jobs_alias
+
+
+@pytest.fixture
+def connect(settings: Any, store_folder: Path) -> Iterator[Callable[..., Any]]:
+    """Opens connections of kombu to a broker in a folder."""
+    kombu = pytest.importorskip("kombu")
+    settings.CACHES = {**settings.CACHES, "Jobs": jobs_alias(store_folder, max_bytes="2M")}
+    with contextlib.ExitStack() as stack:
+
+        def connect(url: str = "cache://Jobs", **options: Any) -> Any:
+            transport = "django_keyspace.celery_broker:Transport"
+            return stack.enter_context(kombu.Connection(url, transport=transport, transport_options=options))
+
+        yield connect
