@@ -9,7 +9,7 @@ import os
 import socket
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from kombu.transport import virtual
@@ -163,11 +163,11 @@ class Transport(virtual.Transport):
             return 0
         return self._polled_s + min(_BATCH_S, self.polling_interval / 2) - steady_s()
 
-    def _deliver_arrived(self, worker: Any) -> None:
+    def _deliver_arrived(self, worker: Any, stop_if_asked: Callable[[], None]) -> None:
         """Pass messages to the pool. The solo pool runs a job at once, and acknowledges it in the loop's next iteration."""
         started = worker.all_total_count[0]
         while self._arrived:
-            worker.maybe_shutdown()
+            stop_if_asked()
             self._deliver_next()
             if worker.all_total_count[0] != started and not worker.reserved_requests:
                 self.session.step = 1  # leaves the waiting jobs to other workers
@@ -175,7 +175,10 @@ class Transport(virtual.Transport):
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Acknowledge and poll when a worker's loop wakes. A timer wakes the loop while nothing else does."""
-        from celery.worker import state  # only workers should pay for this import
+        # Only workers should pay for these imports.
+        from celery.worker import state
+
+        from django_keyspace.celery_broker.warm_shutdown import stop_if_asked
 
         self._loop = stack = contextlib.ExitStack()
         reader, writer = map(stack.enter_context, socket.socketpair())
@@ -188,10 +191,11 @@ class Transport(virtual.Transport):
                     self._poll(self.session.step)
                 if self._arrived:
                     writer.send(b".")  # there may be more, so the loop must not sleep
-                    self._deliver_arrived(state)
+                    self._deliver_arrived(state, lambda: stop_if_asked(loop))
             elif not alarms:
                 alarms.append(loop.call_later(pause_s, alarms.clear))
                 writer.send(b".")  # the loop has already chosen how long to sleep
+            stop_if_asked(loop)  # a signal may have arrived during a poll, or while a timer sent a heartbeat
 
         loop.add_reader(reader, reader.recv, 4096)
         loop.on_tick.add(on_tick)

@@ -162,6 +162,19 @@ def test_the_solo_pool_acknowledges_each_job_and_starts_none_after_sigterm(make_
         assert [message.payload[0][0] for message in left] == ["tomorrow"] * 7 + ["next", "last"]
 
 
+def test_a_warm_shutdown_during_a_poll_repeats_no_job(make_site: Callable[..., Site]) -> None:
+    site = make_site()
+    names = [f"job{number:02}" for number in range(12)]
+    for name in names:
+        site.note.delay(name)
+    worker = site.start_worker("--include=tests.celery_broker.slow_polls", "--without-mingle", "--without-gossip")
+    assert worker.wait(WAIT_S) == 0
+    with site.app.connection() as connection:
+        messages = iter(lambda: connection.default_channel.basic_get("celery"), None)
+        left = [message.payload[0][0] for message in messages]
+    assert sorted(site.starts() + left) == names
+
+
 @pytest.mark.node
 def test_workers_outlast_an_outage_that_is_longer_than_their_lease(make_site: Callable[..., Site]) -> None:
     with running_node() as node:
