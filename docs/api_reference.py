@@ -85,7 +85,7 @@ REMEDIES = {
     "ConditionFailed": "Read the values again.",
     "ChangeRefused": "Wait for the previous change, or until the node has caught up.",
     "LockLost": "Check the result of your work, because both may have worked at the same time.",
-    "NotSupported": "[Platforms](../platforms.md) says what each system lacks.",
+    "NotSupported": "[Platforms](limits.md#platforms) says what each system lacks.",
     "ScriptTimeout": "It can also mean that no worker was free to run the script.",
     "ConfigurationError": "It is also raised if `LOCATION` lists several nodes that are not a cluster. "
     "Run `manage.py check`.",
@@ -93,9 +93,9 @@ REMEDIES = {
         ["StorageError", "NoSpace", "LockTimeout", "DamagedStore", "UncleanStore", "ForeignStore"],
         "See [the remedies](../operate/trouble.md#by-error).",
     ),
-    "UnsafeFork": "C programs such as [uWSGI](../deploy/deployment.md#processes) can do that.",
+    "UnsafeFork": "C programs such as [uWSGI](../deploy/one-host.md#processes) can do that.",
     "TransportError": "No node ran the call, even after [retries](../deploy/outages.md#retries). Try again later, and see "
-    "[Failures](../deploy/outages.md#failures-of-nodes-and-clusters). Logs may also name errors such as `NotLeader`, which "
+    "[Failures](../operate/trouble.md#failures-of-nodes-and-clusters). Logs may also name errors such as `NotLeader`, which "
     "need no action, because the client retries those calls.",
     "NoConnection": "The node may also require [TLS](../deploy/node.md#tls) or a client certificate.",
     "DeadlineExceeded": "The `timeout_ms` option sets the limit.",

@@ -167,7 +167,7 @@ def test_the_view_of_the_readme(store_folder: Path, rf: Any) -> None:
     assert pages == [{"visits": 1, "seat:a1": "free"}, {"visits": 2, "seat:a1": "free"}]
 
 
-# --- docs/start/keyspace-and-kyoto.md ---------------------------------------------------------------------------------------
+# --- docs/reference/porting.md ----------------------------------------------------------------------------------------
 
 KEYSPACE_OPERATIONS = """
     set_global_timeout set_master_timeout set test_and_set rename add delete remove prune set_expiry remove_expiry clear_expiries
@@ -183,7 +183,7 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
         "Kyoto|Tyrant": (kyoto.TokyoTyrant, TOKYO),
         "Embedded": (kyoto.EmbeddedServer, ["run", "stop", "client"]),
     }
-    rows = table_rows(read("docs/start/keyspace-and-kyoto.md"), "Client method")
+    rows = table_rows(read("docs/reference/porting.md"), "Client method")
     for label, (client, documented) in clients.items():
         listed = [name for original, _, _ in rows if re.search(label, original) for name in codes(original)]
         assert sorted(listed) == sorted(documented), label
@@ -192,7 +192,7 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
     assert [name for _, on_cache, _ in rows for name in codes(on_cache) if not hasattr(KeyspaceCache, name)] == []
 
 
-# --- docs/deploy/outages.md -------------------------------------------------------------------------------------------------
+# --- docs/deploy/outages.md -------------------------------------------------------------------------------------------
 
 # For each operation, a cache method that uses it, and the method's arguments.
 OUTAGE_CALLS: dict[str, tuple[Any, ...]] = {
@@ -252,7 +252,7 @@ def test_answers_during_an_outage() -> None:
                 block.set("k", 1)
 
 
-# --- docs/reference/settings.md -------------------------------------------------------------------------------------------------
+# --- docs/reference/settings.md ---------------------------------------------------------------------------------------
 
 
 def option_rows() -> dict[str, list[str]]:
@@ -368,7 +368,7 @@ def test_administrative_requests_are_documented() -> None:
 def test_loggers_are_documented() -> None:
     sources = [path.read_text(encoding="utf-8") for path in (ROOT / "django_keyspace").rglob("*.py")]
     in_code = set(re.findall(r'getLogger\("([^"]+)"\)', "".join(sources)))
-    assert {codes(cells[0])[0] for cells in table_rows(read("docs/deploy/deployment.md"), "Logger")} == in_code
+    assert {codes(cells[0])[0] for cells in table_rows(read("docs/operate/operating.md"), "Logger")} == in_code
 
 
 def test_nodes_take_the_flags_of_the_container_example(tmp_path: Path) -> None:
@@ -409,7 +409,7 @@ def test_files_of_a_store_are_documented(store_folder: Path) -> None:
 
 @pytest.mark.skipif(IS_WINDOWS, reason="LMDB's tool cannot open a store that is in use")
 def test_documented_live_copy_opens_after_a_reboot(store_folder: Path, tmp_path: Path) -> None:
-    """docs/reference/limits.md, "Copy a store by hand": lmdb's tool and the state file."""
+    """docs/operate/storage.md, "Copy a store by hand": lmdb's tool and the state file."""
     copy = tmp_path / "copy"
     options = {"durability": "commit", "evictable": False}
     with configured(our_cache(store_folder, **options)):
@@ -471,7 +471,7 @@ def test_the_index_leads_to_every_page() -> None:
         assert any(f"({name})" in row for row in rows), f"{start.relative_to(ROOT)} has no row for {name}"
 
 
-# --- docs/internals -----------------------------------------------------------------------------------------------------
+# --- docs/internals ---------------------------------------------------------------------------------------------------
 
 INTERNALS = sorted((ROOT / "docs" / "internals").glob("*.md"))
 

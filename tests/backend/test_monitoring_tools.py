@@ -14,7 +14,7 @@ import pytest
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 
-PAGE = Path(__file__).parents[2] / "docs" / "deploy" / "deployment.md"
+PAGE = Path(__file__).parents[2] / "docs" / "operate" / "operating.md"
 SITE = """
 import asyncio, json, sys, django
 from django.conf import settings

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/deploy/one-host.md, and the shutdown handler of docs/deploy/deployment.md."""
+"""Runs the commands and the shutdown handler of docs/deploy/one-host.md."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_a_reader_leaves_a_failed_sync_alone(host: Host) -> None:
 
 
 def test_the_lifespan_handler_keeps_everything_across_a_reboot(host: Host) -> None:
-    (recipe,) = (block.text for block in blocks(read("docs/deploy/deployment.md")) if "lifespan" in block.text)
+    (recipe,) = (block.text for block in blocks(PAGE) if "lifespan" in block.text)
     server = """
 import asyncio
 events = asyncio.Queue()

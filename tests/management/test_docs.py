@@ -63,7 +63,7 @@ def is_said(phrase: str) -> bool:
 
 
 def failure_rows() -> list[list[str]]:
-    return table_rows(read("docs/deploy/outages.md"), "Trouble")
+    return table_rows(read("docs/operate/trouble.md"), "Trouble")
 
 
 def test_failure_tables_are_complete() -> None:
@@ -76,7 +76,7 @@ def test_failure_tables_are_complete() -> None:
 PHRASES = [(cells[0], phrase) for cells in failure_rows() for phrase in codes(cells[2])]
 PHRASES += [
     ("A node does not start", phrase)
-    for cells in table_rows(read("docs/deploy/outages.md"), "The log says")
+    for cells in table_rows(read("docs/operate/trouble.md"), "The log says")
     for phrase in codes(cells[0])
 ]
 
@@ -123,13 +123,14 @@ def test_flags() -> None:
             "deploy/cluster",
             "deploy/kubernetes",
             "deploy/outages",
+            "operate/trouble",
             "operate/operating",
             "deploy/node",
             "howto/switch",
             "start/models",
         )
     )
-    text = re.sub(r"(?:scripts/\w+|kubectl|useradd|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
+    text = re.sub(r"(?:scripts/\w+|kubectl|useradd|chown|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))
     assert len(named) > 12 and named - known == set()
 
