@@ -115,22 +115,18 @@ def flags_of(name: str) -> set[str]:
     return found
 
 
+WITH_FOREIGN_FLAGS = {"etcd", "one-host", "upgrading"}
+"""Pages that also name flags of etcd, web servers and test runners."""
+
+
 def test_flags() -> None:
     known = set().union(*map(flags_of, ALL_COMMANDS), {"--deploy", "--format"})
-    text = "".join(
-        read(f"docs/{page}.md")
-        for page in (
-            "deploy/cluster",
-            "deploy/kubernetes",
-            "deploy/outages",
-            "operate/trouble",
-            "operate/operating",
-            "deploy/node",
-            "howto/switch",
-            "start/models",
-        )
-    )
-    text = re.sub(r"(?:scripts/\w+|kubectl|useradd|chown|systemctl|gunicorn) [^`\n]*", "", text)  # other programs' flags
+    folders = [ROOT / "docs" / "deploy", ROOT / "docs" / "operate"]
+    pages = [page for folder in folders for page in folder.glob("*.md") if page.stem not in WITH_FOREIGN_FLAGS]
+    pages += [ROOT / "docs" / "howto" / "switch.md", ROOT / "docs" / "start" / "models.md"]
+    text = "".join(page.read_text(encoding="utf-8") for page in pages)
+    other_programs = r"(?:scripts/\w+|kubectl|useradd|chown|systemctl|gunicorn) [^`\n]*"
+    text = re.sub(other_programs, "", text)
     named = set(re.findall(r"(?<![\w-])(--[a-z][a-z-]+)", text))
     assert len(named) > 12 and named - known == set()
 
