@@ -65,7 +65,7 @@ def machine(tmp_path: Path) -> Machine:
     return Machine(tmp_path)
 
 
-@pytest.mark.parametrize("script", ["scripts/test", "scripts/demo", ".ci/run"])
+@pytest.mark.parametrize("script", ["scripts/test", "scripts/demo", "scripts/lint", ".ci/run"])
 def test_no_python_at_all(machine: Machine, script: str) -> None:
     if script == ".ci/run":
         machine.add("mktemp", f"echo {shlex.quote(str(machine.home / 'work'))}")
@@ -183,6 +183,19 @@ def test_the_quick_tests_install_only_their_own_tools(installed: Machine) -> Non
 def test_the_tools_of_all_tests_serve_the_quick_ones(installed: Machine) -> None:
     installed.run("scripts/test", "--all")
     assert "up to date" in installed.run("scripts/test").stdout
+
+
+@pytest.mark.parametrize("layers_exit_code", [0, 1])
+def test_lint_runs_every_check_and_names_those_that_fail(installed: Machine, layers_exit_code: int) -> None:
+    installed.add("lint-imports", f"exit {layers_exit_code}")
+    done = installed.run("scripts/lint")
+    *set_up, linter, formatter, types = calls(installed)
+    assert set_up[-1].endswith(f"--editable {ROOT}[lint]")
+    assert linter == "-m ruff check ."
+    assert formatter == "-m ruff format --check ."
+    assert types == "-m mypy --strict django_keyspace"
+    assert done.returncode == layers_exit_code
+    assert ("These checks failed: lint-imports." in done.stderr) == bool(layers_exit_code)
 
 
 def test_a_check_that_cannot_run_is_recorded(machine: Machine) -> None:
