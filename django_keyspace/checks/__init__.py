@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django.conf import settings as django_settings  # the submodule "settings" takes the plain name
 from django.core.checks import CheckMessage, Error, Info, Tags, Warning, register
@@ -30,6 +30,22 @@ _POWER_CUT: Final = {
     "interval": "With durability 'interval', a power cut loses about the last second of writes.",
     "none": "With durability 'none', the store refuses to open after a power cut.",
 }
+
+
+class _Place(NamedTuple):
+    """Where a model's objects are. Two models in one place overwrite each other."""
+
+    store: str
+    database: int
+    model_prefix: str | None
+    meta_prefix: str
+
+
+class _AtRisk(NamedTuple):
+    """An alias whose writes a power cut can lose, and the labels of its models."""
+
+    config: Config
+    labels: list[str]
 
 
 @register(Tags.caches)
@@ -94,24 +110,30 @@ def _check_options(alias: str, entry: dict[str, Any], config: Config) -> Iterato
             id="keyspace.W003",
         )
     if config.is_remote and config.tls is None:
-        far = [
-            str(node) for node in parse_location(config.location).endpoints if node.host and not is_loopback(node.host)
-        ]
+        endpoints = parse_location(config.location).endpoints
+        over_tcp = [node for node in endpoints if node.host]
+        far = [str(node) for node in over_tcp if not is_loopback(node.host)]
         if far:
             yield Warning(
                 f"CACHES[{alias!r}] talks to {', '.join(far)} without TLS: others on the network can read and change everything.",
                 hint="Start the node with --tls-cert and --tls-key, and write keyspaces:// in LOCATION.",
                 id="keyspace.W006",
             )
-    if config.on_error == "miss" and alias == getattr(django_settings, "SESSION_CACHE_ALIAS", None):
-        from django_keyspace.sessions import is_session_engine
+    if config.on_error == "miss" and _holds_sessions(alias):
+        yield Warning(
+            f"CACHES[{alias!r}] holds the sessions and has on_error='miss': an outage silently logs all users out.",
+            hint="Give sessions an alias with on_error='raise', and set SESSION_ENGINE to 'django_keyspace.sessions'.",
+            id="keyspace.W004",
+        )
 
-        if django_settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache" or is_session_engine():
-            yield Warning(
-                f"CACHES[{alias!r}] holds the sessions and has on_error='miss': an outage silently logs all users out.",
-                hint="Give sessions an alias with on_error='raise', and set SESSION_ENGINE to 'django_keyspace.sessions'.",
-                id="keyspace.W004",
-            )
+
+def _holds_sessions(alias: str) -> bool:
+    """Return whether an alias has the only copy of the site's sessions."""
+    if alias != getattr(django_settings, "SESSION_CACHE_ALIAS", None):
+        return False
+    from django_keyspace.sessions import is_session_engine
+
+    return django_settings.SESSION_ENGINE == "django.contrib.sessions.backends.cache" or is_session_engine()
 
 
 def _check_replica(alias: str, config: Config, place: str) -> Iterator[CheckMessage]:
@@ -124,7 +146,11 @@ def _check_replica(alias: str, config: Config, place: str) -> Iterator[CheckMess
             hint="Set OPTIONS['consistency'] to 'session' or 'dirty' for other reads.",
             id="keyspace.I001",
         )
-    if place != "auto" and not os.access(place, os.X_OK if os.path.isdir(place) else os.W_OK):
+    if place == "auto":
+        return
+    # The place is a node's data folder, which this user must enter, or its socket, to which this user must write.
+    permission = os.X_OK if os.path.isdir(place) else os.W_OK
+    if not os.access(place, permission):
         yield Warning(
             f"CACHES[{alias!r}]: the replica {place} is missing or not accessible to this user: all reads go over the network.",
             hint="Name the data folder of a node on this host; run both as one user, or give the node --replica-group.",
@@ -206,40 +232,52 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     from django_keyspace.backend.aliases import defined_models, entry_config, keyspace_aliases
 
     labels = None if app_configs is None else {config.label for config in app_configs}
-    ours = {alias: entry_config(alias) for alias in keyspace_aliases()}
+    configs = {alias: entry_config(alias) for alias in keyspace_aliases()}
     messages: list[CheckMessage] = []
-    places: dict[tuple[Any, ...], Any] = {}
-    at_risk: dict[str, tuple[Config, list[str]]] = {}
+    first_model_at: dict[_Place, Any] = {}
+    at_risk: dict[str, _AtRisk] = {}
+    # The models of other apps are not reported, but they can occupy the place of one that is.
     for model in defined_models():
         meta = model._meta
         is_asked_for = labels is None or meta.app_label in labels
         if is_asked_for:
-            messages += [
-                Error(message, hint=hint, obj=model, id=_MODEL_PROBLEMS[kind]) for kind, message, hint in meta.problems
-            ]
-        if meta.using not in ours:
+            for problem in meta.problems:
+                messages.append(Error(problem.message, hint=problem.hint, obj=model, id=_MODEL_PROBLEMS[problem.kind]))
+        if meta.using not in configs:
             if is_asked_for:
                 messages.append(_alias_error(model))
             continue
-        config = ours[meta.using]
+        config = configs[meta.using]
         if config is None:
             continue  # check_aliases says why
         config = config.as_written
-        path = config.location if config.is_remote else os.path.realpath(config.location)
-        other = places.setdefault((path, config.database, config.model_prefix, meta.prefix), model)
-        if is_asked_for and other is not model:
-            messages.append(
-                Error(
-                    f"{meta.label} ({meta.using!r}) and {other._meta.label} ({other._meta.using!r}) keep their objects under the "
-                    f"prefix {meta.prefix!r} in one database, where they would overwrite each other.",
-                    hint="Change Meta.prefix of one model, or give the aliases different databases.",
-                    obj=model,
-                    id="keyspace.E101",
-                )
-            )
-        if is_asked_for and not config.is_remote and config.store.durability != "commit":
-            at_risk.setdefault(meta.using, (config, []))[1].append(meta.label)
-    return messages + [_durability_warning(alias, *found) for alias, found in at_risk.items()]
+        first_model = first_model_at.setdefault(_place_of(config, meta.prefix), model)
+        if not is_asked_for:
+            continue
+        if first_model is not model:
+            messages.append(_shared_prefix_error(model, first_model))
+        if not config.is_remote and config.store.durability != "commit":
+            risk = at_risk.setdefault(meta.using, _AtRisk(config, labels=[]))
+            risk.labels.append(meta.label)
+    for alias, risk in at_risk.items():
+        messages.append(_durability_warning(alias, risk.config, risk.labels))
+    return messages
+
+
+def _place_of(config: Config, meta_prefix: str) -> _Place:
+    store = config.location if config.is_remote else os.path.realpath(config.location)
+    return _Place(store, config.database, config.model_prefix, meta_prefix)
+
+
+def _shared_prefix_error(model: Any, other: Any) -> CheckMessage:
+    meta = model._meta
+    return Error(
+        f"{meta.label} ({meta.using!r}) and {other._meta.label} ({other._meta.using!r}) keep their objects under the "
+        f"prefix {meta.prefix!r} in one database, where they would overwrite each other.",
+        hint="Change Meta.prefix of one model, or give the aliases different databases.",
+        obj=model,
+        id="keyspace.E101",
+    )
 
 
 @register(Tags.caches, deploy=True)
@@ -279,10 +317,9 @@ def _durability_warning(alias: str, config: Config, labels: list[str]) -> CheckM
     hint = "Set OPTIONS['durability'] = 'commit', or silence the check if that is acceptable."
     if config.evictable:  # with "commit", every write of the cache would wait for the disk
         new = "objects" if "records" in django_settings.CACHES else "records"
-        entry = {
-            "BACKEND": "django_keyspace.backend.DurableCache",
-            "LOCATION": str(Path(config.location).with_name(f"{Path(config.location).name}-{new}")),
-        }
+        folder = Path(config.location)
+        new_folder = folder.with_name(f"{folder.name}-{new}")
+        entry = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": str(new_folder)}
         hint = (
             f"Give the models their own store: add CACHES[{new!r}] = {entry} and set Meta.using = {new!r}. To move existing "
             f"objects, stop the site and run: manage.py keyspace_dump_models {' '.join(labels)} --alias {alias} -o objects.jsonl "
@@ -313,15 +350,19 @@ def filesystem_of(path: Path, mounts: str | None = None) -> str:
 
     if mounts is None:
         mounts = mount_table()
-    real, best, filesystem = str(path.resolve()), "", ""
+    real = str(path.resolve())
+    deepest_point = ""
+    filesystem = ""
     for line in mounts.splitlines():
         fields = line.split()
         if len(fields) < 3:
             continue
-        point = fields[1].replace("\\040", " ")
-        inside = real == point or real.startswith(point.rstrip("/") + "/")
-        if inside and len(point) >= len(best):
-            best, filesystem = point, fields[2]
+        _device, escaped_point, kind = fields[:3]
+        point = escaped_point.replace("\\040", " ")
+        is_inside = real == point or real.startswith(point.rstrip("/") + "/")
+        if is_inside and len(point) >= len(deepest_point):  # a later mount hides an earlier one at the same point
+            deepest_point = point
+            filesystem = kind
     return filesystem
 
 

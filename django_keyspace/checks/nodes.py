@@ -36,18 +36,25 @@ def check_databases(configs: Mapping[str, Config]) -> Iterator[CheckMessage]:
 
 def check_durability(alias: str, config: Config) -> Iterator[CheckMessage]:
     """Ask the node of an alias with the durability ``commit`` whether it runs with that durability."""
-    if not config.is_remote or not asks_for_commit(alias) or any(one.owns(config.location) for one in sandboxes):
+    if not config.is_remote or not asks_for_commit(alias):
         return
-    endpoints, used = parse_location(config.location).endpoints, entry_config(alias)
-    if len(endpoints) > 1 or used is None or used.original is not None:
-        return  # a cluster syncs every write, and tests must not contact the site's node
+    if any(sandbox.owns(config.location) for sandbox in sandboxes):
+        return  # a test's temporary node says nothing about the site's
+    endpoints = parse_location(config.location).endpoints
+    if len(endpoints) > 1:
+        return  # a cluster syncs every write
+    used = entry_config(alias)
+    if used is None or used.original is not None:
+        return  # tests must not contact the site's node
+    node = endpoints[0]
     try:
-        if ask_node(endpoints[0], config.security, "members", timeout_ms=ASK_TIMEOUT_MS)["cluster"] is not None:
-            return
-        durability = ask_node(endpoints[0], config.security, "status", timeout_ms=ASK_TIMEOUT_MS)["durability"]
+        members = ask_node(node, config.security, "members", timeout_ms=ASK_TIMEOUT_MS)
+        if members["cluster"] is not None:
+            return  # the one address leads to a cluster
+        durability = ask_node(node, config.security, "status", timeout_ms=ASK_TIMEOUT_MS)["durability"]
     except KeyspaceError as error:
         yield Info(
-            f"CACHES[{alias!r}] asks for durability 'commit', but only its node decides that, and {endpoints[0]} could not "
+            f"CACHES[{alias!r}] asks for durability 'commit', but only its node decides that, and {node} could not "
             "be asked.",
             hint=str(error),
             id="keyspace.I002",

@@ -52,9 +52,9 @@ def check_entry(alias: str, entry: Mapping[str, Any], config: Config) -> Iterato
 def check_names() -> Iterator[CheckMessage]:
     """Check the names of ``settings.KEYSPACE`` and its keys."""
     for name in dir(settings):
-        rest = name.removeprefix("KEYSPACE_")
-        if rest != name and rest in _SETTING_NAMES:
-            yield _ignored(f"settings.{name}", f'Write KEYSPACE = {{"{rest}": ...}}.')
+        key = name.removeprefix("KEYSPACE_")
+        if name.startswith("KEYSPACE_") and key in _SETTING_NAMES:
+            yield _ignored(f"settings.{name}", f'Write KEYSPACE = {{"{key}": ...}}.')
     found = getattr(settings, "KEYSPACE", {})
     if not isinstance(found, Mapping):
         yield Warning(
@@ -62,7 +62,8 @@ def check_names() -> Iterator[CheckMessage]:
             id="keyspace.E007",
         )
         return
-    if not isinstance(isolates := found.get("ISOLATE_TESTS", True), bool):
+    isolates = found.get("ISOLATE_TESTS", True)
+    if not isinstance(isolates, bool):
         yield Warning(
             f"settings.KEYSPACE['ISOLATE_TESTS'] must be True or False, not {shown(isolates, 80)}.",
             hint="Tests use temporary stores unless it is False.",
@@ -83,7 +84,8 @@ def _meant(name: object, known: Sequence[str]) -> str | None:
     """Return the known name that a name is a near miss of; None if it is known, or like none of them."""
     if name in known or not isinstance(name, str):
         return None
-    return next(iter(difflib.get_close_matches(name.upper(), known, n=1, cutoff=0.7)), None)
+    nearest = difflib.get_close_matches(name.upper(), known, n=1, cutoff=0.7)
+    return nearest[0] if nearest else None
 
 
 def _ignored(what: str, remedy: str) -> CheckMessage:

@@ -25,11 +25,12 @@ def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMess
         if config is None:
             continue
         try:
-            if not config.is_remote and (refusal := Folder(config.location).refusal()):
+            if config.is_remote:
+                messages += _check_node(alias)
+            elif refusal := Folder(config.location).refusal():
                 messages.append(Warning(f"CACHES[{alias!r}]: {refusal}", id="keyspace.W020"))
-            else:
-                messages += _check_node(alias) if config.is_remote else ()
-                messages += _check_signatures(alias)
+                continue
+            messages += _check_signatures(alias)
         except (KeyspaceError, CommandError) as error:
             if settings.SECRET_KEY_FALLBACKS:  # otherwise no news: deploy checks often run without the stores
                 text = f"CACHES[{alias!r}] may have records that depend on SECRET_KEY_FALLBACKS, but cannot be read."

@@ -20,19 +20,20 @@ _CACHE_MIDDLEWARE: Final = (
 @register(Tags.caches)
 def check_tag_middleware(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Without the middleware, cached pages get no tags and so outlive their invalidation."""
-    bases = [_base_names(path) for path in settings.MIDDLEWARE or ()]
-    position = next((at for at, names in enumerate(bases) if _TAG_MIDDLEWARE in names), None)
     hint = f"Put {_TAG_MIDDLEWARE!r} first in MIDDLEWARE."
-    if position is None:
-        if not _uses_tags():
-            return []
-        message = "The site uses tags without their middleware, so invalidating a tag leaves cached pages in place."
-        return [Warning(message, hint=hint, id="keyspace.W012")]
-    return [
-        Warning(f"TagMiddleware comes after {path}, so cached pages miss their tags.", hint=hint, id="keyspace.W013")
-        for path, names in zip(settings.MIDDLEWARE[:position], bases, strict=False)
-        if not names.isdisjoint(_CACHE_MIDDLEWARE)
-    ]
+    misplaced: list[CheckMessage] = []
+    for path in settings.MIDDLEWARE or ():
+        names = _base_names(path)
+        if _TAG_MIDDLEWARE in names:
+            return misplaced
+        if not names.isdisjoint(_CACHE_MIDDLEWARE):
+            message = f"TagMiddleware comes after {path}, so cached pages miss their tags."
+            misplaced.append(Warning(message, hint=hint, id="keyspace.W013"))
+
+    if not _uses_tags():
+        return []
+    message = "The site uses tags without their middleware, so invalidating a tag leaves cached pages in place."
+    return [Warning(message, hint=hint, id="keyspace.W012")]
 
 
 @register(Tags.caches)
@@ -70,6 +71,7 @@ def _uses_tags() -> bool:
 
 
 def _base_names(path: str) -> set[str]:
+    """Return the dotted names of a middleware's class and its bases. A function has none."""
     try:
         middleware = import_string(path)
     except ImportError:  # Django reports this when it starts to serve

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -41,16 +41,20 @@ def check_key_prefixes(app_configs: Apps = None, **kwargs: object) -> list[Check
     configs = valid_configs()
     places = {alias: (config.location, config.database) for alias, config in configs.items()}
     used = {places.get(model._meta.using) for model in _models(app_configs)}
-    return [
-        Warning(
-            f"CACHES[{alias!r}] has a KEY_PREFIX, which key-value models ignore: all sites that use this database share "
-            "their objects.",
-            hint="Set OPTIONS['model_prefix'] to '' for the site that owns the stored objects, and to a name for others.",
-            id="keyspace.W110",
-        )
-        for alias, config in configs.items()
-        if places[alias] in used and settings.CACHES[alias].get("KEY_PREFIX") and config.model_prefix is None
-    ]
+    found: list[CheckMessage] = []
+    for alias, config in configs.items():
+        has_objects = places[alias] in used
+        has_key_prefix = bool(settings.CACHES[alias].get("KEY_PREFIX"))
+        if has_objects and has_key_prefix and config.model_prefix is None:
+            text = (
+                f"CACHES[{alias!r}] has a KEY_PREFIX, which key-value models ignore: all sites that use this database share "
+                "their objects."
+            )
+            hint = (
+                "Set OPTIONS['model_prefix'] to '' for the site that owns the stored objects, and to a name for others."
+            )
+            found.append(Warning(text, hint=hint, id="keyspace.W110"))
+    return found
 
 
 @register(Tags.models)
@@ -98,11 +102,12 @@ def check_hooks(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage
     """Warn about code of a model that needs a table."""
     found: list[CheckMessage] = []
     for model in _models(app_configs):
-        label, own = model._meta.label, model.__mro__[: model.__mro__.index(ModelHooks)]
+        label = model._meta.label
+        own_classes = model.__mro__[: model.__mro__.index(ModelHooks)]
         problems = [
             f"{label} or one of its fields defines {name}(), which key-value models never call. Use save() instead."
             for name in _SAVE_HOOKS
-            if any(callable(vars(cls).get(name)) for cls in own)
+            if any(callable(vars(cls).get(name)) for cls in own_classes)
         ]
         problems += [
             f"{label}.{field.name} protects nothing, because it checks and increments its version in SQL. Remove it. "
@@ -121,21 +126,27 @@ def check_fields(app_configs: Apps = None, **kwargs: object) -> list[CheckMessag
     """Run the checks of fields, and overrides of ``check``. Errors become warnings, since the model may work anyway."""
     found: list[CheckMessage] = []
     for model in _models(app_configs):
-        managers: list[Any] = [
-            each for each in vars(model).values() if isinstance(each, Manager) and extends_check(each)
-        ]
-        checks: list[Any] = [model.check if extends_check(model) else partial(check_own_fields, model)]
-        for check in checks + [manager.check for manager in managers]:
+        for check in _checks_of(model):
             try:
                 messages = check()
             except Exception as error:  # it may need a table
                 reraise_interrupt(error)
                 text = f"A check failed for the key-value model {model._meta.label}: {error!r}."
                 messages = [Warning(text, obj=model, id="keyspace.W114")]
-            found += [
-                CheckMessage(min(each.level, WARNING), each.msg, each.hint, each.obj, each.id) for each in messages
-            ]
+            for message in messages:
+                level = min(message.level, WARNING)
+                found.append(CheckMessage(level, message.msg, message.hint, message.obj, message.id))
     return found
+
+
+def _checks_of(model: Any) -> list[Callable[[], list[CheckMessage]]]:
+    """Return the check of a model's fields, or the model's override of it, and then the overrides of its managers."""
+    checks = [model.check if extends_check(model) else partial(check_own_fields, model)]
+    for attribute in vars(model).values():
+        if isinstance(attribute, Manager) and extends_check(attribute):
+            manager: Any = attribute  # only its subclass has check()
+            checks.append(manager.check)
+    return checks
 
 
 @register(Tags.models)
@@ -150,7 +161,9 @@ def check_relations(app_configs: Apps = None, **kwargs: object) -> list[CheckMes
         for field in (*meta.local_fields, *meta.local_many_to_many, *meta.private_fields):
             target: Any = getattr(field.remote_field, "model", None)
             if isinstance(target, str):
-                target = ours.get((target if "." in target else f"{meta.app_label}.{target}").lower())
+                # Django leaves a name unresolved if it is not that of a table.
+                label = target if "." in target else f"{meta.app_label}.{target}"
+                target = ours.get(label.lower())
             if target in ours.values():
                 text = f"A {type(field).__name__} cannot point at the key-value model {target._meta.label}."
                 hint = "Store the object's key in an ordinary field, or use a GenericForeignKey."
@@ -219,11 +232,11 @@ def check_objects_on_migrate(
 @register(Tags.models, deploy=True)
 def check_objects(app_configs: Apps = None, **kwargs: object) -> list[CheckMessage]:
     """Ask the stores whether their objects fit the models."""
-    reachable = {
-        alias
-        for alias, config in valid_configs().items()
-        if config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE))
-    }
+    reachable = set()
+    for alias, config in valid_configs().items():
+        # Asking a folder that has no store yet would create one.
+        if config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE)):
+            reachable.add(alias)
     found: list[CheckMessage] = []
     for model in _models(app_configs):
         meta = model._meta

@@ -36,13 +36,19 @@ def field_problem(plan: FieldPlan) -> str | None:
         # ArrayField's placeholder only names the column's type.
         if overrides(plan.field, hook) and not getattr(plan.field, hook).__module__.startswith("django."):
             return f"its {hook}() makes SQL, which is never run"
+    if not plan.is_custom:
+        return None
     with warnings.catch_warnings(action="ignore"):
-        return next(filter(None, map(_need_for_database, _trials(plan))), None) if plan.is_custom else None
+        for trial in _trials(plan):
+            if reason := _need_for_database(trial):
+                return reason
+    return None
 
 
 def _trials(plan: FieldPlan) -> Iterator[Callable[[], object]]:
     """Yield calls that store and load a sample. The field's Python values are unknown, so some samples will not fit."""
-    field, kind = plan.field, column_kind(plan.field)
+    field = plan.field
+    kind = column_kind(field)
     sample = _SAMPLES.get(kind, "1")
     yield lambda: plan.loaded(plan.stored(sample))
     yield lambda: plan.stored(plan.loaded(STOCK_PLANS[kind].stored(sample)))
@@ -51,12 +57,14 @@ def _trials(plan: FieldPlan) -> Iterator[Callable[[], object]]:
 
 
 def _need_for_database(trial: Callable[[], object]) -> str | None:
+    """Return why a trial fails without a database, or None if it passes or fails for another reason."""
     try:
         trial()
     except Exception as error:
         reraise_interrupt(error)
         cause = error.__cause__ or error
-        if isinstance(cause, NotImplementedError) or cause.args == (CONNECTION.vendor,):
+        is_unknown_vendor = cause.args == (CONNECTION.vendor,)  # as from a dict with an entry for each database
+        if isinstance(cause, NotImplementedError) or is_unknown_vendor:
             return "it supports only certain databases"
         if isinstance(cause, NotSupportedError):
             return str(cause)

@@ -7,7 +7,7 @@ import copy
 import datetime
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import msgpack
 from django.core.exceptions import ValidationError
@@ -64,34 +64,70 @@ Names = tuple[str, ...]
 _DJANGO_FORMS: Final = (("indexes", models.Index), ("constraints", models.UniqueConstraint))
 
 
-def _ordering_name(label: str, item: Any) -> str:
-    [(name, *_)] = _names("ordering", label, [item])
-    return name
+class Problem(NamedTuple):
+    """A mistake in a model's class that the system checks report. Its ``kind`` determines the check's id."""
+
+    kind: str
+    message: str
+    hint: str
+
+
+def public_attributes(meta: type) -> dict[str, Any]:
+    """Return the options that a ``Meta`` sets itself, without those of its bases."""
+    return {name: value for name, value in vars(meta).items() if not name.startswith("_")}
+
+
+def _ordering(label: str, value: Any) -> tuple[Any, ...]:
+    """Return the names and expressions of ``Meta.ordering``."""
+    ordering = []
+    for item in _as_sequence(value):
+        if is_expression(item):
+            ordering.append(item)
+        else:
+            names = _group("ordering", label, item)
+            ordering.append(names[0])
+    return tuple(ordering)
+
+
+def _as_sequence(value: Any) -> Sequence[Any]:
+    return value if isinstance(value, list | tuple) else [value]
 
 
 def _names(option: str, label: str, value: Any) -> list[Names]:
-    """``["a", ("b", "c")]`` as a list of tuples of names."""
-    if isinstance(value, str) or (option == "unique_together" and value and isinstance(value[0], str)):
-        value = [value]
-    groups = []
-    for group in value if isinstance(value, list | tuple) else [value]:
-        if (option, type(group)) in _DJANGO_FORMS:
-            _, expressions, given = group.deconstruct()
-            if refused := ["expressions"] * bool(expressions) + sorted(given.keys() - {"fields", "name"}):
-                raise ConfigurationError(
-                    f"{label}.Meta.{option}: the {type(group).__name__} {group.name!r} can have only fields and a name, not "
-                    f"{' or '.join(refused)}. To use a computed value, store it in a field of its own in save()."
-                )
-            group = [name.removeprefix("-") for name in group.fields]
-        elif option == "constraints":
-            raise ConfigurationError(f"{label}.Meta.constraints takes only UniqueConstraint, not {shown(group, 80)}.")
-        names = (group,) if isinstance(group, str) else group
-        if not isinstance(names, list | tuple) or not names or not all(isinstance(name, str) for name in names):
-            raise ConfigurationError(
-                f"{label}.Meta.{option} takes names of fields, and tuples of names; not {shown(group, 80)}."
-            )
-        groups.append(tuple(names))
-    return groups
+    """Return an option such as ``["a", ("b", "c")]`` as a list of tuples of names."""
+    if option == "unique_together" and value and isinstance(value[0], str):
+        value = [value]  # as in Django, ("a", "b") is one group here
+    return [_group(option, label, item) for item in _as_sequence(value)]
+
+
+def _group(option: str, label: str, item: Any) -> Names:
+    """Return the names in one item of an option: a name, a tuple of names, or Django's ``Index`` or ``UniqueConstraint``."""
+    if (option, type(item)) in _DJANGO_FORMS:
+        item = _fields_of_django_form(option, label, item)
+    elif option == "constraints":
+        raise ConfigurationError(f"{label}.Meta.constraints takes only UniqueConstraint, not {shown(item, 80)}.")
+    if isinstance(item, str):
+        return (item,)
+    is_group = isinstance(item, list | tuple) and len(item) > 0
+    if is_group and all(isinstance(name, str) for name in item):
+        return tuple(item)
+    raise ConfigurationError(
+        f"{label}.Meta.{option} takes names of fields, and tuples of names; not {shown(item, 80)}."
+    )
+
+
+def _fields_of_django_form(option: str, label: str, form: Any) -> list[str]:
+    """Return the names in an ``Index`` or a ``UniqueConstraint``, without their directions. Refuses its other arguments."""
+    _, expressions, arguments = form.deconstruct()
+    refused = sorted(arguments.keys() - {"fields", "name"})
+    if expressions:
+        refused.insert(0, "expressions")
+    if refused:
+        raise ConfigurationError(
+            f"{label}.Meta.{option}: the {type(form).__name__} {form.name!r} can have only fields and a name, not "
+            f"{' or '.join(refused)}. To use a computed value, store it in a field of its own in save()."
+        )
+    return [name.removeprefix("-") for name in form.fields]
 
 
 class Options(OptionsBase):
@@ -113,7 +149,7 @@ class Options(OptionsBase):
     """
 
     def __init__(self, meta: type | None, object_name: str, app_label: str | None) -> None:
-        given = {name: value for name, value in vars(meta).items() if not name.startswith("_")} if meta else {}
+        given = public_attributes(meta) if meta else {}
         for name in given:
             if name not in META:
                 raise ConfigurationError(
@@ -135,11 +171,7 @@ class Options(OptionsBase):
         self.orm_hooks = self._flag(given, "orm_hooks")
         self.default_manager_name: str | None = given.get("default_manager_name")
         self.prefix = self._prefix(given.get("prefix", self.label_lower))
-        ordering = given.get("ordering", ())
-        self.ordering: tuple[Any, ...] = tuple(
-            item if is_expression(item) else _ordering_name(self.label, item)
-            for item in (ordering if isinstance(ordering, list | tuple) else [ordering])
-        )
+        self.ordering = _ordering(self.label, given.get("ordering", ()))
         self.get_latest_by: str | Sequence[str] = given.get("get_latest_by", ())
         self.permissions: Sequence[tuple[str, str]] = given.get("permissions", ())
         self.default_permissions: Sequence[str] = given.get("default_permissions", ("add", "change", "delete", "view"))
@@ -148,7 +180,7 @@ class Options(OptionsBase):
         self.model: Any = None
         self.default_manager: Any = None
         self.base_manager: Any = None
-        self.problems: list[tuple[str, str, str]] = []
+        self.problems: list[Problem] = []
         self.prepare_error: Exception | None = None
         self.plans: dict[str, FieldPlan] = {}
         self.indexes: dict[str, Index] = {}
@@ -239,9 +271,8 @@ class Options(OptionsBase):
         """Add a field. Django's fields call this when they are put on a class."""
         if field.is_relation:  # GenericForeignKey cannot be imported without its app
             raise ConfigurationError(f"{self.label}.{field.name} is a relation, which a key-value model cannot have.")
-        if any(field.name == other.name for other in self.fields):
-            self.fields = tuple(other for other in self.fields if other.name != field.name)
-        self.fields = tuple(sorted([*self.fields, field]))
+        others = [other for other in self.fields if other.name != field.name]
+        self.fields = tuple(sorted([*others, field]))
         vars(self).pop("field_names", None)
         if self.plans:  # added to a finished class, as by a receiver of class_prepared
             self.storages.clear()
@@ -253,7 +284,7 @@ class Options(OptionsBase):
         Raises:
             ConfigurationError: ``Meta`` names a field that does not exist.
         """
-        self.key_fields = tuple(map(self._declared("key"), self._key_names()))
+        self.key_fields = tuple(self._declared("key", name) for name in self._key_names())
         if self.auto_field is not None and self.key_fields != (self.auto_field,):
             raise ConfigurationError(
                 f"{self.label}.{self.auto_field.name} is an auto field, so it must be the only key field. Make it a "
@@ -261,18 +292,13 @@ class Options(OptionsBase):
             )
         if self.renew_timeout and self.timeout is None:
             raise ConfigurationError(f"{self.label}.Meta.renew_timeout needs Meta.timeout.")
-        known = [plan.field for plan in self.plans.values()]
+        finished_before = [plan.field for plan in self.plans.values()]
         self.plans = {field.name: make_plan(field, self.orm_hooks) for field in self.fields}
-        self.indexes, self.problems = {}, []
-        for option in ("unique", "unique_together", "constraints", "indexes"):
-            for names in self._index_names(option):
-                fields = tuple(map(self._declared(option), names))
-                index = Index(self.prefix, [self.plans[field.name] for field in fields], option != "indexes")
-                if index.name not in self.indexes:  # a unique index serves for both
-                    self.indexes[index.name] = index
+        self.indexes = self._make_indexes()
         for name in self.ordering:
             if isinstance(name, str) and name != "?":
-                self._declared("ordering")(name.removeprefix("-").partition("__")[0])
+                field_name = name.removeprefix("-").partition("__")[0]
+                self._declared("ordering", field_name)  # raises for an unknown name
         self.key_plans = tuple(self.plans[name] for name in self.key_names)
         self.volatile_names = frozenset(name for name, plan in self.plans.items() if plan.is_volatile)
         unique = [index.field_names for index in self.indexes.values() if index.unique]
@@ -283,21 +309,37 @@ class Options(OptionsBase):
             if len(names) == 1:
                 mark_unique(self.get_field(names[0]))
         self._lay_out(self.prefix)
-        self._find_problems(self.key_plans)
+        self.problems = self._find_problems()
         for plan in self.plans.values():
-            if plan.field in known:
-                continue
-            if plan.kind in (Json, float, datetime.datetime, datetime.timedelta) or (
-                plan in self.key_plans and plan.kind is str
-            ):
+            if plan.field not in finished_before and self._has_unstorable_values(plan):
                 with contextlib.suppress(KeyError):  # Django has no validators for an IntegerField with a text column
                     plan.field.validators.append(partial(self._validate_storable, plan))
+
+    def _make_indexes(self) -> dict[str, Index]:
+        indexes: dict[str, Index] = {}
+        # Unique indexes come first, since they also serve as the ordinary index of the same fields.
+        for option in ("unique", "unique_together", "constraints", "indexes"):
+            is_unique = option != "indexes"
+            for names in self._index_names(option):
+                fields = [self._declared(option, name) for name in names]
+                plans = [self.plans[field.name] for field in fields]
+                index = Index(self.prefix, plans, is_unique)
+                indexes.setdefault(index.name, index)
+        return indexes
+
+    def _has_unstorable_values(self, plan: FieldPlan) -> bool:
+        """Return whether Django's own validators let values of a field pass that the store cannot hold."""
+        if plan.kind is str:
+            return plan in self.key_plans  # only keys limit the length of text
+        return plan.kind in (Json, float, datetime.datetime, datetime.timedelta)
 
     def _validate_storable(self, plan: FieldPlan, value: object) -> None:
         """Report the store's limits as validation errors in forms and serializers, which copy a field's validators."""
         try:
-            msgpack.packb(stored := plan.stored(value))
-            if plan in self.key_plans or any(plan in index.plans for index in self.indexes.values()):
+            stored = plan.stored(value)
+            msgpack.packb(stored)
+            is_indexed = any(plan in index.plans for index in self.indexes.values())
+            if plan in self.key_plans or is_indexed:
                 ordered_of(plan, stored)
             if plan in self.key_plans:
                 self.key_of(dict.fromkeys(self.key_names) | {plan.name: stored})
@@ -306,7 +348,9 @@ class Options(OptionsBase):
 
     def _lay_out(self, prefix: str) -> None:
         self.prefix = prefix
-        self.record_prefix, self.sequence_key, self.schema_key = (f"{mark}{prefix}\0".encode() for mark in "rsm")
+        self.record_prefix = f"r{prefix}\0".encode()
+        self.sequence_key = f"s{prefix}\0".encode()
+        self.schema_key = f"m{prefix}\0".encode()
         self.key_of = key_encoder(self.key_plans, len(self.record_prefix))
         self.indexes = {name: Index(prefix, index.plans, index.unique) for name, index in self.indexes.items()}
 
@@ -325,6 +369,7 @@ class Options(OptionsBase):
         return [field.name for field in self.fields if field.primary_key]
 
     def _index_names(self, option: str) -> list[Names]:
+        """Return the groups of an option, and those that fields declare with ``db_index`` or ``unique``."""
         groups = _names(option, self.label, self._given.get(option, ()))
         attribute = "db_index" if option == "indexes" else "unique"
         for field in self.fields:
@@ -332,43 +377,38 @@ class Options(OptionsBase):
                 groups.append((field.name,))
         return groups
 
-    def _declared(self, option: str) -> Callable[[str], Field]:
-        def find(name: str) -> Field:
-            for field in self.fields:
-                if field.name == name or (name == "pk" and field in self.key_fields):
-                    return field
-            known = [field.name for field in self.fields]
-            raise ConfigurationError(
-                f"{self.label}.Meta.{option} names {name!r}, which is not a field.{nearest(name, known)} Choices are: "
-                f"{', '.join(known)}."
-            )
+    def _declared(self, option: str, name: str) -> Field:
+        """Return the field that an option of ``Meta`` names. Raises ConfigurationError if there is none."""
+        for field in self.fields:
+            if field.name == name or (name == "pk" and field in self.key_fields):
+                return field
+        known = [field.name for field in self.fields]
+        raise ConfigurationError(
+            f"{self.label}.Meta.{option} names {name!r}, which is not a field.{nearest(name, known)} Choices are: "
+            f"{', '.join(known)}."
+        )
 
-        return find
-
-    def _find_problems(self, key_plans: Sequence[FieldPlan]) -> None:
+    def _find_problems(self) -> list[Problem]:
         if len(set(self.key_names)) < len(self.key_names):
             raise ConfigurationError(f"{self.label}.Meta.key names a field twice: {', '.join(self.key_names)}.")
-        used = [("Meta.key", plan) for plan in key_plans]
-        used += [(f"index {index.name!r}", plan) for index in self.indexes.values() for plan in index.plans]
-        for where, plan in used:
-            if not plan.is_ordered:
-                self.problems.append(
-                    (
-                        "unordered",
-                        f"{self.label}.{plan.name} is a {type(plan.field).__name__}, which cannot be sorted, as {where} "
-                        "requires.",
-                        "Add a number, text or date field that is derived from it, and use that.",
-                    )
-                )
-        for plan in key_plans:
+        problems = self._unordered_fields("Meta.key", self.key_plans)
+        for index in self.indexes.values():
+            problems += self._unordered_fields(f"index {index.name!r}", index.plans)
+        for plan in self.key_plans:
             if plan.field.null:
-                self.problems.append(
-                    (
-                        "null-key",
-                        f"{self.label}.{plan.name} is part of the key, so it cannot have null=True.",
-                        "Remove null=True.",
-                    )
-                )
+                message = f"{self.label}.{plan.name} is part of the key, so it cannot have null=True."
+                problems.append(Problem("null-key", message, "Remove null=True."))
+        return problems
+
+    def _unordered_fields(self, where: str, plans: Sequence[FieldPlan]) -> list[Problem]:
+        problems = []
+        for plan in plans:
+            if not plan.is_ordered:
+                field_class = type(plan.field).__name__
+                message = f"{self.label}.{plan.name} is a {field_class}, which cannot be sorted, as {where} requires."
+                hint = "Add a number, text or date field that is derived from it, and use that."
+                problems.append(Problem("unordered", message, hint))
+        return problems
 
     # --------------------------------------------------------------------------------------------- keys
 
@@ -382,11 +422,13 @@ class Options(OptionsBase):
         """
         names = self.key_names
         values = (pk,) if len(names) == 1 else pk
-        if not isinstance(values, tuple | list) or len(values) != len(names):
+        is_complete = isinstance(values, tuple | list) and len(values) == len(names)
+        if not is_complete:
             raise InvalidArgument(
                 f"The key of {self.label} consists of ({', '.join(names)}), but got {pk!r:.80}. Nothing was changed."
             )
-        return self.key_of({name: self.plans[name].stored(value) for name, value in zip(names, values, strict=True)})
+        stored = {name: self.plans[name].stored(value) for name, value in zip(names, values, strict=True)}
+        return self.key_of(stored)
 
     # --------------------------------------------------------------------------------------------- checks of Meta
 
@@ -395,7 +437,8 @@ class Options(OptionsBase):
         return checked_integer(name, version, 1, 2**31 - 1, error=ConfigurationError, then=".")
 
     def _flag(self, given: Mapping[str, object], name: str) -> bool:
-        if not isinstance(value := given.get(name, False), bool):
+        value = given.get(name, False)
+        if not isinstance(value, bool):
             raise ConfigurationError(f"{self.object_name}.Meta.{name} must be True or False, not {shown(value, 80)}.")
         return value
 
@@ -409,12 +452,13 @@ class Options(OptionsBase):
         return expire
 
     def _prefix(self, prefix: Any) -> str:
-        if not isinstance(prefix, str) or not prefix or "\0" in prefix or len(prefix.encode()) > PREFIX_BYTES_MAX:
+        is_text = isinstance(prefix, str) and "\0" not in prefix  # NUL ends the prefix in stored keys
+        if not is_text or not 1 <= len(prefix.encode()) <= PREFIX_BYTES_MAX:
             raise ConfigurationError(
                 f"{self.object_name}.Meta.prefix must be text of 1 to {PREFIX_BYTES_MAX} bytes without NUL, not "
                 f"{shown(prefix, 80)}."
             )
-        return prefix
+        return cast(str, prefix)
 
 
 _NoSuchField = UnknownField  # pickled errors of earlier releases have this name

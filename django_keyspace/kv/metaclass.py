@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from django.core.exceptions import MultipleObjectsReturned, ObjectDoesNotExist
@@ -15,7 +15,7 @@ from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv import registry
 from django_keyspace.kv.django_internals import Metaclass, send_to_own_receivers
 from django_keyspace.kv.manager import DatabaseFacingManager, Manager
-from django_keyspace.kv.meta_options import Options
+from django_keyspace.kv.meta_options import Options, public_attributes
 
 
 class ModelBase(Metaclass):
@@ -30,26 +30,17 @@ class ModelBase(Metaclass):
         parents: list[Any] = [base for base in bases if isinstance(base, ModelBase)]
         if not parents:
             return super().__new__(mcs, name, bases, attributes, **kwargs)
-        for base in bases:
-            if issubclass(base, models.Model) and base not in parents:
-                raise ConfigurationError(
-                    f"{name} inherits from {base.__name__}, which is a model of the ORM. Move the common fields to an "
-                    "abstract kv.Model."
-                )
-        for parent in parents:
-            if "_meta" in vars(parent) and not parent._meta.abstract:
-                raise ConfigurationError(
-                    f"{name} inherits from {parent.__name__}, which is not abstract. Key-value models do not support "
-                    "proxies or multi-table inheritance: move the common fields to an abstract base class."
-                )
+        _check_bases(name, bases, parents)
         contributors = {key: value for key, value in attributes.items() if _contributes(value)}
         plain = {key: value for key, value in attributes.items() if key not in contributors and key != "Meta"}
         cls: Any = super().__new__(mcs, name, bases, plain, **kwargs)
-        meta = attributes.get("Meta") or _inherited_meta(parents)
+        own_meta = attributes.get("Meta")
+        meta = own_meta or _inherited_meta(parents)
         is_abstract = bool(meta and vars(meta).get("abstract", False))
-        has_label = is_abstract or (meta is not None and hasattr(meta, "app_label"))
-        app_label = None if has_label else registry.app_label_of(cls.__module__, name)
-        Options(_flattened(meta, attributes.get("Meta") is not None), name, app_label).contribute_to_class(cls, "_meta")
+        needs_app = not is_abstract and not hasattr(meta, "app_label")
+        app_label = registry.app_label_of(cls.__module__, name) if needs_app else None
+        options = Options(_flattened(meta, is_own=own_meta is not None), name, app_label)
+        options.contribute_to_class(cls, "_meta")
         if is_abstract:
             cls.Meta = meta  # for "class Meta(Base.Meta)"
         _add_fields(cls, parents, contributors)
@@ -59,6 +50,22 @@ class ModelBase(Metaclass):
 
     def __repr__(cls) -> str:
         return f"<class {cls.__module__}.{cls.__qualname__}>"
+
+
+def _check_bases(name: str, bases: tuple[type, ...], parents: list[Any]) -> None:
+    """Refuse to inherit from a model of the ORM, or from a concrete key-value model."""
+    for base in bases:
+        if issubclass(base, models.Model) and base not in parents:
+            raise ConfigurationError(
+                f"{name} inherits from {base.__name__}, which is a model of the ORM. Move the common fields to an "
+                "abstract kv.Model."
+            )
+    for parent in parents:
+        if "_meta" in vars(parent) and not parent._meta.abstract:
+            raise ConfigurationError(
+                f"{name} inherits from {parent.__name__}, which is not abstract. Key-value models do not support "
+                "proxies or multi-table inheritance: move the common fields to an abstract base class."
+            )
 
 
 def _contributes(value: Any) -> bool:
@@ -83,7 +90,7 @@ def _attributes(meta: type) -> dict[str, Any]:
     """Return the attributes of a ``Meta`` and its bases."""
     found: dict[str, Any] = {}
     for base in reversed(meta.__mro__[:-1]):
-        found.update({key: value for key, value in vars(base).items() if not key.startswith("_")})
+        found.update(public_attributes(base))
     return found
 
 
@@ -100,30 +107,41 @@ def _flattened(meta: type | None, is_own: bool) -> type | None:
 def _add_fields(cls: Any, parents: list[Any], contributors: Mapping[str, Any]) -> None:
     """Put fields and managers on a class: copies of those of its abstract bases, then its own."""
     cls._inherited_meta = type("Meta", (), dict(cls._meta._given))
-    cls._contributors = {}
-    hidden = {*vars(cls), *contributors}
-    for base in cls.__mro__[1:]:
-        offered = vars(base).get("_contributors", {}) if base in parents else {}
-        cls._contributors |= {name: value for name, value in offered.items() if name not in hidden}
-        hidden.update(vars(base))
-    root = [base for base in cls.__mro__ if isinstance(base, ModelBase)][-1]
+    inherited = _inherited_contributors(cls, parents, contributors)
+    cls._contributors = {**contributors, **inherited}  # the first manager is the default one
+    root = [base for base in cls.__mro__ if isinstance(base, ModelBase)][-1]  # kv.Model
     reserved = vars(root).keys() - {"from_db"}  # not reserved in release 0.1.0
-    inherited = {name: copy.deepcopy(value) for name, value in cls._contributors.items()}
-    cls._contributors = {**contributors, **cls._contributors}  # the first manager is the default one
-    for name, value in {**inherited, **contributors}.items():
+    copies = {name: copy.deepcopy(value) for name, value in inherited.items()}
+    for name, value in {**copies, **contributors}.items():
         if isinstance(value, models.Field):
             cls._meta.refuse_unsupported(name, value)  # first, since Django's CompositePrimaryKey must be named pk
-        if isinstance(value, models.Field) and (name in reserved or name.startswith("_") or "__" in name):
-            raise ConfigurationError(
-                f"{cls.__name__}.{name} cannot be a field: {_why_reserved(name)}. Choose another name."
-            )
+            if reason := _why_reserved(name, reserved):
+                raise ConfigurationError(f"{cls.__name__}.{name} cannot be a field: {reason}. Choose another name.")
         value.contribute_to_class(cls, name)
 
 
-def _why_reserved(name: str) -> str:
+def _inherited_contributors(cls: Any, parents: list[Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields and managers of a class's parents, except those hidden by an attribute earlier in its MRO."""
+    inherited = {}
+    hidden = {*vars(cls), *own}
+    for base in cls.__mro__[1:]:
+        if base in parents:  # a parent's contributors include those of its own bases
+            for name, value in vars(base).get("_contributors", {}).items():
+                if name not in hidden:
+                    inherited[name] = value
+        hidden.update(vars(base))
+    return inherited
+
+
+def _why_reserved(name: str, reserved: Container[str]) -> str | None:
+    """Return why a field cannot have a name, or None if it can."""
     if "__" in name:
         return "two underscores separate a field from a lookup in filter()"
-    return "names with a leading underscore are reserved" if name.startswith("_") else f"kv.Model has its own {name!r}"
+    if name.startswith("_"):
+        return "names with a leading underscore are reserved"
+    if name in reserved:
+        return f"kv.Model has its own {name!r}"
+    return None
 
 
 def _finish(cls: Any) -> None:
@@ -146,7 +164,8 @@ def _finish(cls: Any) -> None:
     managers = [name for name, value in cls._contributors.items() if isinstance(value, Manager)]
     if not managers:
         Manager[Any]().contribute_to_class(cls, "objects")
-    meta.default_manager = _default_manager(cls, managers or ["objects"])
+        managers = ["objects"]
+    meta.default_manager = _default_manager(cls, managers)
     meta.base_manager = DatabaseFacingManager()
     meta.base_manager.model = cls
     try:
@@ -155,7 +174,7 @@ def _finish(cls: Any) -> None:
         reraise_interrupt(error)
         meta.prepare_error = error
     # Set last, so that a receiver that would replace the managers with the ORM's fails, and is reported.
-    meta.managers = tuple(vars(cls)[name] for name in managers or ["objects"])
+    meta.managers = tuple(vars(cls)[name] for name in managers)
     registry.register(cls)
 
 
