@@ -62,8 +62,9 @@ def status_of_answer(answer: object) -> Status:
     """Return the command status for an operation's result: FAILED if it found nothing or its condition failed."""
     if answer is None or answer is False:
         return _FAILED
-    if isinstance(answer, _SEQUENCES) and len(answer) == 2 and answer[0] is False:
-        return _FAILED
+    if isinstance(answer, _SEQUENCES) and len(answer) == 2:
+        # cas and atomic answer a pair whose first part tells whether their conditions held.
+        return _FAILED if answer[0] is False else _SUCCESS
     return _SUCCESS
 
 
@@ -83,20 +84,30 @@ class Statuses(NamedTuple):
     timeout: Status | None = Status.SUCCESS
 
 
-_OUTAGES: Final[tuple[tuple[type[exceptions.KeyspaceError], bool, Status, Status, Status], ...]] = (
-    (exceptions.NoSpace, False, Status.SUCCESS, Status.SUCCESS, Status.SUCCESS),
-    (exceptions.LockTimeout, False, Status.FAILURE, Status.SUCCESS, Status.GLOBAL_TIMEOUT),
-    (exceptions.NoLeader, True, Status.FAILURE, Status.NOMASTER, Status.MASTER_TIMEOUT),
-    (exceptions.NoLeader, False, Status.FAILURE, Status.NOCONNECTION, Status.MASTER_TIMEOUT),
-    (exceptions.DeadlineExceeded, True, Status.FAILURE, Status.SUCCESS, Status.GLOBAL_TIMEOUT),
-    (exceptions.DeadlineExceeded, False, Status.FAILURE, Status.NOCONNECTION, Status.GLOBAL_TIMEOUT),
-    (exceptions.TooStale, False, Status.FAILURE, Status.SUCCESS, Status.SUCCESS),
-    (exceptions.Overloaded, False, Status.FAILURE, Status.SUCCESS, Status.SUCCESS),
-    (exceptions.NoConnection, True, Status.FAILURE, Status.NOMASTER, Status.SUCCESS),
-    (exceptions.TransportError, False, Status.FAILURE, Status.NOCONNECTION, Status.SUCCESS),
-    (exceptions.KeyspaceError, False, Status.FAILURE, Status.SUCCESS, Status.SUCCESS),
+class _Outage(NamedTuple):
+    """The statuses for a class of errors. With ``only_if_reached``, they apply only if a node has answered."""
+
+    error_class: type[exceptions.KeyspaceError]
+    only_if_reached: bool
+    transport: Status
+    connectivity: Status
+    timeout: Status
+
+
+_OUTAGES: Final = (
+    _Outage(exceptions.NoSpace, False, Status.SUCCESS, Status.SUCCESS, Status.SUCCESS),
+    _Outage(exceptions.LockTimeout, False, Status.FAILURE, Status.SUCCESS, Status.GLOBAL_TIMEOUT),
+    _Outage(exceptions.NoLeader, True, Status.FAILURE, Status.NOMASTER, Status.MASTER_TIMEOUT),
+    _Outage(exceptions.NoLeader, False, Status.FAILURE, Status.NOCONNECTION, Status.MASTER_TIMEOUT),
+    _Outage(exceptions.DeadlineExceeded, True, Status.FAILURE, Status.SUCCESS, Status.GLOBAL_TIMEOUT),
+    _Outage(exceptions.DeadlineExceeded, False, Status.FAILURE, Status.NOCONNECTION, Status.GLOBAL_TIMEOUT),
+    _Outage(exceptions.TooStale, False, Status.FAILURE, Status.SUCCESS, Status.SUCCESS),
+    _Outage(exceptions.Overloaded, False, Status.FAILURE, Status.SUCCESS, Status.SUCCESS),
+    _Outage(exceptions.NoConnection, True, Status.FAILURE, Status.NOMASTER, Status.SUCCESS),
+    _Outage(exceptions.TransportError, False, Status.FAILURE, Status.NOCONNECTION, Status.SUCCESS),
+    _Outage(exceptions.KeyspaceError, False, Status.FAILURE, Status.SUCCESS, Status.SUCCESS),
 )
-"""Each row: the error class, whether it applies only if a node was reached, then transport, connectivity and timeout."""
+"""The first row that applies to an error gives its statuses."""
 
 
 def statuses_of_error(error: exceptions.KeyspaceError) -> Statuses:
@@ -109,12 +120,12 @@ def statuses_of_error(error: exceptions.KeyspaceError) -> Statuses:
     # The statuses of an unknown outcome are those of its cause.
     cause = error.__cause__ if isinstance(error, exceptions.UnknownOutcome) else error
     reached = getattr(cause, "reached", False)
-    transport, connectivity, timeout = next(
-        row[2:] for row in _OUTAGES if isinstance(cause or error, row[0]) and row[1] <= reached
-    )
+    rows = [row for row in _OUTAGES if isinstance(cause or error, row.error_class)]
+    outage = next(row for row in rows if reached or not row.only_if_reached)
+    timeout = outage.timeout
     if timeout is Status.MASTER_TIMEOUT and getattr(cause, "took_all", False):
         timeout = Status.GLOBAL_TIMEOUT
-    return Statuses(command, transport, connectivity, timeout)
+    return Statuses(command, outage.transport, outage.connectivity, timeout)
 
 
 def str_status(status: int) -> str | None:

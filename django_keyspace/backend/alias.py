@@ -67,9 +67,11 @@ class AliasState:
             self.replica.read_cache = shared_read_cache(config.read_cache_bytes)
         if isinstance(base, EmbeddedEngine):
             base.store.use_read_cache(shared_read_cache(config.read_cache_bytes))
-            self.counters, self.codec = base.store.counters, Codec(config, lacks_room=base.store.is_filling)
+            self.counters = base.store.counters
+            self.codec = Codec(config, lacks_room=base.store.is_filling)
         else:
-            self.counters, self.codec = Counters(), Codec(config, lacks_room=Fullness(base))
+            self.counters = Counters()
+            self.codec = Codec(config, lacks_room=Fullness(base))
 
 
 class Stack(NamedTuple):
@@ -86,16 +88,17 @@ def build_engine(config: Config, note: Callable[[ReadNote], Any]) -> Stack:
     """Stack the engines that an alias's options ask for. ``note`` learns where each read with a level was answered."""
     base = _remote(config) if config.is_remote else _embedded(config)
     remote = None if isinstance(base, EmbeddedEngine) else base
-    beside = _beside_replica(remote, config) if remote else None
-    safe = beside or base
+    replica_engine = _replica_engine(remote, config) if remote else None
+    safe = replica_engine or base
     bypass = bypass_of(base, config)
-    if beside and bypass:
-        beside = beside.over(bypass)
-    lower = beside or bypass or base
-    leveled = _with_level(lower, beside, config, note) if remote else lower
+    if replica_engine and bypass:
+        replica_engine = replica_engine.over(bypass)
+    lower = replica_engine or bypass or base
+    leveled = _with_level(lower, replica_engine, config, note) if remote else lower
     pending = InvalidatingEngine(leveled, config, remote, bypass)
     top = pending if config.on_error == "miss" else leveled
-    return Stack(base, beside.replica if beside else None, safe, pending, top)
+    replica = replica_engine.replica if replica_engine else None
+    return Stack(base, replica, safe, pending, top)
 
 
 def _embedded(config: Config) -> EmbeddedEngine:
@@ -118,7 +121,7 @@ def _remote(config: Config) -> RemoteEngine:
     )
 
 
-def _beside_replica(remote: RemoteEngine, config: Config) -> LocalReplicaEngine | None:
+def _replica_engine(remote: RemoteEngine, config: Config) -> LocalReplicaEngine | None:
     if config.replica is None:
         return None
     from django_keyspace.client.local_replica import replica_of
@@ -128,7 +131,7 @@ def _beside_replica(remote: RemoteEngine, config: Config) -> LocalReplicaEngine 
 
 
 def _with_level(
-    safe: Engine, beside: LocalReplicaEngine | None, config: Config, note: Callable[[ReadNote], Any]
+    safe: Engine, replica_engine: LocalReplicaEngine | None, config: Config, note: Callable[[ReadNote], Any]
 ) -> Engine:
     if config.consistency == "safe":
         return safe
@@ -136,10 +139,10 @@ def _with_level(
         from django_keyspace.backend.request_reads import RequestEngine
 
         return RequestEngine(safe, config, note)
-    if beside is not None:
+    if replica_engine is not None:
         from django_keyspace.client.replica_engine import leveled
 
-        return leveled(beside, config.consistency, config.max_staleness_ms, note)
+        return leveled(replica_engine, config.consistency, config.max_staleness_ms, note)
     return LeveledEngine(safe, config.consistency, config.max_staleness_ms, note)
 
 

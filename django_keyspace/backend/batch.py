@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from inspect import isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -72,7 +72,8 @@ class Reply:
             failed = stop.value is None or stop.value is False
             self.status = Status.FAILED if failed else Status.SUCCESS
         except KeyspaceError as error:
-            self._error, self.status = error, status_of_error(error)
+            self._error = error
+            self.status = status_of_error(error)
         else:
             self._steps.close()
             self._error = NotSupported("This call needs more than one operation and cannot be part of a batch.")
@@ -109,16 +110,24 @@ class Batch:
             raise AttributeError(f"A batch has no method {name!r}. It has: {', '.join(sorted(METHODS))}.")
         steps = self._steps.get(name)
         if steps is None:
-            # ``pop`` uses the steps of ``remove``, and a subclass's plain override uses those of the method that it
-            # overrides.
-            methods = (vars(cls)[name] for cls in type(self._cache).__mro__ if name in vars(cls))
-            candidates = (getattr(self._cache, f"_{method.__name__}", None) for method in methods)
-            steps = self._steps[name] = next(candidate for candidate in candidates if isgeneratorfunction(candidate))
+            steps = self._steps[name] = next(self._steps_by_class(name))
 
         def call(*args: Any, **kwargs: Any) -> Reply:
             return self._add(steps(*args, **kwargs))
 
         return call
+
+    def _steps_by_class(self, name: str) -> Iterator[Callable[..., Steps[Any]]]:
+        """Yield the steps of a method, for each of the cache's classes that defines it, the most derived first.
+
+        ``pop`` uses the steps of ``remove``, and a subclass's plain override uses those of the method that it overrides.
+        """
+        for cls in type(self._cache).__mro__:
+            if name in vars(cls):
+                method = vars(cls)[name]
+                steps = getattr(self._cache, f"_{method.__name__}", None)
+                if isgeneratorfunction(steps):
+                    yield steps
 
     def _add(self, steps: Steps[Any]) -> Reply:
         if not self._is_open:
@@ -129,7 +138,8 @@ class Batch:
         try:
             call = next(steps)
         except StopIteration as stop:  # nothing to do: an empty get_many
-            reply._result, reply.status = stop.value, Status.SUCCESS
+            reply._result = stop.value
+            reply.status = Status.SUCCESS
         else:
             match call:
                 case "cas", _, ("equal", _, _), _, _:
@@ -144,7 +154,8 @@ class Batch:
                         )
                     call = ("prune", database, prefix)
                 case "at", _, _, _, read:  # the whole batch uses the strictest level of its parts
-                    call, reply._has_level = read, True
+                    call = read
+                    reply._has_level = True
             self._calls.append(call)
             self._sent.append(reply)
         self.replies.append(reply)
@@ -217,8 +228,9 @@ class Atomic(Batch):
         self._described.append(description)
 
     def _is_needed(self) -> bool:
-        # The package's own blocks are subclasses, and may be empty.
-        if type(self) is Atomic and not (self.replies or self._conditions) and settings.configured and settings.DEBUG:
+        is_unused = not self.replies and not self._conditions
+        is_of_site = type(self) is Atomic  # the package's own blocks are subclasses, and may be empty
+        if is_unused and is_of_site and settings.configured and settings.DEBUG:
             _warn_of_unused_block()
         return bool(self._calls or self._conditions)
 

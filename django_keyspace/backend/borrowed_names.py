@@ -274,7 +274,8 @@ class BorrowedNames(KeyMethods, Steppable):
         Like :meth:`list_keys`, it reads in pages, and may miss changes that are made meanwhile.
         """
         limit = max(checked_limit(max_keys) or 0, 0)
-        scan, reverse = self._record_scan(start, stop, limit, version), self._key_reverser(version)
+        scan = self._record_scan(start, stop, limit, version)
+        reverse = self._key_reverser(version)
         values: dict[str, Any] = {}
         for call in scan:
             for key, value in self._readable(scan.take((yield call)), reverse):
@@ -290,13 +291,15 @@ class BorrowedNames(KeyMethods, Steppable):
 
         Pages are read as you iterate, so you can stop early. Changes that are made meanwhile may or may not be seen.
         """
-        scan, reverse = self._record_scan(start_key, None, 0, version), self._key_reverser(version)
+        scan = self._record_scan(start_key, None, 0, version)
+        reverse = self._key_reverser(version)
         for call in scan:
             yield from self._readable(scan.take(self._execute(call)), reverse)
 
     async def aiter_from(self, start_key: str, version: Any = None) -> AsyncIterator[tuple[str, Any]]:
         """Async version of :meth:`iter_from`."""
-        scan, reverse = self._record_scan(start_key, None, 0, version), self._key_reverser(version)
+        scan = self._record_scan(start_key, None, 0, version)
+        reverse = self._key_reverser(version)
         for call in scan:
             for pair in self._readable(scan.take(await self._aexecute(call)), reverse):
                 yield pair
@@ -352,7 +355,8 @@ class BorrowedNames(KeyMethods, Steppable):
         Raises:
             NotSupported: the ``search`` extra is not installed on the store's host.
         """
-        prefix, word = self._prefix_key("", version), search_word("origin", origin)
+        prefix = self._prefix_key("", version)
+        word = search_word("origin", origin)
         edits = _DISTANCE_DEFAULT
         if distance is not None:
             edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")

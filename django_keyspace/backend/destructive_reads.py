@@ -113,28 +113,51 @@ class DestructiveReads:
         foreseeable = dict(_foreseeable(calls, pops))
         found = yield from self._peek(list(foreseeable.values()))
         kept = dict(self._unloadable(foreseeable, found))
-        if call[0] not in BLOCKS:
-            if kept or [] in found.values():
-                return kept.get(0)
-            answer = yield from self._plan(call)
-            if call[0] == "remove":  # the planner checks tags only in blocks
-                answer = yield from checked(self._database, call, answer)
-            yield from self._put_back(pops[0], answer)
-            return answer
+        if call[0] in BLOCKS:
+            return (yield from self._block(call, pops, kept))
+        if kept:
+            return kept[0]
+        if [] in found.values():  # there is nothing to remove
+            return None
+        answer = yield from self._plan(call)
+        if call[0] == "remove":  # the planner checks tags only in blocks
+            answer = yield from checked(self._database, call, answer)
+        yield from self._put_back(pops[0], answer)
+        return answer
+
+    def _block(self, block: Call, pops: dict[int, _Pop], kept: dict[int, Any]) -> Steps[Any]:
+        """Run a batch or an atomic block, and return its answer.
+
+        Arguments:
+            pops: what its calls remove, by their index.
+            kept: the answers of the calls that must not run, by their index.
+        """
+        is_atomic = block[0] == "atomic"
+        calls = list(_calls_of(block))
         for index, data in kept.items():
-            if call[0] == "atomic" and (pops[index].end or is_durable_value(data)):
-                raise cannot_load(pops[index].key.decode(errors="replace"), is_item=bool(pops[index].end))
+            pop = pops[index]
+            is_item = pop.end != _WHOLE
+            # The method would raise only after the block's other calls had been applied.
+            if is_atomic and (is_item or is_durable_value(data)):
+                raise cannot_load(pop.key.decode(errors="replace"), is_item=is_item)
             calls[index] = ("remove", self._database, UNCOUNTED_KEY)  # changes nothing
-        answer = yield from self._plan((*call[:-1], calls))
-        if call[0] == "atomic" and not answer[0]:
-            return answer
-        replies = list(answer) if call[0] == "batch" else [(OK, result) for result in answer[1]]
-        for index in reversed(pops):
+        answer = yield from self._plan((*block[:-1], calls))
+        if is_atomic:
+            done, results = answer
+            if not done:
+                return answer
+            replies = [(OK, result) for result in results]
+        else:
+            replies = list(answer)
+        for index in reversed(pops):  # undoing the last pop first restores a list's order
+            status, result = replies[index]
             if index in kept:
                 replies[index] = OK, kept[index]
-            elif replies[index][0] == OK:
-                yield from self._put_back(pops[index], replies[index][1])
-        return replies if call[0] == "batch" else (True, [result for _, result in replies])
+            elif status == OK:
+                yield from self._put_back(pops[index], result)
+        if is_atomic:
+            return True, [result for _, result in replies]
+        return replies
 
     def _peek(self, pops: Sequence[_Pop]) -> Steps[dict[_Source, list[bytes]]]:
         """Read what the calls would remove, in that order. A list that cannot be read is left out: its call will fail too."""
@@ -144,11 +167,14 @@ class DestructiveReads:
         keys = [key for key, end in counts if not end]
         records = yield from latest_records(self._database, keys)
         found = {(key, _WHOLE): [record] if record else [] for key, record in zip(keys, records, strict=True)}
-        if lists := [source for source in counts if source not in found]:
-            replies = (yield safe_read(("batch", [self._range(*source, counts[source]) for source in lists])))[0]
-            for (key, end), (status, items) in zip(lists, replies, strict=True):
-                if status == OK:
-                    found[key, end] = list(items if end == _LEFT else reversed(items))
+        list_ends = [source for source in counts if source not in found]
+        if not list_ends:
+            return found
+        reads = [self._range(key, end, counts[key, end]) for key, end in list_ends]
+        replies, *_ = yield safe_read(("batch", reads))
+        for (key, end), (status, items) in zip(list_ends, replies, strict=True):
+            if status == OK:
+                found[key, end] = list(items if end == _LEFT else reversed(items))
         return found
 
     def _range(self, key: bytes, end: bytes, count: int) -> Call:
@@ -159,7 +185,8 @@ class DestructiveReads:
         """Yield the index and the answer of each call that must not run."""
         taken = Counter[_Source]()
         for index, pop in pops.items():
-            start = taken[source := (pop.key, pop.end)]
+            source = (pop.key, pop.end)
+            start = taken[source]
             rows = found.get(source, [])[start : start + (pop.number or 1)]
             if self._can_load(pop, rows):
                 taken[source] += len(rows)
@@ -179,7 +206,9 @@ class DestructiveReads:
 
     def _put_back(self, pop: _Pop, answer: Any) -> Steps[None]:
         """Undo a removal if its answer cannot be loaded."""
-        rows = [] if answer is None else list(answer) if pop.number else [answer]
+        if answer is None:
+            return
+        rows = list(answer) if pop.number else [answer]
         if self._can_load(pop, rows):
             return
         try:

@@ -24,6 +24,7 @@ _SERIALIZERS: Final = {
     "django_redis.serializers.msgpack.MSGPackSerializer": "msgpack",
 }
 _TEXTS: Final = ("DURABILITY", "MODEL_PREFIX")
+"""The options in which a word such as ``none`` stays text."""
 _URL_WORDS: Final = {"true": True, "false": False, "none": None}
 
 
@@ -36,11 +37,13 @@ def restore_case(options: Mapping[str, object], known: Collection[str]) -> dict[
     lower = {name.upper(): name for name in known if name.islower()}
     restored = {}
     for name, value in options.items():
-        if name in lower and not (name in _CLASSES and "." in str(value)):  # django-redis takes dotted paths there
-            if lower[name] in options:
-                raise ConfigurationError(f"OPTIONS has both {name!r} and {lower[name]!r}. Remove one of them.")
-            name, value = lower[name], value if name in _TEXTS else _from_url(value)
-        restored[name] = value
+        names_class = name in _CLASSES and "." in str(value)  # django-redis takes dotted paths there
+        if name not in lower or names_class:
+            restored[name] = value
+            continue
+        if lower[name] in options:
+            raise ConfigurationError(f"OPTIONS has both {name!r} and {lower[name]!r}. Remove one of them.")
+        restored[lower[name]] = value if name in _TEXTS else _from_url(value)
     return restored
 
 
@@ -54,7 +57,8 @@ def translate(name: str, options: Mapping[str, object], is_remote: bool) -> dict
     if name == "IGNORE_EXCEPTIONS":
         return {"on_error": "miss" if _from_url(value) else "raise"}
     if name in _TIMEOUTS and value:
-        return {"timeout_ms": max(_milliseconds(other, options[other]) for other in _TIMEOUTS if options.get(other))}
+        timeouts_ms = [_milliseconds(other, options[other]) for other in _TIMEOUTS if options.get(other)]
+        return {"timeout_ms": max(timeouts_ms)}  # one limit covers both connecting and the call
     if name == "PASSWORD" and value and is_remote:
         return {"secret": value}
     if name == "COMPRESSOR":

@@ -57,22 +57,23 @@ class Lease(Waiting):
         self._timeout_ms = None if timeout_s is None else lease_ms(timeout_s)
 
     @property
-    def _full(self) -> bytes:
+    def _stored_key(self) -> bytes:
         """The store's key of the lease."""
         raise NotImplementedError
 
     def _claim(self, owner: bytes, *, fencing: bool = False) -> Steps[int]:
         """Take the key if it is free. Returns the new record's revision or, with ``fencing``, its token; otherwise 0."""
-        database, full = self._cache._database, self._full
+        database = self._cache._database
+        stored_key = self._stored_key
         value: Value = (int(ValueType.TEXT), self._cache._alias_state.codec.flags | _LEASE, owner)
         calls: list[Call] = [
-            ("set", database, full, value, self._timeout_ms, "always"),
-            ("get_many", database, [full, UNCOUNTED_KEY]),
+            ("set", database, stored_key, value, self._timeout_ms, "always"),
+            ("get_many", database, [stored_key, UNCOUNTED_KEY]),
         ]
         if fencing:
             calls.append(("batch", [("incr", *TOKEN_COUNTER, 1, None, None, 0)]))  # a batch tolerates a missing counter
         try:
-            done, results = yield from ops.atomic([(database, ("absent", full))], calls)
+            done, results = yield from ops.atomic([(database, ("absent", stored_key))], calls)
         except KeyspaceError as error:
             if isinstance(error, UnknownOutcome):
                 self._drop_later(owner)
@@ -82,17 +83,17 @@ class Lease(Waiting):
             raise
         if not done:
             return 0
-        if fencing:
-            _, (record, _), [(status, counted)] = results
-        else:
-            _, (record, _) = results
-            status, counted = "", 0
+        record, _ = results[1]  # of get_many
         (revision,) = revision_of(record)
-        return max(int(revision), counted if status == "ok" else 0)
+        if fencing:
+            [(status, counted)] = results[2]  # of the batch
+            if status == "ok":  # only a store that was copied or restored has the counter
+                return max(int(revision), int(counted))
+        return int(revision)
 
     def _drop(self, owner: bytes) -> Steps[bool]:
         """Delete the key if the owner still has it."""
-        dropped: bool = (yield from ops.cas(self._cache._database, owned_by(self._full, owner), None, None))[0]
+        dropped, _ = yield from ops.cas(self._cache._database, owned_by(self._stored_key, owner), None, None)
         return dropped
 
     def _drop_quietly(self, owner: bytes) -> Steps[None]:
@@ -105,7 +106,7 @@ class Lease(Waiting):
 
     def _drop_later(self, owner: bytes) -> None:
         self._cache._alias_state.pending.release_later(
-            ("cas", self._cache._database, owned_by(self._full, owner), None, None)
+            ("cas", self._cache._database, owned_by(self._stored_key, owner), None, None)
         )
 
 
@@ -138,7 +139,7 @@ class BaseLock(Lease):
             return await super()._asend_operation(*call)
 
     @property
-    def _full(self) -> bytes:
+    def _stored_key(self) -> bytes:
         return self._lock_key
 
     @property
@@ -174,8 +175,9 @@ class BaseLock(Lease):
         lengths_s = pauses_s() if sleep_s is None else repeat(max(sleep_s, _LEAST_S))
         is_free = True
         while True:
-            if is_free and (token := (yield from self._claim(owner, fencing=True))):
-                self._held.owner, self._held.token = owner, token
+            token = (yield from self._claim(owner, fencing=True)) if is_free else 0
+            if token:
+                self._held.owner, self._held.token = owner, token  # together, since threads may share this object
                 self._cache._set_last_status(Status.SUCCESS)
                 return True
             wait_s = min(wait_s, until_s - monotonic())
@@ -187,7 +189,8 @@ class BaseLock(Lease):
             yield Sleep(pause_s)
             # A read needs neither the writer lock nor the log, so waiters do not slow the holder down.
             level = self._cache._alias_state.config.node_level
-            is_free = (yield from latest_records(self._cache._database, [self._full], level)) == [None]
+            (record,) = yield from latest_records(self._cache._database, [self._stored_key], level)
+            is_free = record is None
 
     def _forget(self, owner: bytes) -> None:
         if self._held.owner == owner:  # otherwise a thread that shares this object has acquired the lock since
@@ -209,9 +212,10 @@ class BaseLock(Lease):
 
     def _if_owned(self, operation: str, *arguments: int | None) -> Steps[int]:
         """Apply an operation to the lock's key if this object still owns it."""
-        database, full = self._cache._database, self._full
-        condition = (database, owned_by(full, self._owner()))
-        done, results = yield from ops.atomic([condition], [(operation, database, full, *arguments)])
+        database = self._cache._database
+        stored_key = self._stored_key
+        condition = (database, owned_by(stored_key, self._owner()))
+        done, results = yield from ops.atomic([condition], [(operation, database, stored_key, *arguments)])
         if not done:
             raise self._expired()
         return int(results[0])
@@ -221,14 +225,15 @@ class BaseLock(Lease):
         owner = self._held.owner
         if owner is None:
             return False
-        record = (yield from ops.safe_read(("get", self._cache._database, self._full)))[0]
+        record, *_ = yield from ops.safe_read(("get", self._cache._database, self._stored_key))
         return record is not None and payload_of(record) == owner
 
     owned, aowned = twins(_owned)
 
     def _locked(self) -> Steps[bool]:
         """Return True if this object or any other holds the lock."""
-        return bool((yield from ops.safe_read(("exists", self._cache._database, self._full)))[0])
+        exists, *_ = yield from ops.safe_read(("exists", self._cache._database, self._stored_key))
+        return bool(exists)
 
     locked, alocked = twins(_locked)
 
@@ -326,9 +331,9 @@ class Lock(BaseLock):
             yield from self._drop_quietly(owner)
 
 
-def owned_by(full: bytes, owner: bytes) -> tuple[str, bytes, int, bytes]:
+def owned_by(stored_key: bytes, owner: bytes) -> tuple[str, bytes, int, bytes]:
     """The condition that a lease's key has this owner."""
-    return ("value", full, int(ValueType.TEXT), owner)
+    return ("value", stored_key, int(ValueType.TEXT), owner)
 
 
 def lease_ms(timeout_s: float) -> int:

@@ -129,7 +129,8 @@ class Memoize:
         """Return True if the keys for a call's equal members keep their prefix. A ``KEY_FUNCTION`` may hash or extend them."""
         if isinstance(cache := self._cache(), _ForeignCache):
             return True
-        prefix, digest = plain + _CLASSES_MARK, "00" * _CLASSES_DIGEST_BYTES
+        prefix = plain + _CLASSES_MARK
+        digest = "00" * _CLASSES_DIGEST_BYTES
         try:
             stored_prefix = cache._prefix_key(prefix, self._version)
             return cache._key(prefix + digest, self._version).startswith(stored_prefix)
@@ -141,16 +142,22 @@ class Memoize:
 
         It bypasses ``prune``, since a subclass's override may not take ``atomic``.
         """
-        cache, prefix = self._cache(), plain + _CLASSES_MARK
+        cache = self._cache()
+        prefix = plain + _CLASSES_MARK
         if isinstance(cache, _ForeignCache):
             return cache.prune(prefix, self._version)
-        return cache._run(cache._prune(prefix, self._version, atomic=False)) if self._can_list(plain) else 0
+        if not self._can_list(plain):  # then equal members share the plain key
+            return 0
+        return cache._run(cache._prune(prefix, self._version, atomic=False))
 
     async def _aprune_members(self, plain: str) -> int:
-        cache, prefix = self._cache(), plain + _CLASSES_MARK
+        cache = self._cache()
+        prefix = plain + _CLASSES_MARK
         if isinstance(cache, _ForeignCache):
             return await cache.aprune(prefix, self._version)
-        return await cache._arun(cache._prune(prefix, self._version, atomic=False)) if self._can_list(plain) else 0
+        if not self._can_list(plain):
+            return 0
+        return await cache._arun(cache._prune(prefix, self._version, atomic=False))
 
     def __call__(self, function: Callable[P, R_co]) -> Memoized[P, R_co]:
         """Decorate a function.
@@ -158,7 +165,9 @@ class Memoize:
         Raises:
             InvalidArgument: its results cannot be cached, or its name is not unique.
         """
-        cache, options, version = self._cache, self._options_for, self._version
+        cache = self._cache
+        options = self._options_for
+        version = self._version
         stem = self._stem(function)
         keys = _Keys(function, stem, self._key, self._can_list)
         make_key = keys.of_call
@@ -176,13 +185,16 @@ class Memoize:
         def invalidate(*args: Any, **kwargs: Any) -> bool:
             keys.check_receiver(args, kwargs)
             plain, own = keys.both(args, kwargs)
-            return any([*[cache().delete(key, version) for key in {plain, own}], self._prune_members(plain)])
+            deleted = [cache().delete(key, version) for key in {plain, own}]
+            pruned = self._prune_members(plain)
+            return any(deleted) or bool(pruned)
 
         async def ainvalidate(*args: Any, **kwargs: Any) -> bool:
             keys.check_receiver(args, kwargs)
             plain, own = keys.both(args, kwargs)
             deleted = [await cache().adelete(key, version) for key in {plain, own}]
-            return any([*deleted, await self._aprune_members(plain)])
+            pruned = await self._aprune_members(plain)
+            return any(deleted) or bool(pruned)
 
         def cache_key(*args: Any, **kwargs: Any) -> str:
             keys.check_receiver(args, kwargs)
@@ -241,7 +253,10 @@ class _Keys:
     def __init__(
         self, function: Callable[..., Any], stem: str, key: Callable[..., Any] | None, can_list: Callable[[str], bool]
     ) -> None:
-        self._function, self._stem, self._key, self._can_list = function, stem, key, can_list
+        self._function = function
+        self._stem = stem
+        self._key = key
+        self._can_list = can_list
         self._signature = signature_of(function)
         self._first = next(iter(self._signature.parameters), "")
         self._owner = _full_name(function).rpartition(".")[0]
@@ -273,7 +288,9 @@ class _Keys:
     def check_receiver(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Raise InvalidArgument if a method's helper has got the first ordinary argument in the place of ``self``."""
         *path, name = self._function.__qualname__.split(".")
-        if self._first not in ("self", "cls") or not path or path[-1] == "<locals>" or not args:
+        is_in_class = bool(path) and path[-1] != "<locals>"
+        is_method = is_in_class and self._first in ("self", "cls")
+        if not is_method or not args:
             return
         try:
             self._signature.bind(None, *args, **kwargs)
@@ -305,7 +322,8 @@ class _ForeignCache:
     """Adapts another backend that a test has put under the alias. It cannot list keys, so ``keys`` collects them."""
 
     def __init__(self, cache: BaseCache, keys: set[str]) -> None:
-        self._cache, self._keys = cache, keys
+        self._cache = cache
+        self._keys = keys
         self.delete, self.adelete = cache.delete, cache.adelete
 
     def get_or_set(self, key: str, compute: Callable[[], Any], timeout: Any, version: Any, **flight: object) -> Any:
@@ -317,11 +335,10 @@ class _ForeignCache:
     ) -> Any:
         self._keys.add(key)
         value = await self._cache.aget(key, _MISSING, version)
-        return (
-            await self._cache.aget_or_set(key, await compute(), _seconds(timeout), version)
-            if value is _MISSING
-            else value
-        )
+        if value is not _MISSING:
+            return value
+        computed = await compute()  # Django's aget_or_set does not await a default
+        return await self._cache.aget_or_set(key, computed, _seconds(timeout), version)
 
     def prune(self, prefix: str, version: Any) -> int:
         return sum(self.delete(key, version) for key in list(self._keys) if key.startswith(prefix))
@@ -361,8 +378,8 @@ def argument_text(value: Any, name: str) -> str:
         InvalidArgument: the argument has no stable string form.
     """
     kind = type(value)
-    if kind is not str and kind is not int:
-        if issubclass(kind, Enum) and type(value.value) in _PLAIN | _ZONED and value == value.value:
+    if kind is not str and kind is not int:  # Fast path: the usual arguments skip these tests.
+        if issubclass(kind, Enum) and _equals_its_value(value):
             return f"{argument_text(value.value, name)}\0{_full_name(kind)}\0"
         if kind in _ZONED and type(value.tzinfo) is ZoneInfo and value.tzinfo.key == "UTC":
             value = value.replace(tzinfo=UTC)  # as the database returns it
@@ -370,17 +387,30 @@ def argument_text(value: Any, name: str) -> str:
         return repr(value)
     if kind is tuple or kind is list:
         texts = ",".join(argument_text(item, name) for item in value)
-        return f"({texts}{',' if value else ''})" if kind is tuple else f"[{texts}]"
+        if kind is list:
+            return f"[{texts}]"
+        return f"({texts},)" if value else "()"
     if kind is set or kind is frozenset:
-        return f"set({','.join(sorted((argument_text(item, name) for item in value), key=_without_classes))})"
+        members = [argument_text(item, name) for item in value]
+        return "set(" + _in_order(members) + ")"
     if kind is dict:
         pairs = [f"{argument_text(word, name)}:{argument_text(item, name)}" for word, item in value.items()]
-        return f"{{{','.join(sorted(pairs, key=_without_classes))}}}"
+        return "{" + _in_order(pairs) + "}"
     if isinstance(value, LazyObject | Promise):
         return argument_text(_evaluated(value), name)
     if _is_proxy_instance(value):
         kind = value._meta.concrete_model
     return f"{_full_name(kind)}({argument_text(_identity(value, name), name)})"
+
+
+def _equals_its_value(member: Enum) -> bool:
+    """Return whether an enum's member equals a plain value, as those of ``TextChoices`` and ``IntEnum`` do."""
+    return type(member.value) in _PLAIN | _ZONED and member == member.value
+
+
+def _in_order(texts: list[str]) -> str:
+    """Join the texts of an unordered argument. Members of choices sort like their values."""
+    return ",".join(sorted(texts, key=_without_classes))
 
 
 def _without_classes(text: str) -> str:

@@ -41,13 +41,16 @@ def adapt(cls: Any) -> None:
         if _is_overridden(cls, other, name):
             setattr(cls, name, _backwards(getattr(cls, name), other))
     for name in dir(cls):
-        if name.startswith("_") or name in _ON_THEIR_OWN or not inspect.isfunction(getattr(cls, name)):
+        if name.startswith("_") or name in _ON_THEIR_OWN:
+            continue
+        if not inspect.isfunction(getattr(cls, name)):
             continue
         twin = getattr(cls, f"a{name}", None)
         if inspect.iscoroutinefunction(twin) and _is_overridden(cls, name, f"a{name}"):
             setattr(cls, f"a{name}", _in_a_thread(twin, name))
-    for name in ("get", "aget"):  # get_or_set ends with a read, whose result an override may change
-        if _is_overridden(cls, name, reread := f"_{name.removesuffix('get')}reread"):
+    # get_or_set ends with a read, whose result an override may change.
+    for name, reread in (("get", "_reread"), ("aget", "_areread")):
+        if _is_overridden(cls, name, reread):
             setattr(cls, reread, getattr(cls, name))
 
 
@@ -90,8 +93,11 @@ def _visible(method: Callable[..., Any], twin: Callable[..., Any], name: str) ->
     @functools.wraps(twin)
     async def visible(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         found = getattr(self, name)
+        if type(found) is MethodType:  # no tool has wrapped it
+            return await twin(self, *args, **kwargs)
         # A subclass that overrides both methods, or a tool that wraps both, has already seen the call.
-        if type(found) is MethodType or getattr(type(self), name) is not method or f"a{name}" in vars(self):
+        is_overridden = getattr(type(self), name) is not method
+        if is_overridden or f"a{name}" in vars(self):
             return await twin(self, *args, **kwargs)
         if name == "get" and self._reads_inline:
             return found(*args, **kwargs)

@@ -14,9 +14,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
-from time import monotonic
 from typing import Any, Final
-from weakref import WeakKeyDictionary
 
 from django_keyspace.backend.add_hints import AddHints
 from django_keyspace.backend.tagging import computations, tag_store
@@ -24,6 +22,7 @@ from django_keyspace.backend.tagging.checking import checked
 from django_keyspace.backend.tagging.computations import Dependencies
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.client import own_writes
+from django_keyspace.client.old_nodes import OldNodes
 from django_keyspace.exceptions import NotANumber, NotSupported, UnknownOperation, WrongType, error_from_code
 from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, Value, created_keys, ops, presence_of
 from django_keyspace.operations.range_scans import delete_range
@@ -32,9 +31,8 @@ from django_keyspace.protocol.frames import OK
 from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, pack_header, unchanged
 from django_keyspace.store.tag_records import TAGGED, UNCOUNTED_KEY, Current, inner_record, is_tagged
 
-_UPDATES: Final = frozenset(
-    name for name, row in OPERATIONS.items() if name in BY_KEY and row.grows and row.record_deadline == "keep"
-)
+_GROWING: Final = {name: row for name, row in OPERATIONS.items() if name in BY_KEY and row.grows}
+_UPDATES: Final = frozenset(name for name, row in _GROWING.items() if row.record_deadline == "keep")
 """Writes that change a value in place, or create it."""
 PLANNED: Final = (
     _UPDATES
@@ -45,11 +43,11 @@ PLANNED: Final = (
 _CAS_ATTEMPTS_MAX: Final = 100
 _UNUSED_KEY: Final = b"\xff"
 """Not UTF-8, so no cache has this key."""
-_OLD_NODE_RETRY_S: Final = 60
-_ask_from_s: Final[WeakKeyDictionary[Codec, float]] = WeakKeyDictionary()
-"""When an alias may try ``set_tagged`` again after a refusal, by the alias's codec."""
+_old_nodes: Final = OldNodes(retry_s=60)
+"""The refusals of ``set_tagged``, by the alias's codec."""
 
-_Expansion = tuple[list[Call], Callable[[list[Any]], Any]]
+_Merge = Callable[[list[Any]], Any]
+_Expansion = tuple[list[Call], _Merge]
 """The operations for one call of a block, and the function that makes the call's answer from theirs."""
 _Forms = dict[object, set[tuple[Any, ...]]]
 _LAST: Final = itemgetter(-1)
@@ -64,8 +62,9 @@ def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Ste
     if not keys:
         return []
     call = ("at", level, 0, None, ("get_many", database, [*keys, UNCOUNTED_KEY]))
-    found, _, _, _ = yield from checked(database, call, (yield call))
-    records: list[bytes | None] = found[:-1]
+    answer = yield call
+    found, _, _, _ = yield from checked(database, call, answer)
+    records: list[bytes | None] = found[:-1]  # without UNCOUNTED_KEY
     return records
 
 
@@ -95,7 +94,8 @@ class Planner:
 
     def steps(self, call: Call) -> Steps[Any]:
         """Return the steps that run a call and return its result."""
-        name, last_argument = call[0], call[-1]
+        name = call[0]
+        last_argument = call[-1]
         if type(last_argument) is Dependencies:
             return self._tagged_write(call)
         if name == "invalidate":
@@ -126,20 +126,26 @@ class Planner:
         cull = self._cull(created_keys(call)) if self._entry_limit else None
         if cull is None:
             return (yield call)
-        return _last_result((yield from ops.batch([cull, call])))
+        answers = yield from ops.batch([cull, call])
+        return _last_result(answers)
 
     def _tagged_write(self, call: Call) -> Steps[Any]:
+        """Write values with tags: in one operation if possible, otherwise after reading the tag records."""
         codec = self._codec
+        operation = None
         # With MAX_ENTRIES, new tag records must exist before the cull counts.
-        if call[0] == "set" and not self._entry_limit and monotonic() >= _ask_from_s.get(codec, 0):
-            if operation := tag_store.as_one_operation(call, codec.limit_bytes):
-                try:
-                    if presence_of(operation) == "always":  # Fast path: there is nothing more to plan.
-                        return (yield operation)
-                    return (yield from self.steps(operation))
-                except (UnknownOperation, NotSupported):  # a node or a member of an earlier release
-                    _ask_from_s[codec] = monotonic() + _OLD_NODE_RETRY_S
-        return (yield from self.steps((yield from self._with_tags(call))))
+        fits_one_operation = call[0] == "set" and not self._entry_limit
+        if fits_one_operation and not _old_nodes.has_refused(codec):
+            operation = tag_store.as_one_operation(call, codec.limit_bytes)
+        if operation:
+            try:
+                if presence_of(operation) == "always":  # Fast path: there is nothing more to plan.
+                    return (yield operation)
+                return (yield from self.steps(operation))
+            except (UnknownOperation, NotSupported):  # a node or a member of an earlier release
+                _old_nodes.note_refusal(codec)
+        plain_write = yield from self._with_tags(call)
+        return (yield from self.steps(plain_write))
 
     def _with_tags(self, call: Call) -> Steps[Call]:
         """Return a write whose values carry its ``Dependencies``."""
@@ -163,8 +169,10 @@ class Planner:
 
     def _discard_unreadable(self, keys: list[bytes]) -> Steps[dict[bytes, bytes]]:
         """Delete the records that count as missing, unless they change meanwhile. Returns the other records."""
-        kept, deletes = {}, []
-        for key, record in zip(keys, (yield from latest_records(self._database, keys)), strict=True):
+        records = yield from latest_records(self._database, keys)
+        kept = {}
+        deletes = []
+        for key, record in zip(keys, records, strict=True):
             if record is None:
                 continue
             if self._codec.counts_as_missing(record):
@@ -185,13 +193,18 @@ class Planner:
             answer = yield from self._write(call)
         except (NotANumber, WrongType):
             return (yield from self._discard_and_write(call))
-        if answer is False and not (yield from self._discard_unreadable([_key_of(call)])):
-            return (yield from self._write(call))
-        return answer
+        if answer is not False:
+            return answer
+        # An add was refused. The refusal stands only if the key's record does not count as missing.
+        kept = yield from self._discard_unreadable([_key_of(call)])
+        if kept:
+            return False
+        return (yield from self._write(call))
 
     def _add(self, call: Call, hints: AddHints) -> Steps[Any]:
         """Read first if a refusal is likely. A safe read that finds the key is the call's linearization point."""
-        (_, _, key, _, expire, *_), computation = call, computations.current()
+        _, _, key, _, expire, *_ = call
+        computation = computations.current()
         if computation is not None and computation.is_storing:  # get_or_set has just missed the key
             return (yield from self._write_or_discard(call))
         if hints.expects_refusal(key, expire) and (yield from self._discard_unreadable([key])):
@@ -205,7 +218,10 @@ class Planner:
     def _ttl(self, call: Call) -> Steps[int | None]:
         _, database, key = call
         (record,) = yield from latest_records(database, [key], self._level)
-        return None if record is not None and self._codec.counts_as_missing(record) else (yield call)
+        if record is not None and self._codec.counts_as_missing(record):
+            return None
+        left_ms: int | None = yield call
+        return left_ms
 
     def _cas(self, call: Call) -> Steps[tuple[bool, bytes | None]]:
         """Compare in the store if possible. Otherwise compare here, and swap if the record is unchanged."""
@@ -240,7 +256,8 @@ class Planner:
 
     def _block(self, block: Call) -> Steps[Any]:
         """A block cannot react to an answer, so the records on which it depends are read first."""
-        is_atomic, given = block[0] == "atomic", block[-1]
+        is_atomic = block[0] == "atomic"
+        given = block[-1]
         calls = []
         for call in given:
             calls.append((yield from self._with_tags(call)))
@@ -249,33 +266,46 @@ class Planner:
         keys = {key for kind, key, *_ in conditions + swaps if kind != "revision"}
         keys.update(_key_of(call) for call in calls if _depends_on_record(call))
         records = yield from self._discard_unreadable(list(keys))
-        # The types and payloads that each compared value has now, or may get within the block.
-        compared = [tuple(content) for kind, _, *content in swaps if kind == "value"]
-        forms: _Forms = {content: {content} for content in compared}
-        if forms:
-            for value in (*map(_value_of, records.values()), *_written_values(calls)):
-                value_type, _, payload = value
-                forms.get(self._content(value), set()).add((value_type, payload))
+        forms = self._stored_forms(swaps, records, calls)
         expansions = [self._expand(call, forms) for call in calls]
         operations = [operation for parts, _ in expansions for operation in parts]
         if not is_atomic:
-            answers = iter((yield from self._checked(("batch", operations))))
-            return [_merged(merge, list(islice(answers, len(parts)))) for parts, merge in expansions]
+            replies = yield from self._checked(("batch", operations))
+            return [_merged(merge, own) for merge, own in _by_call(expansions, replies)]
         stored = [(self._database, self._as_stored(condition, records)) for condition in conditions]
         done, results = yield from self._checked(("atomic", stored, operations))
         if not done:
             return done, results
-        answers = iter(results)
-        return done, [merge(list(islice(answers, len(parts)))) for parts, merge in expansions]
+        return done, [merge(own) for merge, own in _by_call(expansions, results)]
+
+    def _stored_forms(self, swaps: list[Sequence[Any]], records: dict[bytes, bytes], calls: list[Call]) -> _Forms:
+        """Return the types and payloads that each compared value has now, or may get within the block.
+
+        The store compares bytes, but a value may be stored compressed or with tags.
+        """
+        compared = [tuple(content) for kind, _, *content in swaps if kind == "value"]
+        forms: _Forms = {content: {content} for content in compared}
+        if not forms:
+            return forms
+        for value in (*map(_value_of, records.values()), *_written_values(calls)):
+            content = self._content(value)
+            if content in forms:
+                value_type, _, payload = value
+                forms[content].add((value_type, payload))
+        return forms
 
     def _checked(self, block: Call) -> Steps[Any]:
-        return (yield from checked(self._database, block, (yield block), self._level))
+        answer = yield block
+        return (yield from checked(self._database, block, answer, self._level))
 
     def _content(self, value: Value) -> tuple[int, bytes] | None:
         """Return the form in which a native value is compared, even if it has tags."""
         value_type, flags, payload = value
-        record = pack_header(value_type, flags, 0, 0, 0, 0) + payload if value_type == TAGGED else None
-        return self._codec.content(_value_of(inner_record(record)) if record and is_tagged(record) else value)
+        if value_type == TAGGED:
+            record = pack_header(value_type, flags, 0, 0, 0, 0) + payload
+            if is_tagged(record):  # a placeholder has the same type, but no inner record
+                value = _value_of(inner_record(record))
+        return self._codec.content(value)
 
     def _as_stored(self, condition: Sequence[Any], records: dict[bytes, bytes]) -> Sequence[Any]:
         kind, key = condition[:2]
@@ -303,7 +333,17 @@ class Planner:
 
 def _depends_on_record(call: Call) -> bool:
     """Return whether a write other than ``cas`` acts differently if its key exists."""
-    return presence_of(call) in ("absent", "present") or call[0] in _UPDATES or call[0] in ("touch", "rename")
+    if presence_of(call) in ("absent", "present"):
+        return True
+    name = call[0]
+    return name in _UPDATES or name in ("touch", "rename")
+
+
+def _by_call(expansions: list[_Expansion], answers: list[Any]) -> Iterator[tuple[_Merge, list[Any]]]:
+    """Split a block's answers among its calls. Yields each call's merging function with the answers to its operations."""
+    remaining = iter(answers)
+    for operations, merge in expansions:
+        yield merge, list(islice(remaining, len(operations)))
 
 
 def _conditions_of(atomic: Call) -> list[Sequence[Any]]:
@@ -331,7 +371,7 @@ def _last_result(answers: Sequence[tuple[str, Any]]) -> Any:
     return result
 
 
-def _merged(merge: Callable[[list[Any]], Any], answers: list[tuple[str, Any]]) -> tuple[str, Any]:
+def _merged(merge: _Merge, answers: list[tuple[str, Any]]) -> tuple[str, Any]:
     for status, result in answers:
         if status != OK:
             return status, result

@@ -38,6 +38,7 @@ from django_keyspace.backend.values.read_cache import shared_read_cache
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import ReadNote
 from django_keyspace.client.embedded import Engine
+from django_keyspace.client.old_nodes import OldNodes
 from django_keyspace.client.own_writes import ListingWrite, last_write, note_now
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.operations import WRITES, Call, ops
@@ -66,13 +67,15 @@ _MISSED_MAX: Final = 10_000
 _UNREAD_LISTS_MAX: Final = 16
 """After this many writes without a read, their replies list no changes until the next read."""
 _REPORT_INTERVAL_NS: Final = 200_000_000
-_OLD_NODE_RETRY_NS: Final = 600 * 10**9
 _MS: Final = 1_000_000
 _WAIT_MS_MOST: Final = 250
 """A read waits this long for the checks of others, and at most a twentieth of ``timeout_ms``. Then it sends its own."""
 _NEVER_NS: Final = 2**63
 _ABSENT: Final = b""
 """Held for a key without a record."""
+
+_old_nodes: Final = OldNodes(retry_s=600)
+"""The refusals of ``changes``, by engine."""
 
 _Records = list[bytes | None]
 
@@ -90,7 +93,9 @@ class _Copy:
     __slots__ = ("asked_as", "confirmed_ns", "identity", "log_offset_ms", "node", "position", "written_ns")
 
     def __init__(self, identity: bytes = b"", node: str = "") -> None:
-        self.identity, self.asked_as, self.node = identity, asking_for_digests(identity), node
+        self.identity = identity
+        self.asked_as = asking_for_digests(identity)
+        self.node = node
         self.position = self.confirmed_ns = self.log_offset_ms = self.written_ns = 0
 
 
@@ -120,7 +125,9 @@ class RequestEngine:
         self._wanted: set[bytes] = set()  # by the reads that wait for the next check
         self._wait_ns = min(config.timeout_ms * _MS // 20, _WAIT_MS_MOST * _MS)
         self._used: set[bytes] = set()
-        self._hits = self._misses = self._report_at_ns = self._ask_from_ns = self._lists_left = 0
+        self._hits = self._misses = 0  # that the node has not been told of
+        self._report_at_ns = 0
+        self._lists_left = 0  # how many more writes may ask for the changes before the next read
         self._last_listing_write = own_writes.watch_listing_writes(self)
         running_requests.watch()
 
@@ -156,18 +163,24 @@ class RequestEngine:
             case "get_many", database, keys if database == self._database:
                 return (yield from self._records(keys))
             case "at", level, _, _, read if level == REQUEST:
-                return (yield from self._steps(read)), self._copy.position, 0, self._copy.node
+                result = yield from self._steps(read)
+                return result, self._copy.position, 0, self._copy.node
             case ("status", *_) if self._hits or self._misses:
                 yield from self._fetch([], self._needed_ns(()))  # reports them
-            case (name, *_) if name in WRITES and self._lists_left > 0 and (request := running_requests.current()):
-                request.listed_for = self
-                return (yield from self._listing_write(call))
+            case (name, *_) if name in WRITES and self._lists_left > 0:
+                request = running_requests.current()
+                if request:  # only a request's reads can use the confirmation
+                    request.listed_for = self
+                    return (yield from self._listing_write(call))
         return (yield from self._bypass(call))
 
     def _listing_write(self, call: Call) -> Steps[Any]:
         """Run a write, and update the copy from its reply. It also reports the uses, since the request may fetch nothing."""
         self._lists_left -= 1
-        copy, sent_ns, name, is_listed = self._copy, boot_ns(), ListingWrite(call[0]), False
+        copy = self._copy
+        sent_ns = boot_ns()
+        name = ListingWrite(call[0])  # the operation's name carries the question to the connection, and the reply back
+        is_listed = False
         hits, misses, used = self._report(sent_ns)
         name.extra = extra = Extra(
             CHANGES_EXTRA, self._database, copy.asked_as, copy.position, (), (hits, misses, used)
@@ -184,7 +197,8 @@ class RequestEngine:
             else:
                 own_writes.note()
             if extra.reply is None:  # leave the report to the next fetch
-                self._hits, self._misses = self._hits + hits, self._misses + misses
+                self._hits += hits
+                self._misses += misses
                 if used:
                     self._used.update(used)
                     self._report_at_ns = 0
@@ -196,7 +210,7 @@ class RequestEngine:
         return answer
 
     def _records(self, keys: Sequence[bytes]) -> Steps[Sequence[bytes | None]]:
-        if keys and len(keys) <= _KEYS_MAX and boot_ns() >= self._ask_from_ns:
+        if keys and len(keys) <= _KEYS_MAX and not _old_nodes.has_refused(self):
             needed_ns = self._needed_ns(keys)
             records = self._from_memory(keys, needed_ns) or (yield from self._checked(keys, needed_ns))
             if records is not None:
@@ -228,29 +242,38 @@ class RequestEngine:
 
     def _checked(self, keys: Sequence[bytes], needed_ns: int) -> Steps[_Records | None]:
         """Return the records after the check of another read, or else after a fetch of its own."""
-        began_ns, process = boot_ns(), process_id()
+        began_ns = boot_ns()
+        process = process_id()
         while self._copy.confirmed_ns <= needed_ns < _NEVER_NS:
             mine = Check(boot_ns())
             check = self._checks.setdefault(process, mine)
             if check is mine or mine.began_ns >= check.began_ns + self._wait_ns:
-                return self._answer(keys, (yield from self._check(mine, keys)))
+                # No check is in flight, or that one is overdue.
+                fetched = yield from self._check(mine, keys)
+                return self._answer(keys, fetched)
             if check.began_ns <= began_ns and len(self._wanted) + len(keys) <= _KEYS_MAX:
-                self._wanted.update(keys)
-            if not (yield Wait(check, min(began_ns, check.began_ns) + self._wait_ns)):
+                self._wanted.update(keys)  # this check was sent too early, so the next one should bring the keys
+            until_ns = min(began_ns, check.began_ns) + self._wait_ns
+            has_ended = yield Wait(check, until_ns)
+            if not has_ended:
                 break
             # The answer to an earlier check may be older than what this thread has already read.
             if check.began_ns > began_ns and (fetched := check.fetched):
                 records_by_key, _ = fetched
                 if all(key in records_by_key for key in keys):
                     return self._answer(keys, fetched)
-        return self._from_memory(keys, needed_ns) or self._answer(keys, (yield from self._fetch(keys, needed_ns)))
+        records = self._from_memory(keys, needed_ns)
+        if records:
+            return records
+        fetched = yield from self._fetch(keys, needed_ns)
+        return self._answer(keys, fetched)
 
     def _check(self, check: Check, keys: Sequence[bytes]) -> Steps[Fetched | None]:
         """Fetch these keys and those of the waiting reads."""
         process = process_id()
         try:
             self._checks[process] = check
-            wanted, self._wanted = self._wanted, set()
+            wanted, self._wanted = self._wanted, set()  # one statement, because other threads keep adding keys
             check.fetched = yield from self._fetch(list(wanted.union(keys)), _NEVER_NS)
             return check.fetched
         finally:
@@ -270,7 +293,8 @@ class RequestEngine:
 
     def _from_memory(self, keys: Sequence[bytes], needed_ns: int) -> _Records | None:
         """Return the records if all of them are held, and were confirmed after ``needed_ns``."""
-        updates, copy = self._updates, self._copy
+        updates = self._updates
+        copy = self._copy
         if updates & 1 or copy.confirmed_ns <= needed_ns:
             return None
         now_ns = boot_ns()
@@ -285,7 +309,8 @@ class RequestEngine:
 
     def _held_records(self, copy: _Copy, keys: Sequence[bytes], now_ns: int) -> tuple[_Records, set[bytes]]:
         """Return the records as ``get_many`` does, and the keys that are not held or may have expired."""
-        log_ms, use = now_ns // _MS + copy.log_offset_ms, self._held.use_by_digest
+        log_ms = now_ns // _MS + copy.log_offset_ms
+        use = self._held.use_by_digest
         records: _Records = []
         lacking = set()
         for key in keys:
@@ -321,7 +346,8 @@ class RequestEngine:
 
         Returns None if the node cannot list them.
         """
-        copy, sent_ns = self._copy, boot_ns()
+        copy = self._copy
+        sent_ns = boot_ns()
         position = copy.position  # read before the records, so that they are at least as new
         records, lacking = self._held_records(copy, keys, sent_ns)
         if not copy.confirmed_ns:  # without the node's log time, any record may have expired
@@ -338,7 +364,7 @@ class RequestEngine:
                 is_safe = True
                 answer, _, _, node = yield from ops.at(level, 0, None, (*call[:-1], (0, 0, [])))
         except UnknownOperation:
-            self._ask_from_ns = sent_ns + _OLD_NODE_RETRY_NS
+            _old_nodes.note_refusal(self)
             self._hits = self._misses = 0
             return None
         except ValueTooLarge:  # fall back to a plain read, which can be split
@@ -346,7 +372,8 @@ class RequestEngine:
         _, revision, _, _, found = answer
         fetched = {}
         for index, record in found:
-            records[index], fetched[keys[index]] = record, record or _ABSENT
+            records[index] = record
+            fetched[keys[index]] = record or _ABSENT
         if not self._take(copy, answer, fetched, node, sent_ns, "safe" if is_safe else "dirty"):
             note_now(last_write)  # the caller has now seen a state that may be ahead of the copy
         return dict(zip(keys, records, strict=True)), (node, revision, 0)
@@ -382,7 +409,8 @@ class RequestEngine:
         self, asked: _Copy, answer: Changes, fetched: dict[bytes, bytes], node: str, sent_ns: int
     ) -> _Copy | None:
         """Move the copy to the state of an answer. Returns it, or None if another answer has replaced it meanwhile."""
-        copy, (identity, revision, _, changed, _) = self._copy, answer
+        copy = self._copy
+        identity, revision, _, changed, _ = answer
         if identity == copy.identity and revision < copy.position:
             return copy  # a later answer has overtaken this one
         if copy is not asked:
@@ -406,6 +434,7 @@ class RequestEngine:
 
     def _report(self, now_ns: int) -> tuple[int, int, list[bytes]]:
         """Return the hits, misses and used keys that the node has not been told of. It would evict keys that look idle."""
+        # Each is taken and reset in one statement, because other threads keep counting.
         counts, self._hits, self._misses = (self._hits, self._misses), 0, 0
         if now_ns < self._report_at_ns:
             return *counts, []

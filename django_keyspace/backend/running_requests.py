@@ -25,7 +25,7 @@ _site_prefix = _SESSION_PREFIX
 """The start of the keys of the site's own session engine."""
 
 
-class Request:
+class RunningRequest:
     """A request that Django has announced with ``request_started``.
 
     Attributes:
@@ -51,10 +51,10 @@ class Request:
         self._waited_until_s = now_s
 
 
-_own_request: Final[ContextVar[Request | None]] = ContextVar("django_keyspace_request", default=None)
+_own_request: Final[ContextVar[RunningRequest | None]] = ContextVar("django_keyspace_request", default=None)
 # Under ASGI, Django 5.2 runs receivers in a copy of the request's context. Both have the request's ThreadSensitiveContext.
 _asgi_context: Final[ContextVar[object]] = getattr(SyncToAsync, "thread_sensitive_context", ContextVar("unset"))
-_asgi_requests: Final[WeakKeyDictionary[object, Request]] = WeakKeyDictionary()
+_asgi_requests: Final[WeakKeyDictionary[object, RunningRequest]] = WeakKeyDictionary()
 
 
 @functools.cache
@@ -65,11 +65,15 @@ def watch() -> None:
     register_at_fork(after_in_child=_finish)
 
 
-def current() -> Request | None:
+def current() -> RunningRequest | None:
     """Return the running request of this thread or task, or None."""
     request = _own_request.get()
-    if (request is None or not request.is_running) and (context := _asgi_context.get(None)) is not None:
-        request = _asgi_requests.get(context)
+    if request is not None and request.is_running:
+        return request
+    context = _asgi_context.get(None)
+    if context is None:
+        return None
+    request = _asgi_requests.get(context)
     return request if request is not None and request.is_running else None
 
 
@@ -81,8 +85,10 @@ def require_fresh_reads() -> None:
 
 def note_key(key: object) -> None:
     """Make the read of a session safe: Django reads it again before saving, so that a parallel logout is not undone."""
-    if isinstance(key, str) and (_SESSION_PREFIX in key or _site_prefix in key) and (request := current()):
-        note_now(request.fresh_from)
+    if isinstance(key, str) and (_SESSION_PREFIX in key or _site_prefix in key):
+        request = current()
+        if request:
+            note_now(request.fresh_from)
 
 
 def _start(scope: object = None, **details: object) -> None:
@@ -91,7 +97,7 @@ def _start(scope: object = None, **details: object) -> None:
     prefix = getattr(store, "cache_key_prefix", None)
     _site_prefix = prefix if isinstance(prefix, str) else _SESSION_PREFIX
     _finish()  # a server may have failed to close the previous response
-    request = Request()
+    request = RunningRequest()
     _own_request.set(request)
     if scope is not None and (context := _asgi_context.get(None)) is not None:
         # A server may leak a context into the connection's next request. The first one's tasks must not join that request.

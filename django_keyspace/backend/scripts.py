@@ -30,9 +30,15 @@ def configured_sources() -> tuple[Source, ...]:
     paths = getattr(settings, "KEYSPACE", {}).get("SCRIPTS", ())
     if isinstance(paths, str | os.PathLike):
         paths = [paths]
-    if not isinstance(paths, list | tuple) or not all(isinstance(path, str | os.PathLike) for path in paths):
+    if not _is_list_of_paths(paths):
         raise ConfigurationError('settings.KEYSPACE["SCRIPTS"] must be a path to Lua files, or a list of such paths.')
     return tuple(read_sources(paths))
+
+
+def _is_list_of_paths(paths: object) -> bool:
+    if not isinstance(paths, list | tuple):
+        return False
+    return all(isinstance(path, str | os.PathLike) for path in paths)
 
 
 def _forget_sources(*, setting: str, **kwargs: Any) -> None:

@@ -14,7 +14,7 @@ from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend import running_requests
 from django_keyspace.client.outages import Outage
 
-_unfollowed_request: running_requests.Request | None = None
+_unfollowed_request: running_requests.RunningRequest | None = None
 """A request that began before :func:`follow_requests`. Django creates a cache at its first use, usually in a request."""
 
 
@@ -36,7 +36,7 @@ def follow_requests() -> None:
     request_finished.connect(_note_end)
 
 
-def current_request() -> running_requests.Request | None:
+def current_request() -> running_requests.RunningRequest | None:
     """Return the request that the caller works for, or None."""
     return running_requests.current() or _unfollowed_request
 
@@ -50,7 +50,7 @@ def _note_request(**details: object) -> None:
     global _unfollowed_request
     _note_work()
     if not sandboxes and not follow_requests.cache_info().currsize:
-        _unfollowed_request = running_requests.Request()
+        _unfollowed_request = running_requests.RunningRequest()
 
 
 def _note_end(**details: object) -> None:

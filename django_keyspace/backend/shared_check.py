@@ -66,7 +66,8 @@ class Wait(NamedTuple):
 
     async def suspend(self) -> bool:
         """Wait in this task."""
-        loop, thread = asyncio.get_running_loop(), threading.get_ident()
+        loop = asyncio.get_running_loop()
+        thread = threading.get_ident()
         ended: asyncio.Future[bool] = loop.create_future()
 
         def answer(has_ended: bool) -> None:

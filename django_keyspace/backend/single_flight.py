@@ -84,7 +84,7 @@ class Flight(Lease):
         self._expire = expire + stale_ms if isinstance(expire, int) and expire else expire
 
     @cached_property
-    def _full(self) -> bytes:
+    def _stored_key(self) -> bytes:
         return self._cache._key(legible_key(FLIGHT_STEM, str(self._key)), self._version)
 
     def steps(self, computation: Computation, is_looked_up: bool = False) -> Steps[Any]:
@@ -119,10 +119,13 @@ class Flight(Lease):
 
         Only this read counts in the hit ratio.
         """
-        cache, record, lease, left_ms = self._cache, None, None, None
+        cache = self._cache
+        record = None
+        lease = None
+        left_ms = None
         try:
             record, lease = yield from latest_records(
-                cache._database, [self._value_key, self._full], cache._alias_state.config.node_level
+                cache._database, [self._value_key, self._stored_key], cache._alias_state.config.node_level
             )
             left_ms = yield from ops.ttl(cache._database, self._value_key)
         except OUTAGES as error:
@@ -133,8 +136,15 @@ class Flight(Lease):
             cache._alias_state.counters.misses += 1
             return value, None, False
         cache._alias_state.counters.hits += 1
-        is_fresh = left_ms is not None and not (self._stale_ms and 0 <= left_ms <= self._stale_ms)
-        return value, record, is_fresh or lease is not None
+        return value, record, self._is_fresh(left_ms) or lease is not None
+
+    def _is_fresh(self, left_ms: int | None) -> bool:
+        """Return whether a value is within its timeout, given the answer of ``ttl``."""
+        if left_ms is None:  # it has expired since it was read
+            return False
+        if left_ms < 0 or not self._stale_ms:  # it never expires, or is never kept beyond its timeout
+            return True
+        return left_ms > self._stale_ms
 
     def _value_of(self, record: bytes | None) -> Any:
         self._computation.names.clear()
@@ -149,18 +159,20 @@ class Flight(Lease):
 
         Returns whether this caller has the lease, and the value.
         """
-        cache, pauses, holders = self._cache, pauses_s(self._patience_s), set[bytes]()
+        cache = self._cache
+        level = cache._alias_state.config.node_level
+        pauses = pauses_s(self._patience_s)
+        holders: set[bytes] = set()  # the owners that the lease has had while this caller waited
         while not (yield from self._claim(owner)):
+            # Poll with reads, which do not slow the holder down, until the lease is free and there is still no value.
             while True:
-                if (
-                    value is not _MISSING
-                    or len(holders) > _HOLDERS_WAITED_MAX
-                    or (pause_s := next(pauses, None)) is None
-                ):
+                if value is not _MISSING or len(holders) > _HOLDERS_WAITED_MAX:
+                    return False, value
+                pause_s = next(pauses, None)
+                if pause_s is None:  # the wait limit is reached
                     return False, value
                 yield Sleep(pause_s)
-                keys, level = [self._value_key, self._full], cache._alias_state.config.node_level
-                record, lease = yield from latest_records(cache._database, keys, level)
+                record, lease = yield from latest_records(cache._database, [self._value_key, self._stored_key], level)
                 value = self._value_of(record)
                 if lease is not None:
                     holders.add(lease[HEADER_BYTES:])
@@ -170,7 +182,8 @@ class Flight(Lease):
 
     def _compute(self, owner: bytes, stale_record: bytes | None) -> Steps[Any]:
         """Compute the value and store it. The lease is released in any case."""
-        database, key = self._cache._database, self._value_key
+        database = self._cache._database
+        key = self._value_key
         placeholder = record = None
         try:
             try:  # another caller may have finished since the first read
@@ -207,8 +220,9 @@ class Flight(Lease):
 
     def _store(self, owner: bytes, guard: Sequence[object], encoded: Value) -> Steps[bool]:
         """Store the value if the guard holds, and release the lease, in one operation. Returns False in an outage."""
-        cache, database = self._cache, self._cache._database
-        release = ("cas", database, owned_by(self._full, owner), None, None)
+        cache = self._cache
+        database = self._cache._database
+        release = ("cas", database, owned_by(self._stored_key, owner), None, None)
         with self._computation.storing():
             tags = Tagger(cache).dependencies(self._key)
         try:

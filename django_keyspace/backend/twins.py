@@ -71,6 +71,7 @@ def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: A
     written.__qualname__ = _PUBLIC_NAMES.get(name, name)  # Python puts this in the TypeError for a wrong argument
     for twin, twin_name in ((method, name), (amethod, f"a{name}")):
         functools.update_wrapper(twin, steps)
-        twin.__name__, twin.__qualname__ = twin_name, f"{owner}.{twin_name}"
+        twin.__name__ = twin_name
+        twin.__qualname__ = f"{owner}.{twin_name}"
         twin.__annotations__ = {**steps.__annotations__, "return": result}
         twin.__signature__ = signature.replace(return_annotation=result)

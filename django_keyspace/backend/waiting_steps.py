@@ -68,7 +68,8 @@ def pauses_s(total_s: float = math.inf) -> Iterator[float]:
 
     The pauses are also added up, so that waiting ends while a test has frozen the clock.
     """
-    longest_s, until_s = _PAUSE_S_MIN, time.monotonic() + total_s
+    longest_s = _PAUSE_S_MIN
+    until_s = time.monotonic() + total_s
     while (total_s := min(total_s, until_s - time.monotonic())) > 0:
         pause_s = min(longest_s * (0.5 + random.random() / 2), total_s)
         yield pause_s
@@ -88,7 +89,8 @@ def seconds(name: str, length: Any, least_s: float) -> float:
     """
     if isinstance(length, timedelta):
         length = length.total_seconds()
-    if isinstance(length, bool) or not isinstance(length, int | float) or not math.isfinite(length) or length < least_s:
+    is_number = isinstance(length, int | float) and not isinstance(length, bool)
+    if not is_number or not math.isfinite(length) or length < least_s:
         raise InvalidArgument(
             f"{name} must be a finite number of seconds or a timedelta, at least {least_s:g} s, not {shown(length, 80)}. "
             "Nothing was changed."

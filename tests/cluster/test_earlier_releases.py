@@ -118,7 +118,7 @@ def test_values_with_tags_are_stored_at_each_step_of_an_upgrade(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_process, "PACKAGE_ROOT", release_source("73b7dc9", tmp_path))
-    monkeypatch.setattr(planner, "_OLD_NODE_RETRY_S", 0)
+    monkeypatch.setattr(planner._old_nodes, "retry_s", 0)
     monkeypatch.setenv("KEYSPACE_SECRET", SECRET)
 
     def uses_new_entries() -> bool:

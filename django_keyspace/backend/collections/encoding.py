@@ -25,6 +25,8 @@ from django_keyspace.store.record import ValueType, pack_header
 _MARKER: Final = b"\xff\xfd"
 """Neither UTF-8 nor the start of a common file format."""
 _SERIALIZED: Final = _MARKER + b"v"
+_PAYLOAD_AT: Final = len(_SERIALIZED) + 2
+"""In a serialized item, the payload follows one byte each for the type and the flags."""
 _NESTING_MAX: Final = 16
 _LOADERS: Final[dict[bytes, Callable[[bytes], object]]] = {
     b"s": lambda data: data.decode(errors="surrogatepass"),
@@ -55,7 +57,9 @@ def _simple(value: Any, is_exact: bool, depth: int = 0) -> bytes | None:
         is_plain = text_type_of(value) == ValueType.BYTES and not value.startswith(_MARKER)
         return bytes(value) if is_plain else _MARKER + b"b" + value
     if kind is float:
-        return _MARKER + b"f" + float.__repr__(value if is_exact or value else 0.0).encode()
+        if not is_exact and not value:
+            value = 0.0  # -0.0 equals 0.0, so both are one member
+        return _MARKER + b"f" + float.__repr__(value).encode()
     if kind is bool:
         return _MARKER + b"?%d" % value
     if kind is UUID:
@@ -127,11 +131,14 @@ def decode_item(codec: Codec, data: bytes) -> Any:
 
 def item_of(value: Value) -> bytes:
     """Return the item that holds a serialized value."""
-    return _SERIALIZED + bytes(value[:2]) + value[2]
+    value_type, flags, payload = value
+    return _SERIALIZED + bytes((value_type, flags)) + payload
 
 
 def record_in(item: bytes) -> bytes | None:
     """Return the serialized value in an item as a record, or None if the item is simple."""
-    if not item.startswith(_SERIALIZED) or len(item) < 5:
+    if not item.startswith(_SERIALIZED) or len(item) < _PAYLOAD_AT:
         return None
-    return pack_header(item[3], item[4], crc32(item[5:]), 0, 0, 0) + item[5:]
+    value_type, flags = item[len(_SERIALIZED) : _PAYLOAD_AT]
+    payload = item[_PAYLOAD_AT:]
+    return pack_header(value_type, flags, crc32(payload), 0, 0, 0) + payload

@@ -7,7 +7,7 @@ django-redis', or redis-py's where django-redis has none. With ``on_error="miss"
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from numbers import Real
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -40,6 +40,8 @@ Cast = Callable[[float], Any]
 End = Literal["LEFT", "RIGHT", "left", "right"]
 
 _SCAN_MEMBERS: Final = b"1000"
+_FLOAT_EXPONENT_MAX: Final = 1024
+"""Scores are floats, and an integer with this many bits may not fit in one."""
 _MISSING: Final = object()
 
 
@@ -65,7 +67,8 @@ class CollectionMethods(KeyMethods, Steppable):
 
     def _items(self, rows: Iterable[bytes] | None) -> list[Any]:
         """Decode items, and leave out the unreadable ones."""
-        return [value for data in rows or () if (value := self._item(data, _MISSING)) is not _MISSING]
+        values = [self._item(data, _MISSING) for data in rows or ()]
+        return [value for value in values if value is not _MISSING]
 
     def _taken_item(self, key: object, data: bytes | None) -> Any:
         """Decode what a pop has answered. An unreadable item was kept, and must not look like the end of the list."""
@@ -95,11 +98,16 @@ class CollectionMethods(KeyMethods, Steppable):
         """
         if field is None and mapping is None:
             raise InvalidArgument("hset needs a field and a value, or mapping=. Nothing was changed.")
-        pairs = [*([] if field is None else [(field, value)]), *_pairs(mapping or {})]
-        words = [
-            word for name, item in pairs for word in (encode_field(name), encode_item(self._alias_state.codec, item))
-        ]
-        return ((yield self._command("hset", key, version, *words)) or 0) if words else 0
+        pairs = [] if field is None else [(field, value)]
+        pairs += _pairs(mapping or {})
+        if not pairs:
+            return 0
+        words = []
+        for name, item in pairs:
+            words.append(encode_field(name))
+            words.append(encode_item(self._alias_state.codec, item))
+        added = yield self._command("hset", key, version, *words)
+        return added or 0
 
     hset, ahset = twins(_hset)
 
@@ -110,7 +118,10 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.hsetnx("cart", "tea", 2)  # -> True
             cache.hsetnx("cart", "tea", 5)  # -> False
         """
-        return bool((yield self._command("hsetnx", key, version, encode_field(field), *self._encoded_items([value]))))
+        name = encode_field(field)
+        item = encode_item(self._alias_state.codec, value)
+        was_set = yield self._command("hsetnx", key, version, name, item)
+        return bool(was_set)
 
     hsetnx, ahsetnx = twins(_hsetnx)
 
@@ -121,7 +132,8 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.hset("cart", mapping={"tea": 2, "jam": 1})
             cache.hget("cart", "tea")  # -> 2
         """
-        return self._item((yield self._command("hget", key, version, encode_field(field))), default)
+        data = yield self._command("hget", key, version, encode_field(field))
+        return self._item(data, default)
 
     hget, ahget = twins(_hget)
 
@@ -132,9 +144,15 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.hset("cart", mapping={"tea": 2, "jam": 1})
             cache.hmget("cart", ["tea", "milk"])  # -> [2, None]
         """
-        names = [encode_field(field) for field in ([fields] if isinstance(fields, str | bytes) else fields)]
-        found = (yield self._command("hmget", key, version, *names)) if names else None
-        return [self._item(data) for data in found or [None] * len(names)]
+        if isinstance(fields, str | bytes):  # one name, and not a sequence of its characters
+            fields = [fields]
+        names = [encode_field(field) for field in fields]
+        if not names:
+            return []
+        found = yield self._command("hmget", key, version, *names)
+        if not found:  # an ignored outage
+            return [None] * len(names)
+        return [self._item(data) for data in found]
 
     hmget, ahmget = twins(_hmget)
 
@@ -145,10 +163,13 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.hset("cart", mapping={"tea": 2, "jam": 1})
             cache.hgetall("cart")  # -> {'jam': 1, 'tea': 2}
         """
-        pairs = (yield self._command("hgetall", key, version)) or ()
-        return {
-            decode_field(name): value for name, data in pairs if (value := self._item(data, _MISSING)) is not _MISSING
-        }
+        pairs = yield self._command("hgetall", key, version)
+        values = {}
+        for name, data in pairs or ():
+            value = self._item(data, _MISSING)
+            if value is not _MISSING:  # an unreadable value counts as missing
+                values[decode_field(name)] = value
+        return values
 
     hgetall, ahgetall = twins(_hgetall)
 
@@ -159,7 +180,8 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.hset("cart", mapping={"tea": 2, "jam": 1})
             cache.hkeys("cart")  # -> ['jam', 'tea']
         """
-        return [decode_field(name) for name in (yield self._command("hkeys", key, version)) or ()]
+        names = yield self._command("hkeys", key, version)
+        return [decode_field(name) for name in names or ()]
 
     hkeys, ahkeys = twins(_hkeys)
 
@@ -203,7 +225,9 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.hset("cart", mapping={"tea": 2, "jam": 1})
             cache.hdel("cart", "tea", "milk")  # -> 1
         """
-        return (yield self._command("hdel", key, version, *map(encode_field, (field, *fields)))) or 0
+        names = [encode_field(name) for name in (field, *fields)]
+        deleted = yield self._command("hdel", key, version, *names)
+        return deleted or 0
 
     hdel, ahdel = twins(_hdel)
 
@@ -226,7 +250,10 @@ class CollectionMethods(KeyMethods, Steppable):
         Example:
             cache.sadd("fans", "ada", "bob")  # -> 2
         """
-        return ((yield self._command("sadd", key, version, *map(encode_member, values))) or 0) if values else 0
+        if not values:
+            return 0
+        added = yield self._command("sadd", key, version, *map(encode_member, values))
+        return added or 0
 
     sadd, asadd = twins(_sadd)
 
@@ -237,7 +264,10 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.sadd("fans", "ada", "bob")
             cache.srem("fans", "bob", "cleo")  # -> 1
         """
-        return ((yield self._command("srem", key, version, *map(encode_member, members))) or 0) if members else 0
+        if not members:
+            return 0
+        removed = yield self._command("srem", key, version, *map(encode_member, members))
+        return removed or 0
 
     srem, asrem = twins(_srem)
 
@@ -281,8 +311,12 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.sadd("fans", "ada", "bob")
             cache.smismember("fans", "ada", "cleo")  # -> [True, False]
         """
-        found = (yield self._command("smismember", key, version, *map(encode_member, members))) if members else None
-        return [bool(one) for one in found or [0] * len(members)]
+        if not members:
+            return []
+        answers = yield self._command("smismember", key, version, *map(encode_member, members))
+        if not answers:  # an ignored outage
+            return [False] * len(members)
+        return [bool(answer) for answer in answers]
 
     smismember, asmismember = twins(_smismember)
 
@@ -293,9 +327,9 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.sadd("fans", "ada", "bob")
             cache.smove("fans", "buyers", "ada")  # -> True
         """
-        return bool(
-            (yield self._command("smove", source, version, self._key(destination, version), encode_member(member)))
-        )
+        destination_key = self._key(destination, version)
+        was_moved = yield self._command("smove", source, version, destination_key, encode_member(member))
+        return bool(was_moved)
 
     smove, asmove = twins(_smove)
 
@@ -307,7 +341,9 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.spop("fans")  # -> 'ada'
         """
         found = yield self._command("spop", key, version, *_optional(count))
-        return set(_members(found)) if count is not None else None if found is None else decode_member(found)
+        if count is not None:
+            return set(_members(found))
+        return None if found is None else decode_member(found)
 
     spop, aspop = twins(_spop)
 
@@ -319,7 +355,9 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.srandmember("fans") in {"ada", "bob"}  # -> True
         """
         found = yield self._command("srandmember", key, version, *_optional(count))
-        return _members(found) if count is not None else None if found is None else decode_member(found)
+        if count is not None:
+            return _members(found)
+        return None if found is None else decode_member(found)
 
     srandmember, asrandmember = twins(_srandmember)
 
@@ -404,12 +442,15 @@ class CollectionMethods(KeyMethods, Steppable):
         self, key: object, cursor: bytes, match: str | None, version: Version
     ) -> Steps[tuple[bytes, list[Any]]]:
         """Return the next cursor, which is empty at the end, and the members of one page."""
-        cursor, page = (yield self._command("sscan", key, version, cursor, b"COUNT", _SCAN_MEMBERS)) or (b"0", ())
+        answer = yield self._command("sscan", key, version, cursor, b"COUNT", _SCAN_MEMBERS)
+        cursor, page = answer or (b"0", ())  # an ignored outage ends the scan
         members = _members(page)
         if match:
-            matches = Pattern(encode_field(match)).matches
-            members = [one for one in members if type(one) is str and matches(one.encode(errors="surrogatepass"))]
-        return b"" if cursor == b"0" else cursor, members
+            pattern = Pattern(encode_field(match))
+            texts = [member for member in members if type(member) is str]
+            members = [text for text in texts if pattern.matches(text.encode(errors="surrogatepass"))]
+        next_cursor = b"" if cursor == b"0" else cursor  # in Redis, a scan both starts and ends at 0
+        return next_cursor, members
 
     def _sscan(
         self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
@@ -420,7 +461,8 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.sadd("fans", "ada", "bob")
             cache.sscan("fans", match="a*")  # -> {'ada'}
         """
-        cursor, found = b"0", set[Any]()
+        cursor = b"0"
+        found: set[Any] = set()
         while cursor:
             cursor, members = yield from self._scan_page(key, cursor, match, version)
             found.update(members)
@@ -477,14 +519,18 @@ class CollectionMethods(KeyMethods, Steppable):
         Example:
             cache.zadd("scores", {"ada": 70, "bob": 40})  # -> 2
         """
-        options = [
-            word
-            for word, is_on in zip(b"NX XX CH INCR GT LT".split(), (nx, xx, ch, incr, gt, lt), strict=True)
-            if is_on
-        ]
-        words = [word for member, score in _pairs(mapping) for word in (_number(score), encode_member(member))]
-        answer = (yield self._command("zadd", key, version, *options, *words)) if words else None
-        return answer if incr else answer or 0
+        flags = {b"NX": nx, b"XX": xx, b"CH": ch, b"INCR": incr, b"GT": gt, b"LT": lt}
+        options = [option for option, is_on in flags.items() if is_on]
+        words = []
+        for member, score in _pairs(mapping):
+            words.append(_number(score))
+            words.append(encode_member(member))
+        answer = None
+        if words:
+            answer = yield self._command("zadd", key, version, *options, *words)
+        if incr:
+            return answer  # a score or None, and not a count
+        return answer or 0
 
     zadd, azadd = twins(_zadd)
 
@@ -507,7 +553,10 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
             cache.zrem("scores", "bob")  # -> 1
         """
-        return ((yield self._command("zrem", key, version, *map(encode_member, values))) or 0) if values else 0
+        if not values:
+            return 0
+        removed = yield self._command("zrem", key, version, *map(encode_member, values))
+        return removed or 0
 
     zrem, azrem = twins(_zrem)
 
@@ -577,7 +626,8 @@ class CollectionMethods(KeyMethods, Steppable):
         answers = yield "batch", [self._command(command, key, version, member) for command in (name, "zscore")]
         for word, answer in answers:
             if word != "ok":
-                if self._alias_state.outages.is_miss(error := error_from_code(word, answer)):
+                error = error_from_code(word, answer)
+                if self._alias_state.outages.is_miss(error):
                     return None
                 raise error
         (_, rank), (_, score) = answers
@@ -630,7 +680,8 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
             cache.zrange("scores", 0, -1)  # -> ['bob', 'ada', 'cleo']
         """
-        name, cast = "zrevrange" if desc else "zrange", score_cast_func if withscores else None
+        name = "zrevrange" if desc else "zrange"
+        cast = score_cast_func if withscores else None
         return (yield from self._ranked(name, key, version, [_number(start), _number(end)], cast))
 
     zrange, azrange = twins(_zrange)
@@ -673,7 +724,8 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
             cache.zrangebyscore("scores", 50, 100)  # -> ['ada', 'cleo']
         """
-        words, cast = [_number(min), _number(max), *_limit(start, num)], score_cast_func if withscores else None
+        words = [_number(min), _number(max), *_limit(start, num)]
+        cast = score_cast_func if withscores else None
         return (yield from self._ranked("zrangebyscore", key, version, words, cast))
 
     zrangebyscore, azrangebyscore = twins(_zrangebyscore)
@@ -695,7 +747,8 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
             cache.zrevrangebyscore("scores", 100, 50)  # -> ['cleo', 'ada']
         """
-        words, cast = [_number(max), _number(min), *_limit(start, num)], score_cast_func if withscores else None
+        words = [_number(max), _number(min), *_limit(start, num)]
+        cast = score_cast_func if withscores else None
         return (yield from self._ranked("zrevrangebyscore", key, version, words, cast))
 
     zrevrangebyscore, azrevrangebyscore = twins(_zrevrangebyscore)
@@ -703,7 +756,9 @@ class CollectionMethods(KeyMethods, Steppable):
     def _pop_scored(self, name: str, key: object, count: int | None, version: Version) -> Steps[Any]:
         found = yield self._command(name, key, version, _number(1 if count is None else count))
         pairs = [(decode_member(member), score) for member, score in found or ()]
-        return next(iter(pairs), None) if count is None else pairs
+        if count is not None:
+            return pairs
+        return pairs[0] if pairs else None
 
     def _zpopmin(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
         """Remove and return the lowest ``(member, score)``, or None.
@@ -731,6 +786,14 @@ class CollectionMethods(KeyMethods, Steppable):
 
     # ------------------------------------------------------------------------------------------- lists
 
+    def _push_items(self, name: str, key: object, values: Sequence[object], version: Version) -> Steps[int]:
+        """Run ``lpush`` or ``rpush``, and return the list's length."""
+        if values:
+            length = yield self._command(name, key, version, *self._encoded_items(values))
+        else:  # Redis refuses a push without items
+            length = yield self._command("llen", key, version)
+        return length or 0
+
     def _lpush(self, key: object, *values: object, version: Version = None) -> Steps[int]:
         """Insert items at the head of a list, one after the other. Returns its length.
 
@@ -738,7 +801,7 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.lpush("jobs", "a", "b")  # -> 2
             cache.lrange("jobs", 0, -1)  # -> ['b', 'a']
         """
-        return (yield self._command("lpush" if values else "llen", key, version, *self._encoded_items(values))) or 0
+        return (yield from self._push_items("lpush", key, values, version))
 
     lpush, alpush = twins(_lpush)
 
@@ -749,7 +812,7 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.rpush("jobs", "a", "b")  # -> 2
             cache.lrange("jobs", 0, -1)  # -> ['a', 'b']
         """
-        return (yield self._command("rpush" if values else "llen", key, version, *self._encoded_items(values))) or 0
+        return (yield from self._push_items("rpush", key, values, version))
 
     rpush, arpush = twins(_rpush)
 
@@ -825,7 +888,10 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.rpush("jobs", "a", "b", "c")
             cache.lset("jobs", 0, "z")  # -> True
         """
-        return bool((yield self._command("lset", key, version, _number(index), *self._encoded_items([value]))))
+        position = _number(index)
+        item = encode_item(self._alias_state.codec, value)
+        was_set = yield self._command("lset", key, version, position, item)
+        return bool(was_set)
 
     lset, alset = twins(_lset)
 
@@ -895,7 +961,8 @@ class CollectionMethods(KeyMethods, Steppable):
             cache.lmove("jobs", "running")  # -> 'a'
         """
         words = [self._key(second_list, version), encode_field(src), encode_field(dest)]
-        return self._taken_item(first_list, (yield self._command("lmove", first_list, version, *words)))
+        moved = yield self._command("lmove", first_list, version, *words)
+        return self._taken_item(first_list, moved)
 
     lmove, almove = twins(_lmove)
 
@@ -906,11 +973,12 @@ METHOD_NAMES: Final = frozenset(name for name in vars(CollectionMethods) if f"_{
 
 def _number(number: object) -> bytes:
     """Return the argument bytes for a score, a bound or an index. The store parses them."""
-    if isinstance(number, int) and not isinstance(number, bool) and number.bit_length() < 1024:
-        return b"%d" % number
-    if isinstance(number, str | Decimal):
+    if isinstance(number, int):
+        if not isinstance(number, bool) and number.bit_length() < _FLOAT_EXPONENT_MAX:
+            return b"%d" % number
+    elif isinstance(number, str | Decimal):
         return str(number).encode(errors="replace")
-    if isinstance(number, Real) and not isinstance(number, int):
+    elif isinstance(number, Real):
         return repr(float(number)).encode()
     raise InvalidArgument(f"Expected a number, not a {type(number).__name__}. For a datetime, pass its timestamp().")
 

@@ -64,8 +64,12 @@ class BacklogSender:
             steps = self._send_slices(next_targets, patience_s, first_size=8)  # every call tries this during an outage
             return self._limited(steps) if is_limited else steps
 
-        while next_targets(1) and (holder := (yield from self._with_claim([_WHOLE_BACKLOG], send))):
-            if not (yield from _wait_for(holder, patience_s)):
+        while next_targets(1):
+            other_sender = yield from self._with_claim([_WHOLE_BACKLOG], send)
+            if other_sender is None:  # this call has done the sending
+                break
+            has_finished = yield from _wait_for(other_sender, patience_s)
+            if not has_finished:
                 break
         self.is_long = self.is_long and bool(self._backlog)
 
@@ -84,7 +88,8 @@ class BacklogSender:
         return any(claim and claim.thread == threading.get_ident() for claim in claims)
 
     def _send_slices(self, next_targets: NextTargets, patience_s: float, first_size: int) -> Steps[None]:
-        send, size = partial(self._send_slice, LateDeletes(self._config)), first_size
+        send = partial(self._send_slice, LateDeletes(self._config))
+        size = first_size
         while targets := next_targets(size):
             holder = yield from self._with_claim(targets, send)
             if holder and not (yield from _wait_for(holder, patience_s)):
@@ -93,7 +98,8 @@ class BacklogSender:
 
     def _send_slice(self, deletes: LateDeletes, targets: list[Any]) -> Steps[None]:
         if part := self._backlog.pending(targets):
-            for key in (yield from deletes.send(part)):
+            changed_keys = yield from deletes.send(part)
+            for key in changed_keys:  # they stay in the backlog for another attempt
                 del part[key]
             self._backlog.remove(part)
 
@@ -102,7 +108,8 @@ class BacklogSender:
         claim = _Claim()
         try:
             holders = {target: self._holder_of(target, claim) for target in targets}
-            if not (claimed := [target for target in targets if holders[target] is claim]):
+            claimed = [target for target in targets if holders[target] is claim]
+            if not claimed:
                 return holders[targets[0]]
             yield from send(claimed)
             return None
@@ -118,6 +125,7 @@ class BacklogSender:
                 claim.has_ended = True
 
     def _holder_of(self, target: object, claim: _Claim) -> _Claim:
+        """Return the claim that holds a target. If the target is free, that is the given one."""
         while True:
             reference = self._claims.setdefault(target, ref(claim))
             if (holder := reference()) and not holder.has_ended:
@@ -126,8 +134,11 @@ class BacklogSender:
                 self._claims.pop(target, None)
 
     def _limited(self, steps: Steps[None]) -> Steps[None]:
+        """Run steps for a few operations and half a timeout at most. If they have not ended by then, set ``is_long``."""
         with contextlib.closing(steps), contextlib.suppress(StopIteration):
-            call, until_s = next(steps), steady_s() + self._config.timeout_ms / 1000 / 2
+            call = next(steps)
+            timeout_s = self._config.timeout_ms / 1000
+            until_s = steady_s() + timeout_s / 2
             for _ in range(_FOREGROUND_OPERATIONS_MAX):
                 if steady_s() > until_s:
                     break

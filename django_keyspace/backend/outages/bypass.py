@@ -55,6 +55,8 @@ GRACE_S: Final = 0.5
 """Calls wait this long for the first probes, so that those that would work do not miss."""
 _SLOW_S: Final = 1.0
 """A call that fails after this long, or after half of its timeout, counts as timed out."""
+_LARGE_CALLS_PER_TIMEOUT: Final = 10
+"""A call is large if its estimated work would fit into its timeout fewer times than this."""
 _PROBE_INTERVAL_S: Final = 0.25
 _UNANSWERED: Final = (TransportError, UnknownOutcome, LockTimeout)
 _HEALTH_CHECKS: Final = ("status", "members")
@@ -172,7 +174,9 @@ class BypassEngine(EffectRunner):
                 f"The cache at {self._config.location} is bypassed, because it is too slow. This call was not sent."
             )
             raise already_logged(DeadlineExceeded(message) if self._remote else LockTimeout(message))
-        need, pauses = _LEADER if _freshness(call) in self._lagging else _need(call), pauses_s()
+        need = _LEADER if _freshness(call) in self._lagging else _need(call)
+        pauses = pauses_s()
+        # Wait a moment for the first probes. If no thread can probe, the call itself has to try the store.
         while need > self._available and self._start_prober():
             if steady_s() - self._probing_since_s >= min(GRACE_S, self._timeout_s):
                 raise self._skip()
@@ -213,34 +217,45 @@ class BypassEngine(EffectRunner):
 
     def _count(self, call: Call, began_s: float, monitor: LagMonitor | None, *, is_answered: bool) -> None:
         """Extend or end the caller's streak. A command or a task has time for slow answers, so only its failures count."""
-        now_s, need, request = steady_s(), _need(call), serving.current_request()
-        is_slow = monitor.blames_store(now_s - began_s) if monitor else now_s - began_s >= self._slow_answer_s
+        now_s = steady_s()
+        took_s = now_s - began_s
+        need = _need(call)
+        request = serving.current_request()
+        is_slow = monitor.blames_store(took_s) if monitor else took_s >= self._slow_answer_s
         if not is_slow or (is_answered and request is None):
-            if (streak := self._streak()) and not (_is_exempt.get() or _is_repairing()):
+            streak = self._streak()
+            # Probes and repairs may be quick while the site's own calls are slow, so they end no streak.
+            if streak and not _is_exempt.get() and not _is_repairing():
                 streak.end(need)
+            return
+        if not self._counts(call):
+            return
         # During an outage, the probes decide about the calls that need what is missing.
-        elif self._counts(call) and need <= self._available and not (self.is_down and _freshness(call)):
-            streak = self._streak() or Streak(self._timeout_s, range(_ANY_NODE, _COMMIT + 1))
-            streak.add(need, began_s, now_s)
-            self._streaks[request is not None] = streak
-            if request is not None:
-                request.note_wait(began_s, now_s)
-                if is_answered and request.waited_s < self._timeout_s:
-                    return  # a page that is a little late is better than one whose incr() raises
-            if monitor and streak.pause_if_long(self._available, now_s):
-                logger.error(
-                    "The cache at %s is bypassed for %g seconds, because one call after another was slow or timed out.%s "
-                    "Check the load of the store's host, its disk and its network.",
-                    self._config.location,
-                    streak.pause_s,
-                    " Reads continue." if streak.paused_from == _COMMIT else "",
-                )
+        if need > self._available or (self.is_down and _freshness(call)):
+            return
+        streak = self._streak() or Streak(self._timeout_s, range(_ANY_NODE, _COMMIT + 1))
+        streak.add(need, began_s, now_s)
+        self._streaks[request is not None] = streak
+        if request is not None:
+            request.note_wait(began_s, now_s)
+            if is_answered and request.waited_s < self._timeout_s:
+                return  # a page that is a little late is better than one whose incr() raises
+        # Without a monitor, this process may have been the slow one.
+        if monitor and streak.pause_if_long(self._available, now_s):
+            logger.error(
+                "The cache at %s is bypassed for %g seconds, because one call after another was slow or timed out.%s "
+                "Check the load of the store's host, its disk and its network.",
+                self._config.location,
+                streak.pause_s,
+                " Reads continue." if streak.paused_from == _COMMIT else "",
+            )
 
     # ------------------------------------------------------------------------------------------- a store that is down
 
     def _skip(self) -> KeyspaceError:
         """Return the error of a skipped call, and log the first of an outage."""
-        message, mark = f"The cache at {self._config.location} is bypassed until the store answers again.", object()
+        message = f"The cache at {self._config.location} is bypassed until the store answers again."
+        mark = object()  # without a lock, setdefault() chooses the one thread that logs
         if self._logged.setdefault(process_id(), mark) is mark:
             logger.error("%s Last error: %s", message, self._reason)
         return already_logged(
@@ -248,7 +263,8 @@ class BypassEngine(EffectRunner):
         )
 
     def _failed(self, call: Call, error: KeyspaceError, began_s: float) -> None:
-        if steady_s() - began_s < min(self._timeout_s / 2, _SLOW_S):
+        """Start or widen the bypass after a call that got no answer."""
+        if steady_s() - began_s < min(self._timeout_s / 2, _SLOW_S):  # a quick failure holds up no page
             return
         if self.is_down and began_s < self._probing_since_s:  # the probes have newer information
             return
@@ -269,7 +285,11 @@ class BypassEngine(EffectRunner):
 
     def _is_large(self, call: Call) -> bool:
         """Return whether a call may time out on a healthy node. In a folder, only the wait for the lock times out."""
-        return bool(self._remote) and (call[0] in RUNS or may_take_long(call) or work_s(call) > self._timeout_s / 10)
+        if self._remote is None:
+            return False
+        if call[0] in RUNS or may_take_long(call):
+            return True
+        return work_s(call) > self._timeout_s / _LARGE_CALLS_PER_TIMEOUT
 
     def _answered(self, call: Call) -> None:
         if call[0] not in RUNS:  # a script may have written nothing

@@ -84,12 +84,18 @@ class LateDeletes:
         return self._has_kept_records or not self._config.evictable
 
     def _delete_older(self, failures: Mapping[bytes, Failure]) -> Steps[list[bytes]]:
-        found = zip(failures, (yield from latest_records(self._database, list(failures))), strict=True)
-        records = {key: record for key, record in found if record is not None}
+        """Delete the keys, except for non-evictable records that may be newer than their failure.
+
+        Returns the keys whose records changed between the read and the delete.
+        """
+        found = yield from latest_records(self._database, list(failures))
+        records = {key: record for key, record in zip(failures, found, strict=True) if record is not None}
         kept = [key for key, record in records.items() if not record[FLAGS_AT] & Flag.EVICTABLE]
         yield from self._find_revisions([failures[key] for key in kept])
         for key in kept:
-            if revision_of(records[key])[0] > (failures[key].revision or 0):
+            (revision,) = revision_of(records[key])
+            revision_at_failure = failures[key].revision or 0  # if it is unknown, every record may be newer
+            if revision > revision_at_failure:
                 del records[key]
                 logger.warning(
                     "A failed delete of %s in %s was not repeated, because the record is not evictable and may be newer than "
@@ -101,12 +107,19 @@ class LateDeletes:
             return []
         swaps = [("cas", self._database, unchanged(key, record), None, None) for key, record in records.items()]
         answers = yield from ops.batch(swaps)
-        return [key for key, (word, result) in zip(records, answers, strict=True) if word == "ok" and not result[0]]
+        changed_keys = []
+        for key, (word, result) in zip(records, answers, strict=True):
+            if word == "ok":
+                was_deleted, _ = result
+                if not was_deleted:
+                    changed_keys.append(key)
+        return changed_keys
 
     def _find_revisions(self, failures: Sequence[Failure]) -> Steps[None]:
         unknown = [failure for failure in dict.fromkeys(failures) if failure.revision is None]
         if unknown and self._config.is_remote:
             times_ms = [max(failure.at_ms + self._log_clock_offset_ms, 0) for failure in unknown]
             with contextlib.suppress(UnknownOperation, NotSupported):  # a node of an earlier release
-                for failure, revision in zip(unknown, (yield from ops.revisions_at(times_ms)), strict=True):
+                revisions = yield from ops.revisions_at(times_ms)
+                for failure, revision in zip(unknown, revisions, strict=True):
                     failure.revision = revision

@@ -107,7 +107,9 @@ class InvalidatingEngine(EffectRunner):
     def _reset(self) -> None:
         self._backlog = backlog = Backlog(self._config.database)
         # Fast path: testing these saves a method call.
-        self._keys, self._ranges, self._tags = backlog.keys, backlog.ranges, backlog.tags
+        self._keys = backlog.keys
+        self._ranges = backlog.ranges
+        self._tags = backlog.tags
         self._sender = BacklogSender(backlog, self._config)
         self._releases: dict[Call, int] = {}
         self._repeats: dict[tuple[_Invalidate, str], None] = {}
@@ -176,7 +178,8 @@ class InvalidatingEngine(EffectRunner):
         """Schedule an invalidation of tags in several aliases, for the time when this one is back."""
         self._check_fork()
         for name in names:
-            self._repeats[invalidate, name if len(self._repeats) < DELETES_MAX else EVERY_TAG] = None
+            has_room = len(self._repeats) < DELETES_MAX
+            self._repeats[invalidate, name if has_room else EVERY_TAG] = None
         self._start_thread()
 
     def _failure(self, error: KeyspaceError | None) -> Failure:
@@ -212,7 +215,8 @@ class InvalidatingEngine(EffectRunner):
     def _before_exit(self) -> None:
         """Make a last attempt unless the nodes are known to be down, and log what is left."""
         self._check_fork()
-        backlog, timeout_s = self._backlog, self._config.timeout_ms / 1000
+        backlog = self._backlog
+        timeout_s = self._config.timeout_ms / 1000
         if self._remote and self._bypass and not self._bypass.is_down:
             with contextlib.suppress(KeyspaceError), never_bypassed():
                 self._run(self._sender.flush(backlog.next_any, timeout_s, is_limited=True))
@@ -234,7 +238,8 @@ class InvalidatingEngine(EffectRunner):
         overtakes = name in (_OVERTAKE, "clear")
         if name is _OVERTAKE:
             name, arguments = arguments[0], arguments[1:]
-        level, call = self._config.consistency, (name, *arguments)
+        level = self._config.consistency
+        call = (name, *arguments)
         if name == "at":
             level, _, _, call = arguments
         is_read = call[0] in _READS
@@ -253,22 +258,29 @@ class InvalidatingEngine(EffectRunner):
                 if not is_read:
                     raise
         self._start_thread()
-        if overtakes or call[0] in _WITHOUT_RECORDS or (yield from self._clear_the_way(call, is_blocking)):
+        if overtakes or call[0] in _WITHOUT_RECORDS:  # no pending delete can change their effect
             return name, arguments
-        raise already_logged(
-            NoConnection("The keys of failed writes are still being invalidated. Nothing was read or changed.")
-        )
+        is_clear = yield from self._clear_the_way(call, is_blocking)
+        if not is_clear:
+            raise already_logged(
+                NoConnection("The keys of failed writes are still being invalidated. Nothing was read or changed.")
+            )
+        return name, arguments
 
     def _clear_the_way(self, call: Call, is_blocking: bool) -> Steps[bool]:
         """Send the pending deletes that may affect a call's records. Returns whether none of them is left."""
-        backlog, sender, keys = self._backlog, self._sender, named_keys(call)
+        backlog = self._backlog
+        sender = self._sender
+        keys = named_keys(call)
         is_blind = call[0] in _BLIND_WRITES and presence_of(call) not in ("absent", "present")
-        is_covered = partial(backlog.covers, keys, needs_tags=not is_blind)
+        is_covered = partial(backlog.covers, keys, needs_tags=not is_blind)  # by a pending tag or range
         if not is_covered() and backlog.keys.keys().isdisjoint(keys or ()):
             return True
-        if self._bypass:
+        if self._bypass:  # raises while writes are skipped
             yield from self._bypass.admit(("delete_many", self._config.database, []))
         is_read = call[0] in _READS and UNCOUNTED_KEY not in (keys or ())  # otherwise it is part of a write
+        # A refused read is only a miss, but a refused write adds to the backlog. So a write waits, unless it would block
+        # the sender.
         is_patient = not is_read and not (is_blocking and sender.is_sending_on_this_thread())
         patience_s = sender.slice_s_max if is_patient else PATIENCE_S
         if not (is_read and sender.is_long):
@@ -278,7 +290,9 @@ class InvalidatingEngine(EffectRunner):
                 patience_s if has_prune else PATIENCE_S,
                 is_limited=is_read,
             )
-        return not is_covered() and (yield from sender.delete_keys(keys or [], patience_s))
+        if is_covered():
+            return False
+        return (yield from sender.delete_keys(keys or [], patience_s))
 
     def _send_everything(self) -> None:
         """Make one attempt of the thread. Raises KeyspaceError."""

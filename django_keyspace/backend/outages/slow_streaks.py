@@ -60,6 +60,7 @@ class Streak:
         slow = {kind: seconds for kind, seconds in self.waited_s.copy().items() if seconds and kind <= highest_kind}
         if sum(slow.values()) < _STREAK_TIMEOUTS * self._timeout_s:
             return False
+        # One statement, so that no other thread sees a pause without its end.
         self.waited_s, self.paused_from, self.until_s = {}, min(slow), now_s + self.pause_s
         return True
 

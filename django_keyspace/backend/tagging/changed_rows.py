@@ -35,9 +35,9 @@ def row_names(model: Any, pks: Collection[object]) -> set[str]:
     """Return the tags of some objects and of their class."""
     if not pks:
         return set()
-    return {instance_name(table, pk) for table in lineage(model) if shares_key(model, table) for pk in pks}.union(
-        class_names(model)
-    )
+    tables = [table for table in lineage(model) if shares_key(model, table)]
+    names = {instance_name(table, pk) for table in tables for pk in pks}
+    return names.union(class_names(model))
 
 
 def target_names(field: Any, values: Collection[object], using: str) -> set[str]:
@@ -53,8 +53,9 @@ def _select(
     """Yield the primary keys, or else dicts of the columns, of the matching rows. A manager might hide some."""
     wanted = list(values)
     for at in range(0, len(wanted), _KEYS_PER_QUERY):
-        rows: Any = models.QuerySet(model, using=using).filter(**{f"{lookup}__in": wanted[at : at + _KEYS_PER_QUERY]})
-        yield from rows.order_by().values(*columns) if columns else rows.order_by().values_list("pk", flat=True)
+        condition = {f"{lookup}__in": wanted[at : at + _KEYS_PER_QUERY]}
+        rows: Any = models.QuerySet(model, using=using).filter(**condition).order_by()
+        yield from rows.values(*columns) if columns else rows.values_list("pk", flat=True)
 
 
 def _tag(model: Any) -> str:
@@ -114,7 +115,9 @@ class Relations:
 
     def add_foreign_key(self, model: Any, target: Any, field: Any) -> set[str]:
         """Take note of a foreign key."""
-        return self._add(_ForeignKey(tuple(class_names(model)), _tag(target), _is_silent(field), _removes(field)))
+        source = tuple(class_names(model))
+        relation = _ForeignKey(source, _tag(target), _is_silent(field), _removes(field))
+        return self._add(relation)
 
     def follow_all(self) -> set[str]:
         """Take note of newly registered models."""
@@ -142,9 +145,13 @@ class Relations:
         is_through = not self._joins.keys().isdisjoint(source)
         has_tags = is_through or not registered_tags.isdisjoint(source)
         if is_silent and (has_tags or (removes and source[0] in self.watched)):
-            roles = [self.watched, self._upstream, *([self.moving] if is_through and not removes else [])]
+            roles = [self.watched, self._upstream]
+            if is_through and not removes:  # the through row stays, and may then point to another object
+                roles.append(self.moving)
+        elif removes and not self._upstream.isdisjoint(source):  # the cascade leads on to a watched model
+            roles = [self._upstream]
         else:
-            roles = [self._upstream] if removes and not self._upstream.isdisjoint(source) else []
+            roles = []
         missing = [role for role in roles if target not in role]
         for role in missing:
             role.add(target)
@@ -168,7 +175,10 @@ class Relations:
         joined = {end for join in joins for end in join.ends}
         named = {name for join in joins for name in join.through_fields}
         keys = [field for field in through._meta.concrete_fields if field.is_relation]
-        return [key for key in keys if key.name in named] or [key for key in keys if _tag(key.related_model) in joined]
+        declared = [key for key in keys if key.name in named]
+        if declared:  # by through_fields
+            return declared
+        return [key for key in keys if _tag(key.related_model) in joined]
 
     def end_names(self, row: Any, using: str) -> set[str]:
         """Return the tags of the objects that an instance of a through model joins."""
@@ -288,14 +298,16 @@ class Deletion:
     def _foreign_keys_to(self, model: Any) -> Iterator[Any]:
         for relation in model._meta.get_fields(include_parents=False, include_hidden=True):
             if relation.auto_created and not relation.concrete and (relation.one_to_many or relation.one_to_one):
-                field, is_silent = relation.field, _is_silent(relation.field)
+                field = relation.field
+                is_silent = _is_silent(relation.field)
                 leads_on = _removes(field) and (is_silent or self._is_bulk) and self._relations.is_upstream(field.model)
                 if leads_on or (is_silent and self._relations.has_tags(field.model)):
                     yield field
 
     def _referring(self, field: Any, pks: Iterable[object]) -> list[object]:
         """Return the keys of the rows whose foreign key points to some objects."""
-        rows, on_delete = _select(field.model, f"{field.name}__pk", pks, self._using), field.remote_field.on_delete
+        rows = _select(field.model, f"{field.name}__pk", pks, self._using)
+        on_delete = field.remote_field.on_delete
         if on_delete is not models.DO_NOTHING and not hasattr(on_delete, "operation"):
             return list(rows)
         try:  # Django reads no rows that it leaves to the database, so their table or column may be missing

@@ -47,7 +47,7 @@ def checked(database: int, call: Call, answer: Any, level: str = "safe") -> Step
     if call[0] == "at":
         _, level, *_ = call
     trusts_marks = level in ("safe", REQUEST) or computations.current() is None
-    keys: dict[bytes, bytes | None] = {}
+    keys: dict[bytes, bytes | None] = {}  # of the tag records to read, with those records once they are read
 
     def is_doubtful(record: bytes) -> bool:
         return is_tagged(record) and not (trusts_marks and type(record) is Current)
@@ -60,15 +60,18 @@ def checked(database: int, call: Call, answer: Any, level: str = "safe") -> Step
     def mark(record: bytes) -> bytes:
         if not is_doubtful(record):
             return record
-        return Current(record) if is_current(record, [keys[key] for key in tag_keys(record)]) else bytes(record)
+        tag_records = [keys[key] for key in tag_keys(record)]
+        if is_current(record, tag_records):
+            return Current(record)
+        return bytes(record)  # drops a mark that was not trusted
 
     _replaced(call, answer, collect)
     if not keys:
         return answer
     try:
         for part in _parts(list(keys)):
-            read = yield from ops.at(level if trusts_marks else "safe", 0, None, ("get_many", database, part))
-            keys.update(zip(part, read[0], strict=True))
+            records, *_ = yield from ops.at(level if trusts_marks else "safe", 0, None, ("get_many", database, part))
+            keys.update(zip(part, records, strict=True))
     except OUTAGES:
         if call[0] not in WRITES:  # a write has happened, and must not be reported as failed
             raise

@@ -206,7 +206,8 @@ def accept_hit(record: bytes) -> bool:
     Returns False if this thread's open transaction has outdated it.
     """
     note_use()
-    pending, computation = open_invalidations(), current()
+    pending = open_invalidations()
+    computation = current()
     if computation is not None and computation._usage is not None:
         computation._usage.has_tagged_values = True
     if pending or computation is not None:
@@ -249,7 +250,8 @@ def inherits_tags(key: object) -> bool:
 
 def dependencies(key: object, tags: Collection[str], key_prefix: str, store: StoreId) -> Dependencies | None:
     """Return what a value that is stored now depends on, or None if it has no tags. Closes the key's fragment."""
-    running, names = list(enclosing()), set(tags)
+    running = list(enclosing())
+    names = set(tags)
     for computation in running:
         if len(computation.written) <= TAGS_MAX:
             computation.written |= names

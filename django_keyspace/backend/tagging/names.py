@@ -94,15 +94,19 @@ def instance_name(model: Any, pk: object) -> str:
 
 def _each_tag(tags: Any, levels: int = 2) -> Iterator[Any]:
     """Yield the items of nested iterables, or the argument itself. Items are not checked."""
-    if (
-        levels
-        and issubclass(tags.__class__, Iterable)  # not isinstance(): every lazy object has __iter__
-        and not (isinstance(tags, str | bytes | Promise) or _is_model(tags.__class__))
-    ):
+    if levels and _is_collection(tags):
         for each in tags:
             yield from _each_tag(each, levels - 1)
     else:
         yield tags
+
+
+def _is_collection(tags: object) -> bool:
+    """Return whether an argument holds several tags. Text and some model instances are iterable, but are one tag."""
+    if not issubclass(tags.__class__, Iterable):  # not isinstance(): every lazy object has __iter__
+        return False
+    is_text = isinstance(tags, str | bytes | Promise)
+    return not is_text and not _is_model(tags.__class__)
 
 
 def _names(tag: Any) -> Iterator[str]:

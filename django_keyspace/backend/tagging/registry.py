@@ -32,14 +32,21 @@ def _dispatch_uid(entry: tuple[Any, ...]) -> object:
     return dispatch_uid
 
 
+def _is_connected(signal: Signal, dispatch_uid: str, sender: type) -> bool:
+    wanted = (dispatch_uid, id(sender))
+    return any(key == wanted for key, *_ in signal.receivers)
+
+
 def connect_first(signal: Signal, receiver: Callable[..., None], sender: type) -> None:
     """Connect a receiver, and if others precede it, also ahead of them.
 
     One of those may raise, which skips the rest although the change is committed. It may also change the row again.
     """
     name = f"{__name__}.{id(receiver.__self__)}"  # type: ignore[attr-defined]
-    if signal.has_listeners(sender) and all(key != (name, id(sender)) for key, *_ in signal.receivers):
-        signal.connect(receiver, sender, dispatch_uid=(first := f"{name}.first"))
+    if signal.has_listeners(sender) and not _is_connected(signal, name, sender):
+        first = f"{name}.first"
+        signal.connect(receiver, sender, dispatch_uid=first)
+        # Django has no way to connect ahead of other receivers. The sort is stable, so they keep their order.
         with signal.lock:
             signal.receivers.sort(key=lambda entry: _dispatch_uid(entry) != first)
             signal.sender_receivers_cache.clear()
@@ -173,7 +180,10 @@ class _Receivers:
             names = names_of([instance, instance.__class__])
             ends = self._relations.end_fields(sender)
             others = [end for end in ends if end.related_model._meta.label_lower == model._meta.label_lower]
-            names.update(*[target_names(end, pk_set, using) for end in others] or [row_names(model, pk_set)])
+            for end in others:  # pk_set has the values of this foreign key, which need not be primary keys
+                names |= target_names(end, pk_set, using)
+            if not others:
+                names |= row_names(model, pk_set)
         else:
             return
         if names and is_registered(sender):

@@ -70,13 +70,14 @@ class Scanner:
         self._tables = tables
         self._by_word: dict[str, list[tuple[str, Table]]] = {}
         for name, table in tables.items():
-            self._by_word.setdefault(max(_WORD.findall(name), key=len, default=""), []).append((name, table))
+            longest_word = max(_WORD.findall(name), key=len, default="")
+            self._by_word.setdefault(longest_word, []).append((name, table))
 
     def scan(self, sql: str) -> Access:
         """Return what a statement, or several with semicolons between them, reads and writes."""
         text = sql.replace("%s", "?").lower()
         words = set(_WORD.findall(text))  # also in literals, which may hold the code of a DO block
-        named = [table for word in self._by_word.keys() & words for name, table in self._by_word[word] if name in text]
+        named = self._named_tables(text, words)
         if not named:
             return Access(frozenset())
         tags = _union(table.tags for table in named)
@@ -84,10 +85,20 @@ class Scanner:
         statements = [part.strip() for part in code.split(";") if part.strip()]
         if all(map(_only_reads, statements)):
             return Access(tags)
-        if len(statements) == 1 and (writes := self._ordinary_write(statements[0])) is not None:
-            return Access(tags - writes, writes)
+        if len(statements) == 1:
+            writes = self._ordinary_write(statements[0])
+            if writes is not None:
+                return Access(tags - writes, writes)
+        # Any other statement may write every table that it names, and those that the database changes along with them.
         indirect = _union(table.dependents if "cascade" in words else table.cascades for table in named)
         return Access(tags, tags | indirect)
+
+    def _named_tables(self, text: str, words: set[str]) -> list[Table]:
+        """Return the tables whose names occur in a statement. Each table is filed under the longest word of its name."""
+        tables = []
+        for word in self._by_word.keys() & words:
+            tables += [table for name, table in self._by_word[word] if name in text]
+        return tables
 
     def _ordinary_write(self, code: str) -> frozenset[str] | None:
         """Return the tags that a write to a single table invalidates, or None for any other statement."""
@@ -109,11 +120,16 @@ def _only_reads(code: str) -> bool:
 
 
 def _sets_only(assignments: str, columns: frozenset[str]) -> bool:
+    """Return whether the text after an UPDATE's ``SET`` assigns only these columns."""
     count = 1
-    while count:
+    while count:  # remove nested parentheses from the inside out, so that each comma that is left separates assignments
         assignments, count = _PARENTHESES.subn("?", assignments)
-    found = map(_ASSIGNMENT.match, assignments.partition(" returning ")[0].split(","))
-    return all(each is not None and plain_name(each[1]) in columns for each in found)
+    assignments, _, _ = assignments.partition(" returning ")
+    for assignment in assignments.split(","):
+        found = _ASSIGNMENT.match(assignment)
+        if found is None or plain_name(found[1]) not in columns:
+            return False
+    return True
 
 
 def _union(sets: Iterable[frozenset[str]]) -> frozenset[str]:

@@ -69,11 +69,11 @@ def _log_and_delete(database: int, keys: Sequence[bytes]) -> Steps[bool]:
     """Returns False if the log cannot take the entries."""
     entries = _bytes(b"".join(os.urandom(4) + logged_hash(key) for key in keys))
     with contextlib.suppress(NoSpace):
-        logged, deleted = yield from ops.batch(
+        (append_status, log_bytes), (delete_status, _) = yield from ops.batch(
             [("append", database, LOG_KEY, entries, None), ("delete_many", database, keys)]
         )
-        if logged[0] == deleted[0] == "ok":
-            if logged[1] > 2 * _ENTRIES_KEPT * ENTRY_BYTES:
+        if append_status == delete_status == "ok":
+            if log_bytes > 2 * _ENTRIES_KEPT * ENTRY_BYTES:
                 with contextlib.suppress(*OUTAGES):
                     yield from _trim_log(database)
             return True
@@ -87,9 +87,11 @@ def as_one_operation(call: Call, limit_bytes: int) -> Call | None:
         return None
     keys = _keys_of(tags)
     wrapped = tagged_value(value, keys, ())
-    if len(wrapped[2]) > limit_bytes:
+    _, _, wrapped_payload = wrapped
+    if len(wrapped_payload) > limit_bytes:
         return None
-    return "set_tagged", database, key, wrapped, expire, presence, _start_of(tags), _new_payload(len(value[2]), keys)
+    _, _, payload = value
+    return "set_tagged", database, key, wrapped, expire, presence, _start_of(tags), _new_payload(len(payload), keys)
 
 
 def with_tags(database: int, values: Sequence[Value], tags: Dependencies, limit_bytes: int) -> Steps[list[Value]]:
@@ -102,17 +104,25 @@ def with_tags(database: int, values: Sequence[Value], tags: Dependencies, limit_
         return [OUTDATED] * len(values)
     keys = _keys_of(tags)
     *records, log = yield from _read(database, [*keys, LOG_KEY])
-    if missing := [key for key, record in zip(keys, records, strict=True) if record is None]:
-        new = tag_record_of(_new_payload(min(len(value[2]) for value in values), keys))
+    missing = [key for key, record in zip(keys, records, strict=True) if record is None]
+    if missing:  # create their records, and read again, since another client may have been quicker
+        smallest_bytes = min(map(_size, values))
+        new = tag_record_of(_new_payload(smallest_bytes, keys))
         yield from ops.batch([("set", database, key, new, None, "absent") for key in missing])
         *records, log = yield from _read(database, [*keys, LOG_KEY])
     found = [record for record in records if record is not None]
     if len(found) < len(keys) or may_be_invalidated(keys, found, _start_of(tags), log):
         return [OUTDATED] * len(values)
     wrapped = [tagged_value(value, keys, found) for value in values]
-    if (size_bytes := max(len(value[2]) for value in wrapped)) > limit_bytes:
-        raise value_too_large(size_bytes, limit_bytes)
+    largest_bytes = max(map(_size, wrapped))
+    if largest_bytes > limit_bytes:
+        raise value_too_large(largest_bytes, limit_bytes)
     return wrapped
+
+
+def _size(value: Value) -> int:
+    _, _, payload = value
+    return len(payload)
 
 
 def _keys_of(tags: Dependencies) -> list[bytes]:
@@ -124,9 +134,11 @@ def _start_of(tags: Dependencies) -> bytes:
 
 
 def _new_payload(value_bytes: int, keys: Sequence[bytes]) -> bytes:
-    """Return the payload of a tag record that differs from all earlier ones."""
+    """Return the payload of a tag record: random bytes, which differ from all earlier ones, and its size for eviction."""
+    tagged_bytes = value_bytes + sum(map(len, keys))
     # Slightly less than the value's size, so that eviction tends to choose the value first.
-    return os.urandom(8) + ((value_bytes + sum(map(len, keys))) * 3 // 4).to_bytes(4, "little")
+    weight = tagged_bytes * 3 // 4
+    return os.urandom(8) + weight.to_bytes(4, "little")
 
 
 def _trim_log(database: int) -> Steps[None]:

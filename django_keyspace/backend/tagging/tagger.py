@@ -54,7 +54,8 @@ class Tagger:
     def read_start(self, computation: Computation) -> Steps[None]:
         """Note the store's invalidation log, unless an enclosing computation has done so. Run it with ``Waiting``."""
         state = self.cache._alias_state
-        store, config = state.store_id, state.config
+        store = state.store_id
+        config = state.config
         if computation.start_in(store) is not None:
             return
         computation.starts[store] = UNKNOWN_START
@@ -71,7 +72,8 @@ class Tagger:
 
     def dependencies(self, key: object, tags: object = None) -> Dependencies | None:
         """Return the declared and the inherited tags of a value that is stored now, or None."""
-        state, key_prefix = self.cache._alias_state, self.cache.key_prefix
+        state = self.cache._alias_state
+        key_prefix = self.cache.key_prefix
         names = self.declared(tags)
         found = computations.dependencies(key, names, key_prefix, state.store_id)
         if found is None or (state.config.evictable and len(found.names) <= TAGS_MAX):
@@ -89,7 +91,10 @@ class Tagger:
         names = names_of(tags)
         self._require_evictable()
         computations.defer_until_commit(names, transactions.open_transactions(), Aliases([self.cache]))
-        return bool(not names or (yield self.invalidation(names)))
+        if not names:
+            return True
+        is_done = yield self.invalidation(names)
+        return bool(is_done)
 
     def invalidation(self, names: Collection[str]) -> Call:
         """Return the planner's call that invalidates tags."""
@@ -133,7 +138,10 @@ class Aliases:
         errors: dict[CacheCore, KeyspaceError] = {}
         # Until the last alias is done, a page in an earlier one can pick up its old fragments. Further rounds remove those.
         depth = min(len(caches), _NESTING_MAX)
-        for cache in (caches * depth)[: depth * (len(caches) - 1) + 1]:
+        turns = (
+            depth * (len(caches) - 1) + 1
+        )  # the first alias, then one pass over the others for each level of nesting
+        for cache in (caches * depth)[:turns]:
             try:
                 if cache not in postponed and cache not in errors and not _invalidate(cache, names):
                     postponed.append(cache)

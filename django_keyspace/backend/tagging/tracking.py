@@ -57,7 +57,8 @@ class Tracker:
             )
         if isinstance(excluded, str) or not isinstance(excluded, Iterable):
             excluded = () if excluded is None else [excluded]
-        wanted, unwanted = set(map(_resolved, included)), set(map(_resolved, excluded))
+        wanted = set(map(_resolved, included))
+        unwanted = set(map(_resolved, excluded))
         if field := next((each for each in wanted if isinstance(each, Field)), None):
             raise InvalidArgument(f"tags.track() cannot track the field {field} alone. Name its model.")
         self._tracks_all |= not wanted
@@ -174,7 +175,8 @@ class _FetchedCursor:
     """
 
     def __init__(self, wrapper: Any) -> None:
-        self._wrapper, self._cursor = wrapper, wrapper.cursor
+        self._wrapper = wrapper
+        self._cursor = wrapper.cursor
         self._rows: Iterator[Any] = iter(wrapper.fetchall())
 
     def __getattr__(self, name: str) -> Any:
@@ -242,7 +244,8 @@ def _is_left_to_database(on_delete: object) -> bool:
 
 
 def _reachable(start: str, edges: dict[str, set[str]]) -> set[str]:
-    found, waiting = set[str](), [start]
+    found: set[str] = set()
+    waiting = [start]
     while waiting:
         new = edges[waiting.pop()] - found
         found |= new

@@ -40,7 +40,7 @@ from django_keyspace.backend.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.backend.tagging.computations import accept_hit
 from django_keyspace.backend.values.codec_errors import CannotPickle
 from django_keyspace.backend.values.codec_errors import Unreadable as Unreadable
-from django_keyspace.backend.values.read_cache import Address, Payload, clear_read_caches, shared_read_cache
+from django_keyspace.backend.values.read_cache import Address, Held, Payload, clear_read_caches, shared_read_cache
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.collections import size_of
@@ -207,7 +207,8 @@ def _sign(key: bytes, payload: bytes | memoryview, value_type: int, compressed: 
 
 def signing_key_index(record: bytes, keys: tuple[bytes, ...] | None = None) -> int | None:
     """Return which key signed a record: 0 for ``SECRET_KEY``, more for a fallback, None for an unknown key."""
-    signature, signed = record[HEADER_BYTES:_SIGNED_FROM], memoryview(record)[_SIGNED_FROM:]
+    signature = record[HEADER_BYTES:_SIGNED_FROM]
+    signed = memoryview(record)[_SIGNED_FROM:]
     for index, key in enumerate(signing_keys() if keys is None else keys):
         if compare_digest(signature, _sign(key, signed, record[TYPE_AT], record[FLAGS_AT] & _COMPRESSED)):
             return index
@@ -217,7 +218,17 @@ def signing_key_index(record: bytes, keys: tuple[bytes, ...] | None = None) -> i
 def resigned_payload(record: bytes) -> bytes:
     """Return the payload of a verified record, signed with ``SECRET_KEY``."""
     signed = record[_SIGNED_FROM:]
-    return _sign(signing_keys()[0], signed, record[TYPE_AT], record[FLAGS_AT] & _COMPRESSED) + signed
+    current_key = signing_keys()[0]
+    signature = _sign(current_key, signed, record[TYPE_AT], record[FLAGS_AT] & _COMPRESSED)
+    return signature + signed
+
+
+def _is_flat_dict(value: Any) -> bool:
+    """Return whether a value is a dict of immutable keys and values, so that a shallow copy shares nothing mutable."""
+    if type(value) is not dict:
+        return False
+    parts = (*value, *value.values())
+    return _IMMUTABLE.issuperset(map(type, parts))
 
 
 class Codec:
@@ -330,31 +341,38 @@ class Codec:
         if len(payload) >= self._compress_from:
             compressed = self._compressed(payload)
             if compressed is not None:
-                payload, flags = compressed, flags | _COMPRESSED
+                payload = compressed
+                flags = flags | _COMPRESSED
                 if self._config.compressor == "auto":
                     flags |= _AUTOMATIC
         if flags & _SIGNED:
             if len(payload) >= _LARGE_BYTES_MIN and self.flags & _EVICTABLE and blake3 is not None:
+                value_type = _LARGE_PICKLE
                 # The type implies a signature, but length() in every release needs the flag to find compressed data.
-                value_type, flags = _LARGE_PICKLE, flags if flags & _COMPRESSED else 0
+                if not flags & _COMPRESSED:
+                    flags = 0
             payload = _sign(self._keys()[0], payload, value_type, flags & _COMPRESSED) + payload
         return value_type, flags | self.flags, payload
 
     def _compressed(self, payload: bytes) -> bytes | None:
         """Return the compressed payload, or None if compression does not pay."""
-        level, longest = self._config.compress_level, len(payload) - 1
+        level = self._config.compress_level
+        longest = len(payload) - 1
         if self._config.compressor == "auto":
             if not self._config.evictable or not self._lacks_room():
                 return None
             # Every read pays for decompression. A sample is enough to recognize images and other compressed data.
-            longest, middle = int(len(payload) * _AUTO_SHARE_MAX), len(payload) // 2
-            if len(set(payload[middle : middle + _AUTO_GLANCE])) > _AUTO_KINDS_MAX:
+            longest = int(len(payload) * _AUTO_SHARE_MAX)
+            middle = len(payload) // 2
+            distinct_bytes = set(payload[middle : middle + _AUTO_GLANCE])
+            if len(distinct_bytes) > _AUTO_KINDS_MAX:
                 return None
             if len(payload) > _AUTO_WHOLE_MAX:
                 piece = payload[middle : middle + _AUTO_PIECE]
-                # Fast path: HTML and XML need no trial.
-                if b"</" not in piece and len(_deflate(piece, level)) > len(piece) * _AUTO_LONG_SHARE_MAX:
-                    return None
+                if b"</" not in piece:  # Fast path: HTML and XML need no trial.
+                    trial = _deflate(piece, level)
+                    if len(trial) > len(piece) * _AUTO_LONG_SHARE_MAX:
+                        return None
         compressed = _deflate(payload, level)
         return compressed if len(compressed) <= longest else None
 
@@ -374,17 +392,18 @@ class Codec:
             if value_type == _LARGE_PICKLE:
                 flags |= _SIGNED
         try:
+            # The read cache holds what is costly to unpack, and what is costly for a node to send again.
             if key and (flags & _ENCLOSED or (len(record) >= _HELD_BYTES_MIN and self._config.is_remote)):
                 address = (self._identity, key)
                 payload = self._read_cache.payload(address, record)
-                if payload is None:
+                if payload is None:  # the first read of this record
                     payload = self._unpack(record[start:], value_type, flags, checksum)
-                    if start and type(payload) is memoryview:
+                    if start and type(payload) is memoryview:  # a view of the slice would keep that copy alive
                         payload = memoryview(record)[start + _SIGNED_FROM :]
                     self._read_cache.offer(address, record, payload)
                 elif type(payload) is bytes and value_type == _PICKLE:
                     return pickle.loads(payload)
-                elif isinstance(payload, dict):
+                elif isinstance(payload, dict):  # _load_view has found that a copy will do
                     return payload.copy()
                 elif type(payload) is memoryview and value_type == _PICKLE:
                     return self._load_view(address, payload)
@@ -408,30 +427,39 @@ class Codec:
         """Load a held pickle. For a small one, decide once whether later reads can copy the value."""
         if len(view) > _DECODED_BYTES_MAX:
             return pickle.loads(view)
-        value = pickle.loads(payload := bytes(view))
-        is_flat = type(value) is dict and _IMMUTABLE.issuperset(map(type, (*value, *value.values())))
+        payload = bytes(view)
+        value = pickle.loads(payload)
         # A different pickle may call a function, whose result can change from one read to the next.
-        self._read_cache.replace(address, view, value.copy() if is_flat and _dump_pickle(value) == payload else payload)
+        if _is_flat_dict(value) and _dump_pickle(value) == payload:
+            self._read_cache.replace(address, view, value.copy())
+        else:
+            self._read_cache.replace(address, view, payload)
         return value
 
     def _decode_tagged(self, record: bytes, key: bytes) -> Any:
-        if type(record) is not Current:
+        """Return the value of the record inside a tagged value, and pass the tags to the running computations."""
+        if type(record) is not Current:  # only a check of its tags gives it this type
             raise Unreadable("it is being computed, or one of its tags was invalidated")
         if key and self._config.is_remote:
-            # The whole record is held, so that the next read needs only a fingerprint and one round trip.
+            # The read cache holds the whole record, so that the next read needs only a fingerprint and one round trip.
+            # The inner record's verified payload gets a second entry.
             address = (self._identity, key)
             inner = self._read_cache.payload(address, record)
             if inner is None:
                 inner = inner_record(record)
                 self._read_cache.offer(address, record, inner)
             value = self.decode(bytes(inner), key + _INNER)
-        elif (
-            key
-            and len(record) >= _HELD_BYTES_MIN
-            and is_signed(record[(start := inner_start(record)) : start + HEADER_BYTES])
-        ):
-            value = self.decode(record, key, start)
+        elif key and len(record) >= _HELD_BYTES_MIN:
+            start = inner_start(record)
+            inner_header = record[start : start + HEADER_BYTES]
+            if is_signed(inner_header):
+                # The read cache holds the whole record and a view of the payload, so later reads copy nothing.
+                value = self.decode(record, key, start)
+            else:
+                # There is no signature to verify. The read cache holds the inner record only if it is compressed.
+                value = self.decode(inner_record(record), key)
         else:
+            # A small record is cheap to copy, so the read cache holds only the inner one. Without a key, it holds nothing.
             value = self.decode(inner_record(record), key)
         if not accept_hit(record):
             raise Unreadable("this thread's transaction has changed what it shows")
@@ -479,43 +507,60 @@ class Codec:
         """Return the size of a record's payload. Compression counts only if the writer asked for it."""
         if type(record) is Current:
             record = inner_record(record)
-        if not record[FLAGS_AT] & _COMPRESSED or not record[FLAGS_AT] & _AUTOMATIC:
+        flags = record[FLAGS_AT]
+        is_auto_compressed = flags & _COMPRESSED and flags & _AUTOMATIC
+        if not is_auto_compressed:
             return size_of(record) - HEADER_BYTES
-        start = _SIGNED_FROM if record[FLAGS_AT] & _SIGNED else HEADER_BYTES
-        return start - HEADER_BYTES + len(inflate(record[start:], self.limit_bytes))
+        signature_bytes = SIGNATURE_BYTES if flags & _SIGNED else 0
+        compressed = record[HEADER_BYTES + signature_bytes :]
+        return signature_bytes + len(inflate(compressed, self.limit_bytes))
 
     def decode_many(
         self, keys: Iterable[Any], records: Iterable[bytes | None], stored_keys: Iterable[bytes] | None = None
     ) -> dict[Any, Any]:
         """Decode several records as :meth:`decode` does. Returns a dict by key, without missing and unreadable records."""
         values: dict[Any, Any] = {}
-        unpack, checksum_of, decode = content_of, crc32, self.decode
-        entry_at, identity, loads, used = self._read_cache.entry_at, self._identity, pickle.loads, []
+        used = []  # the entries of the read cache that were found
+        verified: Held | None
+        # Fast path: local names save a look-up for each record.
+        unpack = content_of
+        checksum_of = crc32
+        decode = self.decode
+        entry_at = self._read_cache.entry_at
+        identity = self._identity
+        loads = pickle.loads
         for key, record, stored_key in zip(keys, records, stored_keys or repeat(b""), strict=False):
             if record is None:
                 continue
             try:
-                # Fast paths for plain text and for verified pickles: they save a call for each record.
-                if (value_type := record[TYPE_AT]) == _TEXT:
+                value_type = record[TYPE_AT]
+                if value_type == _TEXT:
                     _, flags, checksum = unpack(record)
+                    # Fast path: plain, undamaged text saves the call of decode().
                     if not flags & _ENCLOSED and checksum_of(payload := record[HEADER_BYTES:]) == checksum:
                         values[key] = payload.decode()
                         continue
-                elif value_type in _PICKLES and (entry := entry_at(address := (identity, stored_key))):
-                    used.append(address)
-                    verified = entry[1] if entry[0] == record else self._read_cache.payload(address, record)
-                    if isinstance(verified, dict):
-                        values[key] = verified.copy()
-                        continue
-                    if verified is not None:
-                        values[key] = (
-                            self._load_view(address, verified) if type(verified) is memoryview else loads(verified)
-                        )
-                        continue
+                elif value_type in _PICKLES:
+                    address = (identity, stored_key)
+                    entry = entry_at(address)
+                    if entry:  # Fast path: so does a pickle that the read cache has verified.
+                        used.append(address)
+                        held_record, verified, _ = entry
+                        if held_record != record:
+                            verified = self._read_cache.payload(address, record)
+                        if isinstance(verified, dict):
+                            values[key] = verified.copy()
+                            continue
+                        if verified is not None:
+                            if type(verified) is memoryview:
+                                values[key] = self._load_view(address, verified)
+                            else:
+                                values[key] = loads(verified)
+                            continue
                 values[key] = decode(record, stored_key)
             except Unreadable:
                 continue
-            except Exception as error:
+            except Exception as error:  # a value that fails to load is left out, like an unreadable one
                 reraise_interrupt(error, partial(self._load_again, record))
         if used:
             self._read_cache.use_all(used)

@@ -48,7 +48,8 @@ class Fullness:
         """Ask the node now. An outage changes nothing."""
         with contextlib.suppress(KeyspaceError):
             figures = self._engine.execute("status")
-            used_bytes, max_bytes = figures["used_bytes"], figures["max_bytes"]
+            used_bytes = figures["used_bytes"]
+            max_bytes = figures["max_bytes"]
             self._is_filling = _FILLING * used_bytes > max_bytes
             if not self._is_filling and _GROWING * (used_bytes - self._used_bytes) > max_bytes:
                 self._next_refresh_s = monotonic() + _SOON_S

@@ -100,27 +100,31 @@ class ReadCache:
     def payload(self, address: Address, record: bytes) -> Held | None:
         """Return the payload of this record, or None if it is not held."""
         entry = self._entries.get(address)
-        if entry is not None:
-            try:
-                # An equal record that the store has joined again replaces the held one, which saves a copy.
-                if entry[0] is record or (entry[0] == record and id(record) not in self._shared):
-                    self._entries.move_to_end(address)
-                    return entry[1]
-                self._release(address, self._entries.pop(address))
-                if _same_signed_value(entry[0], record):  # keep the new record, which is quicker to compare
-                    held = (
-                        memoryview(record)[len(record) - len(entry[1]) :] if type(entry[1]) is memoryview else entry[1]
-                    )
-                    self._add(address, (record, held, entry[2]))
-                    return held
-            except KeyError:  # another thread has dropped it
-                pass
-        return None
+        if entry is None:
+            return None
+        held_record, held, size_bytes = entry
+        try:
+            # An equal record that the store has joined again replaces the held one, which saves a copy.
+            if held_record is record or (held_record == record and id(record) not in self._shared):
+                self._entries.move_to_end(address)
+                return held
+            self._release(address, self._entries.pop(address))
+        except KeyError:  # another thread has dropped it
+            return None
+        if not _same_signed_value(held_record, record):
+            return None
+        # The payload is still valid. Hold it with the new record, which is quicker to compare.
+        if type(held) is memoryview:  # it would keep the old record alive
+            payload_start = len(record) - len(held)
+            held = memoryview(record)[payload_start:]
+        self._add(address, (record, held, size_bytes))
+        return held
 
     def offer(self, address: Address, record: bytes, payload: Payload) -> None:
         """Keep a payload if there is room, or if it is this record's turn."""
         _, key = address
-        own_bytes, new_bytes = _ENTRY_BYTES + (len(key) if isinstance(key, bytes) else 0), 0
+        own_bytes = _ENTRY_BYTES + (len(key) if isinstance(key, bytes) else 0)
+        new_bytes = 0  # of large objects that no other entry holds yet
         for part in (record, payload) if isinstance(payload, bytes) else (record,):
             if len(part) < _SHARED_BYTES_MIN:
                 own_bytes += len(part)
@@ -137,12 +141,16 @@ class ReadCache:
     def replace(self, address: Address, view: memoryview, held: bytes | dict[Any, Any]) -> None:
         """Hold a copy or a decoded dict in place of a payload, unless the entry has changed meanwhile."""
         entry = self._entries.get(address)
-        if entry is not None and entry[1] is view:
-            parts = (held, *held, *held.values()) if isinstance(held, dict) else (held,)
-            size_bytes = entry[2] - _VIEW_BYTES + sum(map(getsizeof, parts))
-            self.discard(address)
-            self._add(address, (entry[0], held, size_bytes))
-            self.shrink(self._max_bytes)
+        if entry is None:
+            return
+        record, old_held, old_bytes = entry
+        if old_held is not view:
+            return
+        parts = (held, *held, *held.values()) if isinstance(held, dict) else (held,)
+        size_bytes = old_bytes - _VIEW_BYTES + sum(map(getsizeof, parts))
+        self.discard(address)
+        self._add(address, (record, held, size_bytes))
+        self.shrink(self._max_bytes)
 
     def _add(self, address: Address, entry: Entry) -> None:
         record, held, own_bytes = entry
@@ -180,9 +188,10 @@ class ReadCache:
 
 def _same_signed_value(held: bytes, record: bytes) -> bool:
     """Return whether a record was only touched, or written again with the same value."""
-    return (
-        len(held) == len(record) and same_signature(held, record) and record.endswith(memoryview(held)[HEADER_BYTES:])
-    )
+    if len(held) != len(record) or not same_signature(held, record):
+        return False
+    held_payload = memoryview(held)[HEADER_BYTES:]
+    return record.endswith(held_payload)
 
 
 _by_size: dict[int, ReadCache] = {}

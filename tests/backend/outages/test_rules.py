@@ -362,7 +362,7 @@ def test_rule_12_only_a_request_that_has_waited_long_starts_a_bypass(site: Site,
 
 
 def test_rule_12_overlapping_waits_count_once() -> None:
-    request = running_requests.Request()
+    request = running_requests.RunningRequest()
     for began_s, ended_s in [(10, 12), (10, 12), (11, 13), (20, 21)]:
         request.note_wait(began_s, ended_s)
     assert request.waited_s == 4

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from time import monotonic
 from typing import Any
 
 import pytest
 
+from django_keyspace._platform import steady_s
 from django_keyspace.backend import KeyspaceCache, planner
 from django_keyspace.backend.tagging import tag_store
+from django_keyspace.client import old_nodes
 from django_keyspace.exceptions import NotSupported, UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call
 from django_keyspace.store.tag_records import tag_key
@@ -31,7 +32,7 @@ def spy(cache: KeyspaceCache, refusal: type[Exception] | None = None) -> list[st
 
 @pytest.fixture(autouse=True)
 def _no_refusal_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planner, "_ask_from_s", {})
+    monkeypatch.setattr(planner, "_old_nodes", old_nodes.OldNodes(planner._old_nodes.retry_s))
 
 
 @pytest.fixture(params=["one operation", "several"])
@@ -60,7 +61,7 @@ def test_an_earlier_release_is_asked_again_only_after_a_while(
     for number in range(3):
         assert cache.set("k", number, tags="t") and cache.get("k") == number
     assert names.count("set_tagged") == 1
-    monkeypatch.setattr(planner, "monotonic", lambda: monotonic() + planner._OLD_NODE_RETRY_S)
+    monkeypatch.setattr(old_nodes, "steady_s", lambda: steady_s() + planner._old_nodes.retry_s)
     cache.set("k", 3, tags="t")
     assert names.count("set_tagged") == 2
 
