@@ -18,7 +18,7 @@ import re
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
-from datetime import UTC, date, datetime, time, timedelta, timezone
+from datetime import UTC, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from hashlib import blake2b
@@ -37,6 +37,7 @@ from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.real_dates import REAL, real_value
 from django_keyspace._utils.signatures import signature_of
 from django_keyspace.backend.primary_keys import loaded_key
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong, NotSupported
@@ -49,9 +50,9 @@ R_co = TypeVar("R_co", covariant=True)
 
 _LEGIBLE_CHARACTERS_MAX: Final = 150
 _PLAIN: Final = frozenset(
-    {type(None), bool, int, float, str, bytes, Decimal, UUID, date, timedelta, range, timezone, ZoneInfo}
+    {type(None), bool, int, float, str, bytes, Decimal, UUID, REAL.date, timedelta, range, timezone, ZoneInfo}
 )
-_ZONED: Final = frozenset({datetime, time})
+_ZONED: Final = frozenset({REAL.datetime, time})
 _ZONES: Final = frozenset({type(None), timezone, ZoneInfo})
 _MISSING: Final = object()
 _CLASSES_MARK: Final = "~"
@@ -379,6 +380,8 @@ def argument_text(value: Any, name: str) -> str:
     """
     kind = type(value)
     if kind is not str and kind is not int:  # Fast path: the usual arguments skip these tests.
+        value = real_value(value)
+        kind = type(value)
         if issubclass(kind, Enum) and _equals_its_value(value):
             return f"{argument_text(value.value, name)}\0{_full_name(kind)}\0"
         if kind in _ZONED and type(value.tzinfo) is ZoneInfo and value.tzinfo.key == "UTC":

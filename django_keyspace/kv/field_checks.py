@@ -12,6 +12,7 @@ from typing import Final
 from django.db import NotSupportedError
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace.kv.field_hooks import CONNECTION, overrides
 from django_keyspace.kv.fields import STOCK_PLANS, FieldPlan, column_kind
 from django_keyspace.kv.queries.terms import Json
@@ -21,8 +22,8 @@ _SAMPLES: Final[dict[type, object]] = {
     str: "1",
     bytes: b"1",
     Json: {},
-    datetime.datetime: datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC),
-    datetime.date: datetime.date(2000, 1, 1),
+    REAL.datetime: REAL.datetime(2000, 1, 1, tzinfo=datetime.UTC),
+    REAL.date: REAL.date(2000, 1, 1),
     datetime.time: datetime.time(),
     datetime.timedelta: datetime.timedelta(1),
     uuid.UUID: uuid.UUID(int=1),

@@ -43,6 +43,7 @@ from django.utils.functional import Promise
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.real_dates import REAL, real_class, real_value
 from django_keyspace.kv.errors import ConstraintViolation, InvalidValue, MalformedValue, ModelChanged
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.field_hooks import (
@@ -69,7 +70,7 @@ def _dump_datetime(value: datetime.datetime) -> str:
 
 
 def _load_datetime(text: str) -> datetime.datetime:
-    value = datetime.datetime.fromisoformat(text)
+    value = REAL.datetime.fromisoformat(text)
     if (value.tzinfo is None) is settings.USE_TZ:  # written under the other setting, or by a DateField
         if "T" not in text and settings.USE_TZ:
             return value.replace(tzinfo=datetime.UTC)  # as a database converts dates and text
@@ -93,12 +94,12 @@ def _is_json(value: Any) -> bool:
 
 def _load_time(text: str) -> datetime.time:
     if "T" in text:  # the field was a DateTimeField
-        return datetime.datetime.fromisoformat(text).time()
+        return REAL.datetime.fromisoformat(text).time()
     return datetime.time.fromisoformat(text)
 
 
 def _load_date(text: str) -> datetime.date:
-    return datetime.datetime.fromisoformat(text).date()  # the field may have been a DateTimeField
+    return REAL.datetime.fromisoformat(text).date()  # the field may have been a DateTimeField
 
 
 class _Kind(NamedTuple):
@@ -124,8 +125,8 @@ _KINDS: Final[dict[type, _Kind]] = {
     models.TextField: _Kind(str),
     models.FilePathField: _Kind(str),
     models.GenericIPAddressField: _Kind(str),
-    models.DateTimeField: _Kind(datetime.datetime, _dump_datetime, _load_datetime),
-    models.DateField: _Kind(datetime.date, datetime.date.isoformat, _load_date),
+    models.DateTimeField: _Kind(REAL.datetime, _dump_datetime, _load_datetime),
+    models.DateField: _Kind(REAL.date, REAL.date.isoformat, _load_date),
     models.TimeField: _Kind(datetime.time, datetime.time.isoformat, _load_time),
     models.DurationField: _Kind(datetime.timedelta, lambda value: value // _MICROSECOND, _load_duration),
     models.DecimalField: _Kind(Decimal, str, lambda stored: Decimal(str(stored))),
@@ -143,8 +144,8 @@ _COLUMN_TYPES: Final[dict[str, type]] = {
     r"real|float|double": float,
     r"decimal|numeric": Decimal,
     r"bool(ean)?": bool,
-    r"datetime|timestamp(tz)?": datetime.datetime,
-    r"date": datetime.date,
+    r"datetime|timestamp(tz)?": REAL.datetime,
+    r"date": REAL.date,
     r"time": datetime.time,
     r"interval": datetime.timedelta,
     r"uuid": uuid.UUID,
@@ -228,7 +229,7 @@ class FieldPlan:
         self._least = 0 if field.get_internal_type().startswith("Positive") else INT64_MIN
         self._refiners: dict[type, Function] = {
             int: self._whole,
-            datetime.datetime: self._moment,
+            REAL.datetime: self._moment,
             Decimal: self._rounded,
             Json: self._json,
         }
@@ -244,7 +245,7 @@ class FieldPlan:
     @property
     def encoding(self) -> str:
         """A name for the form that values have in keys. If it changes, indexes must be built again."""
-        return "naive datetime" if self.kind is datetime.datetime and not settings.USE_TZ else self.kind.__name__
+        return "naive datetime" if self.kind is REAL.datetime and not settings.USE_TZ else self.kind.__name__
 
     @property
     def replaces_none(self) -> bool:
@@ -283,8 +284,8 @@ class FieldPlan:
             with contextlib.suppress(InvalidOperation):
                 old, new = (Decimal(each if type(each) is bool else str(each)) for each in (stored, restored))
                 return old != new and not old.is_nan()
-        elif self.kind is datetime.date:
-            return datetime.datetime.fromisoformat(stored).time() != datetime.time()
+        elif self.kind is REAL.date:
+            return REAL.datetime.fromisoformat(stored).time() != datetime.time()
         return isinstance(stored, dict | list) or (self.kind is datetime.time and "T" in stored[1:])
 
     def lacks_conversion(self, stored: Any) -> bool:
@@ -314,7 +315,7 @@ class FieldPlan:
         try:
             if convert is not None:
                 return convert(value)
-            converted = self.field.to_python(value)
+            converted = real_value(self.field.to_python(value))
             if converted is None or self.kind is Json or type(converted) is self.kind:
                 return converted
             # Subclasses, such as members of TextChoices, become plain values, as in a table.
@@ -373,7 +374,7 @@ class FieldPlan:
             # Fast path: UTC datetimes need no settings lookup.
             if all(map(str.endswith, stored, repeat("+00:00"))):
                 try:
-                    return list(map(datetime.datetime.fromisoformat, stored))
+                    return list(map(REAL.datetime.fromisoformat, stored))
                 except ValueError as error:  # column() reports which value is invalid
                     reraise_interrupt(error)
         return list(map(self.column, stored))
@@ -502,12 +503,12 @@ class CustomFieldPlan(FieldPlan):
     def _limited(self, stored: Any) -> Any:
         """Apply the column's range and precision to a stored value."""
         kind = self._declared
-        if kind in (int, Decimal, datetime.datetime) and type(value := self.column(stored)) is kind:
+        if kind in (int, Decimal, REAL.datetime) and type(value := self.column(stored)) is kind:
             value = self._refiners[kind](value)
             if kind is int or (limited := plain_form(value)) == stored:
                 return stored
             # The field may store times without an offset, in a zone that only it knows.
-            is_shifted = kind is datetime.datetime and self._prepares and self.loaded(limited) != self.loaded(stored)
+            is_shifted = kind is REAL.datetime and self._prepares and self.loaded(limited) != self.loaded(stored)
             return stored if is_shifted else limited
         return stored
 
@@ -601,6 +602,7 @@ def plain_form(value: Any) -> Any:
 
 def typed(kind: type, stored: Any) -> Any:
     """Return a stored value as a column of some type would. Like SQLite, a column keeps what it cannot convert."""
+    kind = real_class(kind)
     if kind in (object, bytes, type(stored)) or kind not in STOCK_PLANS or isinstance(stored, bytes | dict | list):
         return stored
     if (kind is bool and stored not in (0, 1)) or (kind is datetime.timedelta and type(stored) is float):
@@ -609,7 +611,7 @@ def typed(kind: type, stored: Any) -> Any:
         value = STOCK_PLANS[kind].loaded(stored)
     except ModelChanged:
         return stored
-    return value.astimezone(datetime.UTC) if kind is datetime.datetime and value and value.tzinfo else value
+    return value.astimezone(datetime.UTC) if kind is REAL.datetime and value and value.tzinfo else value
 
 
 STOCK_PLANS: Final = {kind.python: FieldPlan(cls()) for cls, kind in reversed(_KINDS.items())}

@@ -17,6 +17,7 @@ from django.utils.text import camel_case_to_spaces, format_lazy
 from django.utils.translation import gettext, override
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.backend.timeouts import make_expire
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
@@ -331,7 +332,7 @@ class Options(OptionsBase):
         """Return whether Django's own validators let values of a field pass that the store cannot hold."""
         if plan.kind is str:
             return plan in self.key_plans  # only keys limit the length of text
-        return plan.kind in (Json, float, datetime.datetime, datetime.timedelta)
+        return plan.kind in (Json, float, REAL.datetime, datetime.timedelta)
 
     def _validate_storable(self, plan: FieldPlan, value: object) -> None:
         """Report the store's limits as validation errors in forms and serializers, which copy a field's validators."""

@@ -37,6 +37,7 @@ from hashlib import blake2b
 from typing import Any, Final
 from uuid import UUID
 
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations.arguments import KEY_BYTES_MAX
 
@@ -197,8 +198,8 @@ ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     bytes: _of_bytes,
     bytearray: _of_bytes,
     memoryview: _of_bytes,
-    datetime.datetime: _of_datetime,
-    datetime.date: _of_date,
+    REAL.datetime: _of_datetime,
+    REAL.date: _of_date,
     datetime.time: _of_time,
     datetime.timedelta: _of_timedelta,
     UUID: _of_uuid,
@@ -309,13 +310,13 @@ def _to_text(data: bytes, position: int) -> tuple[str, int]:
 
 
 def _to_date(data: bytes, position: int) -> tuple[datetime.date, int]:
-    return datetime.date.fromordinal(int.from_bytes(data[position + 1 : position + 4], "big")), position + 4
+    return REAL.date.fromordinal(int.from_bytes(data[position + 1 : position + 4], "big")), position + 4
 
 
 def _moment(number: int) -> datetime.datetime:
     """Return the naive datetime for a number of microseconds."""
     days, rest = divmod(number, _DAY_US)
-    return datetime.datetime.fromordinal(days) + datetime.timedelta(microseconds=rest)
+    return REAL.datetime.fromordinal(days) + datetime.timedelta(microseconds=rest)
 
 
 _FIRST_US: Final = _DAY_US

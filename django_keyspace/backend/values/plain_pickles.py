@@ -10,11 +10,12 @@ import io
 import pickle
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Final
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.real_dates import REAL
 
 
 def _encode(text: str, encoding: str) -> bytes:
@@ -37,8 +38,10 @@ _HARMLESS: Final[dict[tuple[str, str], Callable[..., Any]]] = {
     ("_codecs", "encode"): _encode,
     ("collections", "OrderedDict"): OrderedDict,
     ("collections", "deque"): deque,
-    ("datetime", "date"): date,
-    ("datetime", "datetime"): datetime,
+    ("datetime", "date"): REAL.date,
+    ("datetime", "datetime"): REAL.datetime,
+    ("freezegun.api", "FakeDate"): REAL.date,  # while a test has frozen the clock, all dates are pickled as these
+    ("freezegun.api", "FakeDatetime"): REAL.datetime,
     ("datetime", "time"): time,
     ("datetime", "timedelta"): timedelta,
     ("datetime", "timezone"): timezone,

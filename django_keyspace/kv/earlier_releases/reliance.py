@@ -12,6 +12,7 @@ from typing import Any, Final
 from django.db import models
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace.kv.earlier_releases.hooks import LenientHooks
 from django_keyspace.kv.field_hooks import overrides
 from django_keyspace.kv.fields import FieldPlan, column_kind
@@ -24,8 +25,8 @@ _UNTIDY: Final[dict[type, tuple[object, ...]]] = {
     int: (1_234_567, -7, *_NUMBERS),
     float: (1234.56789, -7.5, *_NUMBERS),
     Decimal: (Decimal("1234.56789"), Decimal("-7.5"), *_NUMBERS),
-    datetime.datetime: (datetime.datetime(2000, 2, 3, 4, 5, 6, 7, datetime.UTC),),
-    datetime.date: (datetime.date(2000, 2, 3),),
+    REAL.datetime: (REAL.datetime(2000, 2, 3, 4, 5, 6, 7, datetime.UTC),),
+    REAL.date: (REAL.date(2000, 2, 3),),
     datetime.time: (datetime.time(4, 5, 6, 7),),
     datetime.timedelta: (datetime.timedelta(1, 2, 3),),
     Json: ([" b", "A", " b"], {" Key": " Value"}),

@@ -11,7 +11,6 @@ conditional on the record, which lets ``keyspace_reindex`` switch all processes 
 from __future__ import annotations
 
 import contextlib
-import datetime
 import itertools
 import json
 from collections import Counter
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgpack
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv.errors import ModelChanged
 from django_keyspace.kv.fields import FieldPlan
@@ -407,7 +407,7 @@ def _cast_text(old_kind: str, kind: type, text: str) -> Any:
     with contextlib.suppress(ValueError, RecursionError):  # written by the current class, or not JSON
         if kind is Json and old_kind != Json.__name__:
             return json.loads(text)
-        if kind is str and old_kind == datetime.datetime.__name__:
-            moment = datetime.datetime.fromisoformat(text)
+        if kind is str and old_kind == REAL.datetime.__name__:
+            moment = REAL.datetime.fromisoformat(text)
             return text_of(moment) if moment.isoformat() == text else text
     return text

@@ -18,18 +18,19 @@ from django.conf import settings
 from django.db.models import functions as db
 from django.utils import timezone
 
+from django_keyspace._utils.real_dates import REAL, real_value
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries import limits
 from django_keyspace.kv.queries.terms import NUMBERS, Json
 
-DATES: Final = (datetime.date, datetime.datetime)
+DATES: Final = (REAL.date, REAL.datetime)
 
 
 def text_of(value: object) -> str:
     """Return a value as a database would cast it to text."""
     if isinstance(value, str):
         return value
-    if isinstance(value, datetime.datetime):
+    if isinstance(value, REAL.datetime):
         return str((value.astimezone(datetime.UTC) if value.tzinfo else value).replace(tzinfo=None))
     if isinstance(value, dict | list | bool | Json):
         return json.dumps(json_value(value), ensure_ascii=False)
@@ -65,10 +66,10 @@ def cast(kind: type, value: Any) -> object:
     if kind in (int, float) or (kind is bool and type(value) in NUMBERS):
         return kind(limits.convertible(value) if kind is int else value)
     if kind in DATES or kind is datetime.time:
-        moment = datetime.datetime.fromisoformat(text_of(value))
-        if kind is datetime.datetime:
+        moment = REAL.datetime.fromisoformat(text_of(value))
+        if kind is REAL.datetime:
             return moment.replace(tzinfo=datetime.UTC) if settings.USE_TZ and not moment.tzinfo else moment
-        return moment.date() if kind is datetime.date else moment.time()
+        return moment.date() if kind is REAL.date else moment.time()
     raise TypeError(f"it cannot be converted to {kind.__name__}")
 
 
@@ -80,7 +81,7 @@ def common_kind(what: object, kinds: Iterable[type]) -> type:
     if known <= set(NUMBERS):
         return Decimal if Decimal in known else float
     if known <= set(DATES):
-        return datetime.datetime
+        return REAL.datetime
     names = " and ".join(sorted(kind.__name__ for kind in known))
     raise QueryError(f"{what!s:.120} mixes {names}. Convert one of them with Cast().")
 
@@ -118,7 +119,7 @@ OPERATORS: Final[dict[str, Callable[[Any, Any], object]]] = {
 
 def operand_kinds(sign: str, left: type, right: type) -> tuple[type, type, type]:
     """Return the kinds to which both operands are converted, and that of the result."""
-    moment, span = datetime.datetime, datetime.timedelta
+    moment, span = REAL.datetime, datetime.timedelta
     if left in NUMBERS and right in NUMBERS:
         kind = common_kind(sign, (left, right))
         return kind, kind, kind
@@ -143,7 +144,7 @@ def operand_kinds(sign: str, left: type, right: type) -> tuple[type, type, type]
 
 
 def _local(value: Any, zone: datetime.tzinfo) -> Any:
-    return value.astimezone(zone) if isinstance(value, datetime.datetime) and value.tzinfo else value
+    return value.astimezone(zone) if isinstance(value, REAL.datetime) and value.tzinfo else value
 
 
 _PARTS: Final[dict[str, Callable[[datetime.date], int]]] = {
@@ -167,32 +168,33 @@ def extract(part: str, value: object, zone: datetime.tzinfo) -> int:
 @functools.lru_cache(maxsize=4096)
 def _first_of(kind: type, zone: ZoneInfo, year: int, month: int, day: int) -> object:
     """Fast path for ``Trunc``: the results of a period are one object, which is made and hashed once."""
-    moment = datetime.datetime(year, month, day, tzinfo=zone)
-    return moment if kind is datetime.datetime else moment.date() if kind is datetime.date else moment.time()
+    moment = REAL.datetime(year, month, day, tzinfo=zone)
+    return moment if kind is REAL.datetime else moment.date() if kind is REAL.date else moment.time()
 
 
 def truncate(part: str, kind: type, value: Any, zone: datetime.tzinfo) -> object:
     """``Trunc``."""
     moment = _local(value, zone)
-    if part in ("year", "month", "day") and type(moment) is datetime.datetime and type(moment.tzinfo) is ZoneInfo:
+    if part in ("year", "month", "day") and type(moment) is REAL.datetime and type(moment.tzinfo) is ZoneInfo:
         month, day = 1 if part == "year" else moment.month, moment.day if part == "day" else 1
         return _first_of(kind, moment.tzinfo, moment.year, month, day)
     if isinstance(value, datetime.time):
-        moment = datetime.datetime.combine(datetime.date.min, value)
-    elif not isinstance(value, datetime.datetime):
-        moment = datetime.datetime.combine(value, datetime.time(), zone if settings.USE_TZ else None)
+        moment = REAL.datetime.combine(REAL.date.min, value)
+    elif not isinstance(value, REAL.datetime):
+        moment = REAL.datetime.combine(value, datetime.time(), zone if settings.USE_TZ else None)
     if part == "week":
         moment, part = moment - datetime.timedelta(days=moment.weekday()), "day"
     elif part == "quarter":
         moment, part = moment.replace(month=moment.month - (moment.month - 1) % 3, day=1), "month"
     if part not in ("date", "time"):
         moment = moment.replace(fold=0, **dict(list(_LEAST.items())[list(_LEAST).index(part) + 1 :]))
-    return moment if kind is datetime.datetime else moment.date() if kind is datetime.date else moment.time()
+    return moment if kind is REAL.datetime else moment.date() if kind is REAL.date else moment.time()
 
 
 def now() -> datetime.datetime:
     """``Now``."""
-    return timezone.now()
+    moment: datetime.datetime = real_value(timezone.now())
+    return moment
 
 
 # ------------------------------------------------------------------------------------------------- other functions

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django.conf import settings
 
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.lookups import COMPARISONS, Condition, Group, operands
 from django_keyspace.kv.queries.terms import Column, Constant, Function, Term
@@ -35,12 +36,12 @@ class Period(NamedTuple):
             return None
 
     def _first_day(self, value: datetime.date) -> Any:
-        return functions.truncate(self.unit, datetime.date, value, self.zone)
+        return functions.truncate(self.unit, REAL.date, value, self.zone)
 
     def _midnight(self, day: datetime.date) -> datetime.date:
-        if self.column.kind is datetime.date:
+        if self.column.kind is REAL.date:
             return day
-        moment = datetime.datetime.combine(day, datetime.time())
+        moment = REAL.datetime.combine(day, datetime.time())
         if settings.USE_TZ:
             moment = moment.replace(tzinfo=self.zone).astimezone(datetime.UTC)
         if not self._first_day(moment - moment.resolution) < day == self._first_day(moment):
@@ -101,7 +102,7 @@ class _Comparison(NamedTuple):
 def _comparison(term: Term) -> _Comparison | None:
     match term:
         case Function(name=lookup, children=(left, Constant(value=value))) if lookup in ("exact", *COMPARISONS):
-            if (part := _date_part(left)) and type(value) is (datetime.date if part.unit == "date" else int):
+            if (part := _date_part(left)) and type(value) is (REAL.date if part.unit == "date" else int):
                 return _Comparison(term, part, lookup, value)
     return None
 
@@ -121,7 +122,7 @@ def _replacements(comparison: _Comparison, siblings: list[Term]) -> dict[Term, T
             period = absorbed[-1].part
         month, day, *_ = *(each.value for each in absorbed), 1, 1
         try:
-            value = datetime.date(value, month, day)
+            value = REAL.date(value, month, day)
         except _NO_SUCH_DAY:
             return {}
     elif period.unit != "date":

@@ -22,6 +22,7 @@ from django.utils import timezone
 from django.utils.functional import Promise
 
 from django_keyspace._utils.quoting import shown
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace.kv import aggregates, django_internals, expressions
 from django_keyspace.kv.aggregates import Reduction, reductions_of
 from django_keyspace.kv.errors import QueryError
@@ -226,7 +227,7 @@ class Resolver:
             case "extract" | "trunc":
                 return _date_function(node, parts[0], item.tzinfo, declared)
             case "now":
-                return Current(functions.now, datetime.datetime)
+                return Current(functions.now, REAL.datetime)
             case "aggregate":
                 value, condition, default = parts
                 if item.filter is not None:
@@ -439,13 +440,13 @@ def _output_kind(term: Term) -> type:
 def _date_function(
     node: django_internals.Node, value: Term, zone: datetime.tzinfo | None, declared: type | None
 ) -> Term:
-    has_time = node.name in functions.TIME_PARTS and value.kind in (datetime.datetime, datetime.time)
+    has_time = node.name in functions.TIME_PARTS and value.kind in (REAL.datetime, datetime.time)
     if not has_time and not (node.name in functions.DATE_PARTS and value.kind in DATES):
         raise QueryError(f"{value} ({value.kind.__name__}) has no part {node.name!r}.")
     where = Current(timezone.get_current_timezone) if zone is None else Constant(zone)
     if node.role == "extract":
         return Function(node.name, partial(functions.extract, node.name), int, value, where)
-    kind = {"date": datetime.date, "time": datetime.time}.get(node.name, declared or value.kind)
+    kind = {"date": REAL.date, "time": datetime.time}.get(node.name, declared or value.kind)
     return Function(node.name, partial(functions.truncate, node.name, kind), kind, value, where)
 
 

@@ -12,10 +12,12 @@ import json
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace._utils.real_dates import current_class, real_class
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries.limits import Tree
@@ -70,6 +72,13 @@ class Term(Tree):
             children.append((yield from child.bound()))
         return self if tuple(children) == self.children else self._with(tuple(children))
 
+    def __getstate__(self) -> dict[str, Any]:
+        # Under freezegun, pickle cannot find the real classes of dates by their names.
+        return {name: _with_classes(current_class, value) for name, value in vars(self).items()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({name: _with_classes(real_class, value) for name, value in state.items()})
+
     def _listed(self, separator: str) -> str:
         try:
             return separator.join(map(str, self.children))
@@ -80,6 +89,14 @@ class Term(Tree):
         other = copy.copy(self)
         object.__setattr__(other, "children", children)
         return other
+
+
+def _with_classes(replace: Callable[[type], type], value: object) -> object:
+    """Return an attribute of a term with its kinds replaced. They are attributes, or arguments of ``compute``."""
+    if isinstance(value, partial):
+        arguments = [_with_classes(replace, argument) for argument in value.args]
+        return partial(value.func, *arguments, **value.keywords)
+    return replace(value) if isinstance(value, type) else value
 
 
 class Column(Term):
