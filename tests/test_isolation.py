@@ -277,6 +277,23 @@ def test_the_rollback_reads_objects_only_after_they_have_changed(monkeypatch: py
     assert rollback.dump_objects()["default"][b"r"].endswith(b"seeded")
 
 
+def test_the_rollback_restores_large_objects_in_requests_of_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = caches["default"]
+    sizes = {b"r1": 400, b"r2": 400, b"r3": 400, b"r4": 3000, b"r5": 400}
+    for key, size in sizes.items():
+        cache._execute(("set_many", MODELS_BASE, [(key, (1, 0, bytes(size)))], None))
+    monkeypatch.setattr(rollback, "_BLOCK_BYTES", 1000)
+    assert [list(block) for block in rollback._blocks(rollback.dump_objects()["default"])] == [
+        [b"r1", b"r2"],
+        [b"r3"],
+        [b"r4"],
+        [b"r5"],
+    ]
+    with rollback.rolled_back():
+        cache._execute(("delete_many", MODELS_BASE, list(sizes)))
+    assert rollback.dump_objects()["default"].keys() == sizes.keys()
+
+
 @pytest.mark.slow
 def test_the_rollback_notices_objects_of_another_process() -> None:
     config = caches["default"]._alias_state.config

@@ -1,31 +1,41 @@
-"""Saves and restores the key-value objects in temporary stores, as ``TestCase`` does with tables."""
+"""Saves and restores the key-value objects in temporary stores, as ``TestCase`` does with tables.
+
+In a folder, that includes expired objects, because a test that sets the clock back sees them. A node has its own clock.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
-from collections.abc import Container, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Container, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.testing.sandbox import Sandbox, is_ours
 
 if TYPE_CHECKING:
     from django_keyspace.backend.conf import Config
+    from django_keyspace.operations import Call, Expire, Value
 
 Records = dict[bytes, bytes]
 """The records of a database of models, by key. Savepoints share these, so they are never changed in place."""
-Savepoint = dict[tuple[str, int], Records]
-"""The records of the temporary databases, by location and number."""
+Database = tuple[str, int]
+"""The location and the number of a temporary database."""
+Savepoint = dict[Database, Records]
+"""The records of the temporary databases."""
+
+# The size of one write. A cluster replicates few large writes much faster than many small ones, but limits a request.
+_BLOCK_RECORDS: Final = 2000
+_BLOCK_BYTES: Final = 4 * 1024 * 1024
 
 _savepoints: list[Savepoint] = []
 
 
 @contextlib.contextmanager
-def savepoint() -> Iterator[Savepoint]:
-    """Yield the present objects. During the block, :func:`kept` adds its changes to them."""
-    saved = _snapshot()
+def savepoint(among: Iterable[Sandbox]) -> Iterator[Savepoint]:
+    """Yield the present objects of some sandboxes. During the block, :func:`kept` adds its changes to them."""
+    saved = _snapshot(among)
     _savepoints.append(saved)
     try:
         yield saved
@@ -36,11 +46,11 @@ def savepoint() -> Iterator[Savepoint]:
 @contextlib.contextmanager
 def rolled_back() -> Iterator[None]:
     """Undo a block's changes to objects."""
-    with savepoint() as saved:
+    with savepoint(_sandboxes_to_roll_back()) as saved:
         try:
             yield
         finally:
-            for database, config in _databases().items():
+            for database, config in _databases(_sandboxes_to_roll_back()).items():
                 _write(config, saved.get(database, {}))
 
 
@@ -48,15 +58,25 @@ def rolled_back() -> Iterator[None]:
 def kept() -> Iterator[None]:
     """Exempt a block's changes from the enclosing rollbacks: a test may be the first to request a session's fixture."""
     enclosing = list(_savepoints)
-    before = _snapshot() if enclosing else {}
+    if not enclosing:
+        yield
+        return
+    earlier = _snapshot(sandboxes)
     yield
-    for database, after in (_snapshot() if enclosing else {}).items():
-        earlier = before.get(database, {})
-        if after is not earlier:
+    for database, after in _snapshot(sandboxes).items():
+        before = earlier.get(database, {})
+        if after is not before:
             for saved in enclosing:
-                saved[database] = records = saved.get(database, {}) | dict(after.items() - earlier.items())
-                for key in earlier.keys() - after.keys():
-                    records.pop(key, None)
+                saved[database] = with_changes(saved.get(database, {}), before, after)
+
+
+def with_changes(records: Records, before: Records, after: Records) -> Records:
+    """Return a copy of some records, with the writes and deletions that have turned ``before`` into ``after``."""
+    written = dict(after.items() - before.items())
+    changed = records | written
+    for key in before.keys() - after.keys():
+        changed.pop(key, None)
+    return changed
 
 
 def dump_objects() -> dict[str, Records]:
@@ -91,21 +111,29 @@ def temporary_aliases(named: Container[str] = ()) -> Iterator[tuple[str, Config]
                 yield alias, config
 
 
-def _databases() -> dict[tuple[str, int], Config]:
-    if "django_keyspace.kv" not in sys.modules:
-        return {}
-    return {database: config for sandbox in sandboxes for database, config in list(sandbox.databases.items())}
+def _sandboxes_to_roll_back() -> list[Sandbox]:
+    return [sandbox for sandbox in sandboxes if sandbox.needs_rollback]
 
 
-def _snapshot() -> Savepoint:
-    return {database: _read(config) for database, config in _databases().items()}
+def _databases(among: Iterable[Sandbox]) -> dict[Database, Config]:
+    found: dict[Database, Config] = {}
+    if "django_keyspace.kv" in sys.modules:  # otherwise there are no models
+        for sandbox in among:
+            found.update(sandbox.databases)
+    return found
+
+
+def _snapshot(among: Iterable[Sandbox]) -> Savepoint:
+    return {database: _read(config) for database, config in _databases(among).items()}
 
 
 def _call(config: Config, operation: str, *arguments: object) -> Any:
     from django_keyspace.backend.alias import alias_state_for
-    from django_keyspace.operations import MODELS_BASE
+    from django_keyspace.store import open_store
 
-    return alias_state_for(config).safe_engine.execute(operation, MODELS_BASE + config.database, *arguments)
+    if config.is_remote:
+        return alias_state_for(config).safe_engine.execute(operation, *arguments)
+    return open_store(config.location, config.store).execute_without_expiry(operation, *arguments)
 
 
 def _version(config: Config) -> object:
@@ -117,42 +145,84 @@ def _version(config: Config) -> object:
     if config.is_remote:
         return revision
     store = open_store(config.location)
-    return store.model_commits, revision - store.counters.commits
+    commits_of_other_processes = revision - store.counters.commits
+    return store.model_commits, commits_of_other_processes
 
 
 def _read(config: Config) -> Records:
     """Return a database's records: the same dict as last time, if they have not changed."""
-    from django_keyspace.operations import AFTER, PAGE_ROWS_MAX
-
     if not (config.is_remote or os.path.exists(config.location)):
         return {}
     sandbox: Sandbox = next(each for each in sandboxes if each.owns(config.location))
-    last_reads = sandbox.last_reads
-    database, version = (config.location, config.database), _version(config)
-    if database not in last_reads or last_reads[database][0] != version:
-        records: Records = {}
-        more = True
-        while more:
-            rows, more = _call(config, "list", b"", next(reversed(records), b""), AFTER, True, PAGE_ROWS_MAX, True)
-            records.update(rows)
-        last_reads[database] = version, records
-    return last_reads[database][1]
+    database = (config.location, config.database)
+    version = _version(config)
+    last_version, records = sandbox.last_reads.get(database, (None, {}))
+    if version != last_version:
+        records = _list_records(config)
+        sandbox.last_reads[database] = version, records
+    return records
+
+
+def _list_records(config: Config) -> Records:
+    from django_keyspace.operations import AFTER, MODELS_BASE, PAGE_ROWS_MAX
+
+    database = MODELS_BASE + config.database
+    records: Records = {}
+    more = True
+    while more:
+        last_key = next(reversed(records), b"")
+        rows, more = _call(config, "list", database, b"", last_key, AFTER, True, PAGE_ROWS_MAX, True)
+        records.update(rows)
+    return records
 
 
 def _write(config: Config, wanted: Records) -> None:
-    from django_keyspace.operations import PAGE_ROWS_MAX
-    from django_keyspace.store.record import payload_of, unpack_header
-
-    def content(record: bytes) -> tuple[object, ...]:
-        value_type, flags, _, _, deadline_ms, _ = unpack_header(record)
-        return (value_type, flags, payload_of(record)), ("at", deadline_ms) if deadline_ms else None
+    """Make a database hold exactly these records."""
+    from django_keyspace.operations import MODELS_BASE
 
     present = _read(config)
     if present is wanted:
         return
+    database = MODELS_BASE + config.database
     added = sorted(present.keys() - wanted)
-    for start in range(0, len(added), PAGE_ROWS_MAX):
-        _call(config, "delete_many", added[start : start + PAGE_ROWS_MAX])
-    for key, record in wanted.items() - present.items():
-        if key not in present or content(present[key]) != content(record):  # a restored record has a new revision
-            _call(config, "set", key, *content(record), "always")
+    for start in range(0, len(added), _BLOCK_RECORDS):
+        _call(config, "delete_many", database, added[start : start + _BLOCK_RECORDS])
+    for block in _blocks(_records_to_restore(present, wanted)):
+        calls: list[Call] = [("set", database, key, *_content(record), "always") for key, record in block.items()]
+        _call(config, "atomic", [], calls)
+
+
+def _records_to_restore(present: Records, wanted: Records) -> Records:
+    found: Records = {}
+    for key, record in sorted(wanted.items() - present.items()):
+        # A record that an earlier rollback has restored differs only in its revision.
+        if key not in present or _content(present[key]) != _content(record):
+            found[key] = record
+    return found
+
+
+def _content(record: bytes) -> tuple[Value, Expire]:
+    """Return the arguments with which ``set`` stores a record again."""
+    from django_keyspace.store.record import payload_of, unpack_header
+
+    value_type, flags, _, _, deadline_ms, _ = unpack_header(record)
+    value = (value_type, flags, payload_of(record))
+    expire = ("at", deadline_ms) if deadline_ms else None
+    return value, expire
+
+
+def _blocks(records: Records) -> Iterator[Records]:
+    """Split records into blocks that fit into one write. A very large record gets its own."""
+    block: Records = {}
+    block_bytes = 0
+    for key, record in records.items():
+        size_bytes = len(key) + len(record)
+        is_full = len(block) == _BLOCK_RECORDS or block_bytes + size_bytes > _BLOCK_BYTES
+        if block and is_full:
+            yield block
+            block = {}
+            block_bytes = 0
+        block[key] = record
+        block_bytes += size_bytes
+    if block:
+        yield block

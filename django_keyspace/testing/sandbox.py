@@ -43,7 +43,10 @@ class Sandbox:
     Attributes:
         databases: the temporary databases that aliases have named so far, by location and number.
         last_reads: what ``rollback.py`` has last read from each of them.
+        needs_rollback: whether the objects that a test leaves behind would reach the next test.
     """
+
+    needs_rollback = True
 
     def __init__(self, folder: Path | str | None = None) -> None:
         self.root = Path(folder or Path(tempfile.gettempdir(), f"keyspace-tests-{os.urandom(8).hex()}")).resolve()

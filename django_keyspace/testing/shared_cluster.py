@@ -32,18 +32,24 @@ class SharedCluster:
     @contextlib.contextmanager
     def serving_site(self) -> Iterator[RunningCluster]:
         """Move the aliases to the cluster during a block, with the present objects and without cache records."""
-        cluster, objects = self._intact_cluster(), rollback.dump_objects()
-        with _ClusterSandbox(cluster):
+        cluster = self._intact_cluster()
+        objects = rollback.dump_objects()
+        with _ClusterSandbox(cluster) as sandbox:
             databases = {alias: (config.location, config.database) for alias, config in rollback.temporary_aliases()}
             clear_caches()
             rollback.load_objects({alias: objects.get(alias, {}) for alias in databases})
-            with rollback.savepoint() as saved:
+            with rollback.savepoint([sandbox]) as saved:
+                loaded = saved.copy()
                 yield cluster
         # Migrations and fixtures of a wider scope may have run during this test. Later tests need their objects.
+        # Only the changes return, because the nodes have dropped the objects that are expired by their clock.
+        kept_objects: dict[str, rollback.Records] = {}
+        for alias, database in databases.items():
+            if saved.get(database) is not loaded.get(database):
+                before = loaded.get(database, {})
+                kept_objects[alias] = rollback.with_changes(objects.get(alias, {}), before, saved[database])
         with rollback.kept():
-            rollback.load_objects(
-                {alias: saved[database] for alias, database in databases.items() if database in saved}
-            )
+            rollback.load_objects(kept_objects)
 
     def close(self) -> None:
         """Stop the nodes, and delete their data."""
@@ -74,6 +80,9 @@ def _all_answer(cluster: RunningCluster) -> bool:
 
 class _ClusterSandbox(Sandbox):
     """Gives each of the site's databases its own on the cluster, whatever ``ISOLATE_TESTS`` says."""
+
+    # Each test begins by replacing the cluster's objects. A rollback would also fail if the test has stopped two nodes.
+    needs_rollback = False
 
     def __init__(self, cluster: RunningCluster) -> None:
         super().__init__()
