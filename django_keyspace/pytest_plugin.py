@@ -58,16 +58,39 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_fixture_setup(request: pytest.FixtureRequest) -> Iterator[None]:
+def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Iterator[None]:
     """Roll back the objects of a test's own fixtures, and keep those of fixtures that outlive it."""
-    if request.scope == "function":
-        _roll_back_after(request.node)
-        if _ON_CLUSTER in request.fixturenames and request.fixturename != _ON_CLUSTER:
-            request.getfixturevalue(_ON_CLUSTER)  # first, or this fixture's values would stay behind in a folder
+    with contextlib.ExitStack() as stack:
+        try:
+            if request.scope == "function":
+                _prepare_test(request)
+            else:
+                stack.enter_context(rollback.kept())
+        except BaseException as error:  # pytest's own failures, such as a time limit, are no Exception
+            stack.enter_context(_failing(fixturedef, error))
         yield
-    else:
-        with rollback.kept():
-            yield
+
+
+def _prepare_test(request: pytest.FixtureRequest) -> None:
+    _roll_back_after(request.node)
+    if _ON_CLUSTER in request.fixturenames and request.fixturename != _ON_CLUSTER:
+        request.getfixturevalue(_ON_CLUSTER)  # first, or this fixture's values would stay behind in a folder
+
+
+@contextlib.contextmanager
+def _failing(fixturedef: Any, error: BaseException) -> Iterator[None]:
+    """Make a fixture raise an error instead of running, during a block.
+
+    pytest cleans up only after a fixture that has returned or raised. If the hook raised the error itself, no later test
+    could use that fixture.
+    """
+
+    def fail(*args: object, **kwargs: object) -> None:
+        raise error
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(fixturedef, "func", fail)
+        yield
 
 
 @pytest.hookimpl(tryfirst=True)

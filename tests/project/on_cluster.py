@@ -4,7 +4,7 @@ import signal
 
 import pytest
 from django.core.cache import cache, caches
-from django.test import TestCase
+from django.test import TestCase, TransactionTestCase
 from shop.models import Player
 
 records = caches["records"]
@@ -77,3 +77,29 @@ class TestOfDjango(TestCase):
         use_the_site()
 
     test_second = test_first
+
+
+class TestWithoutAMajority(TestCase):
+    @pytest.fixture(autouse=True)
+    def _cluster(self, keyspace_cluster):
+        self.cluster = keyspace_cluster
+
+    def test_the_followers_are_killed(self):
+        use_the_site()
+        for node in self.cluster.followers():
+            node.kill()
+
+
+class TestWithoutNodes(TransactionTestCase):
+    @pytest.fixture(autouse=True)
+    def _outage(self, keyspace_cluster):
+        use_the_site()
+        for node in keyspace_cluster.nodes.values():
+            node.kill()
+
+    def test_a_fixture_has_killed_all_nodes(self):
+        pass
+
+
+def test_the_folders_kept_their_objects():
+    use_the_site()

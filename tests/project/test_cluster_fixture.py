@@ -35,6 +35,65 @@ def test_empty(keyspace_cluster, turn):
     assert cache.add("page", 2)
     Player.objects.create(name="real")
 """
+FAILED_START = """
+from unittest import mock
+import pytest
+from django_keyspace.testing import NodeDidNotStart, RunningCluster
+
+def failing_start(error):
+    @pytest.fixture(scope="class", autouse=True)
+    def fixture(self):
+        with mock.patch.object(RunningCluster, "start", side_effect=error):
+            yield
+    return fixture
+
+class TestNodeFails:
+    start = failing_start(NodeDidNotStart("the disk is full"))
+
+    @pytest.mark.xfail(raises=NodeDidNotStart, strict=True)
+    @pytest.mark.parametrize("turn", range(2))
+    def test_on_the_cluster(self, tmp_path, keyspace_cluster, turn):
+        pass
+
+class TestTimeRunsOut:
+    start = failing_start(pytest.fail.Exception("Timeout"))
+
+    @pytest.mark.xfail(raises=pytest.fail.Exception, strict=True)
+    def test_on_the_cluster(self, keyspace_cluster):
+        pass
+
+def test_without_the_cluster(tmp_path):
+    assert tmp_path.exists()
+
+def test_on_a_cluster_that_starts(keyspace_cluster):
+    assert len(keyspace_cluster.followers()) == 2
+"""
+PREPARED_OBJECTS = """
+import pytest
+from django.core.cache import cache
+from freezegun import freeze_time
+from shop.models import Player
+
+@pytest.fixture(scope="session", autouse=True)
+def players(django_db_setup):
+    for number in range(1500):  # each with a deadline of its own
+        Player(name=f"prepared {number}").save(timeout=3600 + number)
+    with freeze_time("2024-05-01"):
+        Player(name="expired").save(timeout=3600)
+
+@pytest.fixture(scope="session")
+def latecomer():
+    Player.objects.create(name="latecomer")
+
+def test_on_the_cluster(keyspace_cluster, request):
+    assert Player.objects.filter(name__startswith="prepared").count() == 1500
+    assert cache.status()["revision"] < 30
+    request.getfixturevalue("latecomer")
+
+@freeze_time("2024-05-01")
+def test_back_in_the_folder():
+    assert Player.objects.filter(name__in=["expired", "latecomer"]).count() == 2
+"""
 
 
 @pytest.fixture
@@ -45,7 +104,7 @@ def site(tmp_path: Path) -> Site:
 
 
 def test_each_test_starts_empty_on_intact_nodes(site: Site) -> None:
-    assert "9 passed" in site.pytest("on_cluster.py")
+    assert "12 passed" in site.pytest("on_cluster.py")
     assert not (site.root / "var").exists() and not list(site.temporary.iterdir())
 
 
@@ -65,3 +124,13 @@ def test_the_real_stores_are_spared_without_isolation(site: Site) -> None:
     site.write("unisolated.py", UNISOLATED)
     assert "2 passed" in site.pytest("unisolated.py")
     assert site.shell("from django.core.cache import cache; print(cache.get('page'), Player.objects.count())") == "1 1"
+
+
+def test_a_failed_start_fails_only_the_tests_that_need_the_cluster(site: Site) -> None:
+    site.write("failed_start.py", FAILED_START)
+    assert "2 passed, 3 xfailed" in site.pytest("failed_start.py")
+
+
+def test_prepared_objects_reach_the_cluster_in_blocks_and_stay_in_the_folder(site: Site) -> None:
+    site.write("prepared.py", PREPARED_OBJECTS)
+    assert "2 passed" in site.pytest("prepared.py")
