@@ -102,4 +102,5 @@ class TestWithoutNodes(TransactionTestCase):
 
 
 def test_the_folders_kept_their_objects():
-    use_the_site()
+    assert Player.objects.get(name="veteran").score == 0
+    assert not Player.objects.filter(name="newcomer").exists()

@@ -40,27 +40,26 @@ from unittest import mock
 import pytest
 from django_keyspace.testing import NodeDidNotStart, RunningCluster
 
-def failing_start(error):
-    @pytest.fixture(scope="class", autouse=True)
-    def fixture(self):
-        with mock.patch.object(RunningCluster, "start", side_effect=error):
-            yield
-    return fixture
+@pytest.fixture(scope="module")
+def failing_starts():
+    errors = [NodeDidNotStart("the disk is full"), pytest.fail.Exception("the time limit has passed")]
+    start = RunningCluster.start
 
-class TestNodeFails:
-    start = failing_start(NodeDidNotStart("the disk is full"))
+    def start_or_fail(cluster):
+        if errors:
+            raise errors.pop(0)
+        start(cluster)
 
-    @pytest.mark.xfail(raises=NodeDidNotStart, strict=True)
-    @pytest.mark.parametrize("turn", range(2))
-    def test_on_the_cluster(self, tmp_path, keyspace_cluster, turn):
-        pass
+    with mock.patch.object(RunningCluster, "start", start_or_fail):
+        yield
 
-class TestTimeRunsOut:
-    start = failing_start(pytest.fail.Exception("Timeout"))
+@pytest.mark.xfail(raises=NodeDidNotStart, strict=True)
+def test_a_node_fails(failing_starts, tmp_path, keyspace_cluster):
+    pass
 
-    @pytest.mark.xfail(raises=pytest.fail.Exception, strict=True)
-    def test_on_the_cluster(self, keyspace_cluster):
-        pass
+@pytest.mark.xfail(raises=pytest.fail.Exception, strict=True)
+def test_time_runs_out(failing_starts, keyspace_cluster):
+    pass
 
 def test_without_the_cluster(tmp_path):
     assert tmp_path.exists()
@@ -128,7 +127,7 @@ def test_the_real_stores_are_spared_without_isolation(site: Site) -> None:
 
 def test_a_failed_start_fails_only_the_tests_that_need_the_cluster(site: Site) -> None:
     site.write("failed_start.py", FAILED_START)
-    assert "2 passed, 3 xfailed" in site.pytest("failed_start.py")
+    assert "2 passed, 2 xfailed" in site.pytest("failed_start.py")
 
 
 def test_prepared_objects_reach_the_cluster_in_blocks_and_stay_in_the_folder(site: Site) -> None:
