@@ -47,10 +47,12 @@ _NO_LIMIT_BYTES: Final = 2**62
 class UnusedStore(CommandError):
     """An alias names a folder that the site has not used yet."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, alias: str) -> None:
+        first_use = f"from django.core.cache import caches; caches[{alias!r}].status()"
         super().__init__(
-            f"There is no store in {path} yet. The site creates it when it first uses this cache. If it has done so "
-            "before, check LOCATION and the volume."
+            f"There is no store in {path} yet. The site creates it when it first uses this cache; migrate and "
+            "keyspace_reindex do not. If the site has used it before, check LOCATION and the volume. On a new host, "
+            f'run manage.py shell -c "{first_use}" to create it now.'
         )
         self.path = path
 
@@ -194,7 +196,7 @@ def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
     if config.is_remote:
         return replace(_target_of_nodes(options), database=config.database)
     if not may_be_new and not _is_store(config.location):
-        raise UnusedStore(config.location)
+        raise UnusedStore(config.location, options.get("using") or "default")
     store = open_store(config.location, config.store)
     return Target(
         config.location, EmbeddedEngine(store), config.database, store=store, max_bytes=config.store.max_bytes
@@ -259,9 +261,10 @@ def require_store(path: str) -> None:
     """Raise unless a folder holds a store, because opening it would create one."""
     if _is_store(path):
         return
-    configs = filter(None, map(entry_config, keyspace_aliases()))
-    if any(os.path.realpath(config.location) == os.path.realpath(path) for config in configs):
-        raise UnusedStore(path)
+    for alias in keyspace_aliases():
+        config = entry_config(alias)
+        if config is not None and os.path.realpath(config.location) == os.path.realpath(path):
+            raise UnusedStore(path, alias)
     raise ConfigurationError(f"There is no store in {path}. Check the path, or name an alias with --alias.")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -220,6 +221,18 @@ def test_a_missing_store_is_named_and_not_created(tmp_path: Path, settings: Any)
     for flags, code in (([], 0), (["--alias", "records"], 3)):
         assert (ran := run("keyspace_status", "--check", *flags)).code == code and ran.out.count(missing) == 1
     assert not (tmp_path / "records").exists()
+
+
+@pytest.mark.parametrize("command", ["keyspace_status", "keyspace_backup"])
+def test_the_message_about_a_missing_store_says_how_to_create_it(tmp_path: Path, settings: Any, command: str) -> None:
+    settings.CACHES = {name: alias_at(tmp_path / name) for name in ("default", "records")}
+    flags = ["--check"] if command == "keyspace_status" else ["--to", str(tmp_path / "records.backup")]
+    failed = run(command, "--alias", "records", *flags)
+    assert failed.code
+    (program,) = re.findall(r'manage\.py shell -c "(.*)"', failed.out or str(failed.error))
+    run("shell", "-c", program)
+    assert run(command, "--alias", "records", *flags).code == 0
+    assert not (tmp_path / "default").exists()
 
 
 @pytest.mark.slow
