@@ -4,6 +4,10 @@ Django's model forms need fields that make form fields, ``full_clean`` and ``sav
 they do not notice if another user changes the object between showing the form and submitting it. So a hidden field
 records the object's version, and a form with an outdated version is invalid. The version is a checksum of the form's
 own fields, so changes to other fields are kept and cause no conflict.
+
+An encrypted field gets a new stored form at every ``save()``. So the version of a form with custom fields has two parts: a
+checksum of the stored forms, and a digest of the loaded values. The fields are unchanged if either part is. The digest
+alone would not do, since it changes with ``SECRET_KEY``, and may differ between processes for a value such as a set.
 """
 
 from __future__ import annotations
@@ -15,8 +19,9 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgpack
 from django import forms
-from django.core.exceptions import ValidationError
+from django.core.exceptions import ImproperlyConfigured, ValidationError
 from django.forms.models import modelform_factory as django_modelform_factory
+from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 
 from django_keyspace._utils.checksum import crc32
@@ -27,12 +32,16 @@ from django_keyspace.kv.persistence.storage import ASSIGNED, PARTIAL_SAVE, Parti
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
+    from django_keyspace.kv.records import Data
 
 REVISION_NAME: Final = "revision"
 """The hidden field's name.
 
 If the model has a field of that name, that field wins, and the form has no conflict check.
 """
+# The two parts of a version. Together they have 53 bits, which JavaScript's numbers hold exactly.
+_STORED_PART: Final = 2**26 - 1
+_LOADED_PART: Final = 2**53 - 1 - _STORED_PART
 
 
 class PartialSaveForm(FormHooks):
@@ -77,11 +86,37 @@ class ModelForm(PartialSaveForm):
 
     def _version_of(self, record: bytes) -> int:
         data = self.instance._own_storage().current_data(record) if record else {}
-        return crc32(msgpack.packb([data.get(name) for name in self._own_fields()]))
+        checksum = crc32(msgpack.packb([data.get(name) for name in self._own_fields()]))
+        if not record or not self._has_custom_fields():
+            return checksum
+        try:
+            digest = self._digest_of_values(data)
+        except ImproperlyConfigured:  # a script need not have a SECRET_KEY
+            digest = checksum << _STORED_PART.bit_length()
+        return (checksum & _STORED_PART) | (digest & _LOADED_PART)
+
+    def _has_custom_fields(self) -> bool:
+        plans = self.instance._meta.plans
+        return any(plans[name].is_custom for name in self._own_fields())
+
+    def _digest_of_values(self, data: Data) -> int:
+        """Return a keyed digest, so that the page gives away nothing about a value that it does not show."""
+        storage = self.instance._own_storage()
+        key = storage.meta.key_of(data)  # otherwise equal secrets would have equal digests
+        values = [storage.value_bytes(name, data[name]) for name in self._own_fields()]
+        digest = salted_hmac("django_keyspace.kv.forms", msgpack.packb([key, values]), algorithm="sha256").digest()
+        return int.from_bytes(digest)
+
+    def _is_outdated(self, shown: int) -> bool:
+        """Return True if a field of the form has changed since the form had this version."""
+        differences = shown ^ self._version_of(self.instance._state.record)
+        if not self._has_custom_fields():
+            return differences != 0
+        return differences & _STORED_PART != 0 and differences & _LOADED_PART != 0
 
     def _update_instance(self, update: Callable[[], None]) -> None:
         shown = self.cleaned_data.get(REVISION_NAME) if self._guards else None
-        is_stale = shown is not None and shown != self._version_of(self.instance._state.record)
+        is_stale = shown is not None and self._is_outdated(shown)
         stored = _loaded(self.instance) if is_stale else None
         super()._update_instance(update)
         if is_stale:

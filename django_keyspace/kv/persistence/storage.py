@@ -21,6 +21,7 @@ from django_keyspace.backend.alias import AliasState
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.effects import CallMethod, EffectRunner
 from django_keyspace.backend.timeouts import make_expire
+from django_keyspace.backend.values.codec import _dump_pickle
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, InvalidArgument, NoSpace
 from django_keyspace.kv import signals
 from django_keyspace.kv.django_internals import support_generic_foreign_keys
@@ -598,7 +599,27 @@ class Storage(EffectRunner):
         if payload_of(record) == payload_of(other):
             return True
         first, second = self.current_data(record), self.current_data(other)
-        return all(msgpack.packb(first[name]) == msgpack.packb(second[name]) for name in names)
+        for name in names:
+            if msgpack.packb(first[name]) == msgpack.packb(second[name]):
+                continue
+            if self.value_bytes(name, first[name]) != self.value_bytes(name, second[name]):
+                return False
+        return True
+
+    def value_bytes(self, name: str, stored: object) -> bytes:
+        """Return bytes that differ for different values of a field. They are only compared, and never stored.
+
+        A custom field may store one value differently each time, as by encrypting it, so its loaded value counts.
+        Equal values can still give different bytes, for example sets in two processes.
+        """
+        plan = self.meta.plans[name]
+        if plan.is_custom:
+            try:
+                return _dump_pickle(plan.loaded(stored))
+            except Exception as error:  # a site's class may refuse in any way; then the stored form has to do
+                reraise_interrupt(error)
+        packed: bytes = msgpack.packb(stored)
+        return packed
 
     def note_change(self, obj: Model, changes: Data, write: Write, record: bytes | None, reload: bool = False) -> None:
         """Give an object the results of its expressions, or with ``reload`` all new values.
