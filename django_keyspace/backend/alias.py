@@ -48,7 +48,6 @@ class AliasState:
         last_read: where the last read with a level was answered, per thread and task.
         safe_engine: the engine with safe reads, whatever the ``consistency`` option says. It is never bypassed.
         replica: the node on this host whose store the alias reads: see the option of this name.
-        revalidate_from_s: when to try conditional reads again, after an older node has refused one.
         scripts: the Lua sources from ``load_script``, by name.
         add_hints: which ``add`` calls should read first; None for a folder, where a refusal costs little.
     """
@@ -57,7 +56,6 @@ class AliasState:
         self.config = config
         self.last_status: ContextVar[Status | None] = ContextVar("django_keyspace_last_status", default=None)
         self.last_read: ContextVar[ReadNote | None] = ContextVar("django_keyspace_last_read", default=None)
-        self.revalidate_from_s = 0.0
         self.scripts: dict[str, str] = {}
         self.store_id = (config.location, config.database)
         base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)

@@ -81,7 +81,9 @@ class BorrowedNames(KeyMethods, Steppable):
     def _pttl(self, key: Any, version: Any = None) -> Steps[int | None]:
         """Return the whole milliseconds left: None without expiry, 0 for a missing key."""
         left_ms = yield from ops.ttl(self._database, self._key(key, version))
-        return 0 if left_ms is None else None if left_ms < 0 else left_ms
+        if left_ms is None:
+            return 0
+        return None if left_ms < 0 else left_ms
 
     pttl, apttl = twins(_pttl)
 
@@ -102,7 +104,8 @@ class BorrowedNames(KeyMethods, Steppable):
 
         A ``value`` of None deletes the key, so the result is None either way. :meth:`cas` tells the two cases apart.
         """
-        return value if (yield from self._cas(key, test, value, timeout, version)) else None
+        swapped = yield from self._cas(key, test, value, timeout, version)
+        return value if swapped else None
 
     test_and_set, atest_and_set = twins(_test_and_set)
 
@@ -221,14 +224,17 @@ class BorrowedNames(KeyMethods, Steppable):
 
     def _set_bulk(self, data: Mapping[Any, Any], timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None) -> Steps[int]:
         """Store many values atomically. Returns their number."""
-        return len(data) - len((yield from self._set_many(data, timeout, version)))
+        failed_keys = yield from self._set_many(data, timeout, version)
+        return len(data) - len(failed_keys)
 
     set_bulk, aset_bulk = twins(_set_bulk)
 
     def _remove_bulk(self, keys: Iterable[Any], version: Any = None) -> Steps[int]:
         """Delete many keys atomically. Returns how many existed."""
-        full = list(self._keys(keys, version))
-        return (yield from ops.delete_many(self._database, full)) if full else 0
+        stored_keys = list(self._keys(keys, version))
+        if not stored_keys:
+            return 0
+        return (yield from ops.delete_many(self._database, stored_keys))
 
     remove_bulk, aremove_bulk = twins(_remove_bulk)
 
@@ -318,7 +324,7 @@ class BorrowedNames(KeyMethods, Steppable):
         """Return the keys with a prefix, in byte order: at most ``max_keys``, or all if that is None or negative."""
         limit = checked_limit(max_keys)
         if limit == 0:
-            self._prefix_key(prefix, version)
+            self._prefix_key(prefix, version)  # refuses an invalid prefix
             return []
         return (yield from self._list_keys(prefix, count=max(limit or 0, 0), version=version))
 

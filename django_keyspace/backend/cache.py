@@ -13,7 +13,6 @@ import contextlib
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from time import monotonic
 from typing import Any, ClassVar, Final
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
@@ -52,6 +51,7 @@ from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seco
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import LastRead
 from django_keyspace.client.errors import not_an_integer
+from django_keyspace.client.old_nodes import OldNodes
 from django_keyspace.exceptions import (
     ConfigurationError,
     InvalidArgument,
@@ -69,10 +69,11 @@ from django_keyspace.store.record import FINGERPRINT_BYTES, TYPE_AT, ValueType, 
 from django_keyspace.store.tag_records import CHECK_TAGS, TAGGED, Current, tag_names
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
-_OLD_NODE_RETRY_S: Final = 600
 _MISSING: Final = object()
 _PICKLE: Final = int(ValueType.PICKLE)
 _PLANNED: Final = PLANNED | {"remove"}
+_old_nodes: Final = OldNodes(retry_s=600)
+"""The refusals of conditional reads, by the alias's state."""
 
 
 @show_async_calls
@@ -216,11 +217,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         self._set_last_status(status_of_error(error))
         return self._alias_state.outages.answer(call, error)
 
-    def _value(self, record: bytes | None, default: Any, full: bytes = b"") -> Any:
+    def _value(self, record: bytes | None, default: Any, stored_key: bytes = b"") -> Any:
         """Return the value of a record that was read, or the default."""
         if record is not None:
             try:
-                value = self._decode(record, full)
+                value = self._decode(record, stored_key)
             except Unreadable:
                 self._counters.misses += 1
                 return default
@@ -249,18 +250,22 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.get("city")  # -> 'Rome'
             cache.get("river", "unknown")  # -> 'unknown'
         """
-        full = self._key(key, version)
+        stored_key = self._key(key, version)
         try:
-            record = self._remote_record(key, full) if self._is_remote else self._read("get", self._database, full)
+            record = (
+                self._remote_record(key, stored_key)
+                if self._is_remote
+                else self._read("get", self._database, stored_key)
+            )
         except KeyspaceError as error:
-            self._failed(("get", self._database, full), error)
+            self._failed(("get", self._database, stored_key), error)
         else:
             if record is None:
                 self._set_last_status(_FAILED)
             else:
                 self._set_last_status(_SUCCESS)
                 try:
-                    value = self._decode(record, full)
+                    value = self._decode(record, stored_key)
                 except Unreadable:
                     pass
                 else:
@@ -271,58 +276,63 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             Tagger(self).open_fragment(key)
         return default
 
-    def _remote_record(self, key: Any, full: bytes) -> bytes | None:
+    def _remote_record(self, key: Any, stored_key: bytes) -> bytes | None:
         """Read a record from a node, or from this process's memory if that is current, and check its tags."""
         record: bytes | None
-        if self._revalidates and (held := self._held_record(full)) and (call := self._conditional_get(full, held)):
+        held = self._held_record(stored_key) if self._revalidates else None
+        call = self._conditional_get(stored_key, held) if held else None
+        if call:
             try:
                 record = self._read(*call)
-            except InvalidArgument:
-                record = self._read(*self._plain_get(full))
+            except InvalidArgument:  # a node of an earlier release
+                record = self._read(*self._plain_get(stored_key))
             if record == UNCHANGED:
                 record = held
         else:
             if self._is_per_request:
                 note_key(key)
-            record = self._read("get", self._database, full)
+            record = self._read("get", self._database, stored_key)
         if record and record[TYPE_AT] == TAGGED:
             record = run_steps(self._checked(("get",), record), self._send_step)
         return record
 
     def _get(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
         """Return the value under a key, or ``default``: for batches."""
-        full = self._key(key, version)
-        return self._value((yield from ops.get(self._database, full)), default, full)
+        stored_key = self._key(key, version)
+        record = yield from ops.get(self._database, stored_key)
+        return self._value(record, default, stored_key)
 
-    def _conditional_get(self, full: bytes, held: bytes) -> Call | None:
+    def _conditional_get(self, stored_key: bytes, held: bytes) -> Call | None:
         """Return the read that a node answers with ``UNCHANGED`` if the held record is still current, or None."""
-        if monotonic() < self._alias_state.revalidate_from_s:
+        if _old_nodes.has_refused(self._alias_state):
             return None
         if type(held) is not Current:
-            return "get", self._database, full, held[:FINGERPRINT_BYTES]
+            return "get", self._database, stored_key, held[:FINGERPRINT_BYTES]
         # A computation has its tags checked by a safe read.
         is_safe = self._alias_state.config.consistency == "safe" or current_computation() is None
-        return ("get", self._database, full, CHECK_TAGS + held[:FINGERPRINT_BYTES]) if is_safe else None
+        return ("get", self._database, stored_key, CHECK_TAGS + held[:FINGERPRINT_BYTES]) if is_safe else None
 
-    def _plain_get(self, full: bytes) -> Call:
+    def _plain_get(self, stored_key: bytes) -> Call:
         """Return a plain read after an older node has refused a fingerprint, and pause conditional reads."""
-        self._alias_state.revalidate_from_s = monotonic() + _OLD_NODE_RETRY_S
-        return "get", self._database, full
+        _old_nodes.note_refusal(self._alias_state)
+        return "get", self._database, stored_key
 
     async def aget(self, key: Any, default: Any = None, version: Any = None) -> Any:
         """Return the value under a key, or ``default``."""
         if self._reads_inline:
             return self.get(key, default, version)
-        full = self._key(key, version)
-        if self._revalidates and (held := self._held_record(full)) and (call := self._conditional_get(full, held)):
+        stored_key = self._key(key, version)
+        held = self._held_record(stored_key) if self._revalidates else None
+        call = self._conditional_get(stored_key, held) if held else None
+        if call:
             try:
                 record = await self._aexecute(call)
-            except InvalidArgument:
-                record = await self._aexecute(self._plain_get(full))
-            return self._value(held if record == UNCHANGED else record, default, full)
+            except InvalidArgument:  # a node of an earlier release
+                record = await self._aexecute(self._plain_get(stored_key))
+            return self._value(held if record == UNCHANGED else record, default, stored_key)
         if self._is_per_request:
             note_key(key)
-        return self._value(await self._aexecute(("get", self._database, full)), default, full)
+        return self._value(await self._aexecute(("get", self._database, stored_key)), default, stored_key)
 
     def _set(
         self,
@@ -338,7 +348,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         """Store a value without the fast path of :meth:`set`."""
         if nx and xx:
             raise InvalidArgument("nx and xx exclude each other. Pass only one of them.")
-        presence: ops.Presence = "absent" if nx else "present" if xx else "always"
+        presence: ops.Presence = "always"
+        if nx:
+            presence = "absent"
+        elif xx:
+            presence = "present"
         call = ("set", self._database, self._key(key, version), self._encode(value), self._expire(timeout), presence)
         stored: bool = yield with_dependencies(self, call, key, tags)
         return stored
@@ -376,16 +390,18 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         if nx or xx or self._sets_slowly:
             return set_result(self._set_slowly(key, value, timeout, version, nx, xx, tags=tags), value, nx or xx)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
-        full, encoded = self._key(key, version), self._encode(value)
+        stored_key = self._key(key, version)
+        encoded = self._encode(value)
         if tags is not None or (current_computation() and computations.inherits_tags(key)):
-            call = ("set", self._database, full, encoded, expire, "always")
+            call = ("set", self._database, stored_key, encoded, expire, "always")
             return set_result(self._execute(with_dependencies(self, call, key, tags)), value)
         try:
-            stored: bool = self._write("set", self._database, full, encoded, expire, "always")
+            stored: bool = self._write("set", self._database, stored_key, encoded, expire, "always")
         except KeyspaceError as error:
-            stored = bool(self._failed(("set", self._database, full, encoded, expire, "always"), error))
+            stored = bool(self._failed(("set", self._database, stored_key, encoded, expire, "always"), error))
         else:
             self._set_last_status(_SUCCESS)
+        # Fast path: a value of a native type is no TemplateResponse, which saves the call.
         return stored if encoded[0] < _PICKLE else set_result(stored, value)
 
     async def aset(  # type: ignore[override]
@@ -400,11 +416,15 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         tags: object = None,
     ) -> bool:
         """Store a value. See :meth:`set`."""
-        if nx or xx or tags is not None or self._sets_slowly or type(value) is not str or current_computation():
-            return set_result(await self._aset_slowly(key, value, timeout, version, nx, xx, tags=tags), value, nx or xx)
+        # Only text takes the fast path: pickling another value may query the database, which needs a thread.
+        needs_steps = nx or xx or self._sets_slowly or type(value) is not str
+        if needs_steps or tags is not None or current_computation():
+            was_stored = await self._aset_slowly(key, value, timeout, version, nx, xx, tags=tags)
+            return set_result(was_stored, value, nx or xx)
         expire = make_expire(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
-        full, encoded = self._key(key, version), self._encode(value)
-        call = ("set", self._database, full, encoded, expire, "always")
+        stored_key = self._key(key, version)
+        encoded = self._encode(value)
+        call = ("set", self._database, stored_key, encoded, expire, "always")
         try:
             stored: bool = await self._asend_operation(*call)
         except KeyspaceError as error:
@@ -432,13 +452,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.set("city", "Rome")
             cache.get_many(["city", "river"])  # -> {'city': 'Rome'}
         """
-        full = self._keys(keys, version)
-        if not full:
+        by_stored_key = self._keys(keys, version)
+        if not by_stored_key:
             return {}
-        records = yield from ops.get_many(self._database, list(full))
-        values = self._alias_state.codec.decode_many(full.values(), records, full)
+        records = yield from ops.get_many(self._database, list(by_stored_key))
+        values = self._alias_state.codec.decode_many(by_stored_key.values(), records, by_stored_key)
         self._counters.hits += len(values)
-        self._counters.misses += len(full) - len(values)
+        self._counters.misses += len(by_stored_key) - len(values)
         return values
 
     get_many, aget_many = twins(_get_many)
@@ -455,9 +475,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         """
         if not data:
             return []
-        full = self._key_list(list(data), version)
-        pairs = list(zip(full, self._alias_state.codec.encode_many(data.values()), strict=True))
-        stored = yield with_dependencies(self, ("set_many", self._database, pairs, self._expire(timeout)), None, tags)
+        stored_keys = self._key_list(list(data), version)
+        values = self._alias_state.codec.encode_many(data.values())
+        pairs = list(zip(stored_keys, values, strict=True))
+        call = ("set_many", self._database, pairs, self._expire(timeout))
+        stored = yield with_dependencies(self, call, None, tags)
         return [] if stored else list(data)
 
     set_many, aset_many = twins(_set_many)
@@ -494,9 +516,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.delete_many(["city", "river"])
             cache.get("city")  # -> None
         """
-        full = list(self._keys(keys, version))
-        if full:
-            yield from ops.delete_many(self._database, full)
+        stored_keys = list(self._keys(keys, version))
+        if stored_keys:
+            yield from ops.delete_many(self._database, stored_keys)
 
     delete_many, adelete_many = twins(_delete_many)
 
@@ -509,9 +531,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         """
         if self._is_per_request:
             note_key(key)
-        return not self._alias_state.codec.counts_as_missing(
-            (yield from ops.get(self._database, self._key(key, version)))
-        )
+        record = yield from ops.get(self._database, self._key(key, version))
+        return not self._alias_state.codec.counts_as_missing(record)
 
     has_key, ahas_key = twins(_has_key)
 
@@ -525,10 +546,13 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> Steps[int]:
         """Add to an integer atomically. See :meth:`incr`."""
-        delta, default = _checked_delta(delta), None if default is None else checked_int64("default", default)
-        full, flags = self._key(key, version), self._alias_state.codec.flags
+        delta = _checked_delta(delta)
+        if default is not None:
+            default = checked_int64("default", default)
+        stored_key = self._key(key, version)
+        flags = self._alias_state.codec.flags
         try:
-            return (yield from ops.incr(self._database, full, delta, default, self._expire(timeout), flags))
+            return (yield from ops.incr(self._database, stored_key, delta, default, self._expire(timeout), flags))
         except MissingKey as error:
             raise _missing_counter(key, error) from error
         except NotANumber as error:
@@ -570,11 +594,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         if default is not None:
             default = checked_int64("default", default)
         expire = None if default is None and timeout is DEFAULT_TIMEOUT else self._expire(timeout)
-        full, flags = self._key(key, version), self._alias_state.codec.flags
+        stored_key = self._key(key, version)
+        flags = self._alias_state.codec.flags
         try:
-            number: int = self._write("incr", self._database, full, delta, default, expire, flags)
+            number: int = self._write("incr", self._database, stored_key, delta, default, expire, flags)
         except KeyspaceError as error:
-            call = ("incr", self._database, full, delta, default, expire, flags)
+            call = ("incr", self._database, stored_key, delta, default, expire, flags)
             try:
                 # The planner checks whether the record is unreadable.
                 answer: int = self._execute(call) if isinstance(error, NotANumber) else self._failed(call, error)
@@ -636,7 +661,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         """
         old = self.version if version is None else version
         new: int = old + delta
-        if not (yield from ops.rename(self._database, self._key(key, old), self._key(key, new))):
+        was_moved = yield from ops.rename(self._database, self._key(key, old), self._key(key, new))
+        if not was_moved:
             if self.last_status is Status.NOSERVICE:
                 raise MissingKey(f"The version of key {key!r} cannot be changed, because the store is unavailable.")
             raise MissingKey(f"Key {key!r} not found in version {old}. Nothing was changed.")
@@ -698,7 +724,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             if callable(default):
                 default = default()
             with computation.storing():
-                (self.add if value is _MISSING else self.set)(key, default, timeout, version)
+                store = self.add if value is _MISSING else self.set  # a value that lacks the declared tags is replaced
+                store(key, default, timeout, version)
         return self._reread(key, default, version)
 
     async def aget_or_set(
@@ -731,15 +758,16 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
                 if inspect.isawaitable(default):
                     default = await default
             with computation.storing():
-                await (self.aadd if value is _MISSING else self.aset)(key, default, timeout, version)
+                store = self.aadd if value is _MISSING else self.aset
+                await store(key, default, timeout, version)
         return await self._areread(key, default, version)
 
     def _get_uncounted(self, key: Any, default: Any, version: Any) -> Steps[Any]:
         """The second read of ``get_or_set``. It is not counted, since the first one has counted as a miss."""
-        full = self._key(key, version)
+        stored_key = self._key(key, version)
         with contextlib.suppress(Unreadable, *OUTAGES):
-            (record,) = yield from latest_records(self._database, [full])
-            return default if record is None else self._decode(record, full)
+            (record,) = yield from latest_records(self._database, [stored_key])
+            return default if record is None else self._decode(record, stored_key)
         return default
 
     _reread, _areread = twins(_get_uncounted)
@@ -780,7 +808,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.ttl("river")  # -> 0
         """
         left_ms = yield from ops.ttl(self._database, self._key(key, version))
-        return 0 if left_ms is None else None if left_ms < 0 else left_ms / 1000
+        if left_ms is None:  # the key is missing
+            return 0
+        return None if left_ms < 0 else left_ms / 1000
 
     ttl, attl = twins(_ttl)
 
@@ -812,10 +842,12 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.incr_float("total", 0.5, default=1)  # -> 1.5
         """
         flags = self._alias_state.codec.flags
-        delta, default = checked_float("delta", delta), None if default is None else checked_float("default", default)
-        full = self._key(key, version)
+        delta = checked_float("delta", delta)
+        if default is not None:
+            default = checked_float("default", default)
+        stored_key = self._key(key, version)
         try:
-            return (yield from ops.incr_float(self._database, full, delta, default, self._expire(timeout), flags))
+            return (yield from ops.incr_float(self._database, stored_key, delta, default, self._expire(timeout), flags))
         except MissingKey as error:
             raise _missing_counter(key, error) from error
 
@@ -871,15 +903,16 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.cas("state", "new", "paid")  # -> True
             cache.cas("state", "new", "cancelled")  # -> False
         """
-        full, expire = self._key(key, version), self._expire(timeout)
+        stored_key = self._key(key, version)
+        expire = self._expire(timeout)
         value = None if new is None else self._encode(new)
         if revision is not None:
-            condition: tuple[Any, ...] = ("revision", full, revision) if revision else ("absent", full)
+            condition: tuple[Any, ...] = ("revision", stored_key, revision) if revision else ("absent", stored_key)
         elif old is None:
-            condition = ("absent", full)
+            condition = ("absent", stored_key)
         else:
             content = self._alias_state.codec.content(self._encode(old))
-            condition = ("equal", full, old) if content is None else ("value", full, *content)
+            condition = ("equal", stored_key, old) if content is None else ("value", stored_key, *content)
         swapped, _ = yield from ops.cas(self._database, condition, value, expire)
         return swapped
 
@@ -897,7 +930,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             require_fresh_reads()
         record = yield from ops.get(self._database, self._key(key, version))
         value = self._value(record, _MISSING)
-        return (default, 0) if record is None or value is _MISSING else (value, revision_of(record)[0])
+        if record is None or value is _MISSING:
+            return default, 0
+        (revision,) = revision_of(record)
+        return value, revision
 
     get_with_revision, aget_with_revision = twins(_get_with_revision)
 
@@ -1032,8 +1068,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.count("n:")  # -> 2
         """
         checked_integer("count", count, 0, then=". Use 0 for no limit.")
-        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
-        total = RangeCount(self._database, full, start, skip, forward=forward, limit=count or None)
+        stored_prefix = self._prefix_key(prefix, version)
+        start = self._start_key(start_key, version)
+        total = RangeCount(self._database, stored_prefix, start, skip, forward=forward, limit=count or None)
         for call in total:
             total.take((yield call))
         return total.number
@@ -1045,9 +1082,10 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     ) -> Steps[list[Any]]:
         """Return the stored keys of a listing, or its ``(key, record)`` pairs."""
         checked_integer("count", count, 0, then=". Use 0 for no limit.")
-        full, start = self._prefix_key(prefix, version), self._start_key(start_key, version)
+        stored_prefix = self._prefix_key(prefix, version)
+        start = self._start_key(start_key, version)
         scan = RangeScan(
-            self._database, full, start, skip, forward=forward, limit=count or None, with_values=with_values
+            self._database, stored_prefix, start, skip, forward=forward, limit=count or None, with_values=with_values
         )
         rows: list[Any] = []
         for call in scan:
@@ -1071,7 +1109,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             list(cache.iter_keys("*:en"))  # -> ['news:en', 'shop:en']
         """
         prefix, matches = parse_glob(pattern)
-        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
+        scan = RangeScan(self._database, self._prefix_key(prefix, version))
+        reverse = self._key_reverser(version)
         for call in scan:
             for key in scan.take(self._execute(call)):
                 if matches(user_key := reverse(key)):
@@ -1082,7 +1121,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     ) -> AsyncIterator[str]:
         """Async version of :meth:`iter_keys`."""
         prefix, matches = parse_glob(pattern)
-        scan, reverse = RangeScan(self._database, self._prefix_key(prefix, version)), self._key_reverser(version)
+        scan = RangeScan(self._database, self._prefix_key(prefix, version))
+        reverse = self._key_reverser(version)
         for call in scan:
             for key in scan.take(await self._aexecute(call)):
                 if matches(user_key := reverse(key)):
@@ -1101,11 +1141,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         if pattern == f"{prefix}*":
             return (yield from self._prune(prefix, version))
         reverse = self._key_reverser(version)
-        return (
-            yield from self._delete_matching(
-                self._prefix_key(prefix, version), KeyMatcher(pattern, lambda key: matches(reverse(key)))
-            )
-        )
+        matcher = KeyMatcher(pattern, lambda key: matches(reverse(key)))
+        return (yield from self._delete_matching(self._prefix_key(prefix, version), matcher))
 
     delete_pattern, adelete_pattern = twins(_delete_pattern)
 
@@ -1173,11 +1210,9 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             cache.tags_of("offer")  # -> ['prices']
         """
         (record,) = yield from latest_records(self._database, [self._key(key, version)])
-        return (
-            tag_names(record)
-            if type(record) is Current and not self._alias_state.codec.counts_as_missing(record)
-            else []
-        )
+        if type(record) is not Current or self._alias_state.codec.counts_as_missing(record):
+            return []
+        return tag_names(record)
 
     tags_of, atags_of = twins(_tags_of)
 

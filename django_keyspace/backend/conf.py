@@ -128,6 +128,7 @@ OPTIONS: Final = tuple(sorted({*_STORE_OPTIONS, *_CHOICES, *_RANGES, *_OTHER_OPT
 """The names of all options."""
 
 TIMEOUT_S_DEFAULT: Final = 300
+_MODEL_PREFIX_BYTES_MAX: Final = 100
 _WHOLE: Final = re.compile(r"\s*[+-]?\d+\s*")
 _logged: set[str] = set()
 _SIZES: Final = ("max_bytes", "map_bytes", "value_bytes_max", "compress_min_bytes", "read_cache_bytes")
@@ -136,7 +137,9 @@ _MAY_BE_NONE: Final = ("max_staleness_ms", "leader_timeout_ms")
 
 def timeout_problem(timeout: Any) -> str | None:
     """Return what is wrong with the ``TIMEOUT`` of an alias; None if it can be used. Whole seconds may also be text."""
-    if timeout is None or duration_s(timeout) is not None or (isinstance(timeout, str) and _WHOLE.fullmatch(timeout)):
+    if timeout is None or duration_s(timeout) is not None:
+        return None
+    if isinstance(timeout, str) and _WHOLE.fullmatch(timeout):
         return None
     return (
         f"TIMEOUT must be a number of seconds, a timedelta, or None for no expiry, not {shown(timeout, 80)}"
@@ -175,8 +178,7 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
     options = restore_case(options, OPTIONS)
     _refuse_unknown(options, is_remote)
     for name, choices in _CHOICES.items():
-        is_flag = True in choices
-        if name in options and (options[name] not in choices or isinstance(options[name], int) is not is_flag):
+        if name in options and not _is_choice(options[name], choices):
             raise ConfigurationError(f"Option {name} must be one of {choices}, not {shown(options[name], 80)}.")
     for name in _SIZES:
         if isinstance(options.get(name), str):
@@ -233,6 +235,12 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
     )
 
 
+def _is_choice(value: object, choices: tuple[Any, ...]) -> bool:
+    """Return whether a value is one of an option's choices. A flag accepts 1 and 0, but no other number that equals them."""
+    is_flag = True in choices
+    return value in choices and isinstance(value, int) is is_flag
+
+
 def _meant(name: str, value: object) -> str:
     """Return a hint for an option that is not an integer, with the integer that was probably meant."""
     if isinstance(value, str) and _WHOLE.fullmatch(value):
@@ -282,10 +290,14 @@ def _replica(place: Any, address: str) -> str | None:
 
 
 def _model_prefix(prefix: object) -> str | None:
-    if prefix is None or (isinstance(prefix, str) and prefix.isprintable() and len(prefix.encode()) <= 100):
-        return prefix
+    if prefix is None:
+        return None
+    if isinstance(prefix, str) and prefix.isprintable():
+        size_bytes = len(prefix.encode())
+        if size_bytes <= _MODEL_PREFIX_BYTES_MAX:
+            return prefix
     raise ConfigurationError(
-        f"Option model_prefix must be printable text of at most 100 bytes, not {shown(prefix, 80)}."
+        f"Option model_prefix must be printable text of at most {_MODEL_PREFIX_BYTES_MAX} bytes, not {shown(prefix, 80)}."
     )
 
 

@@ -45,7 +45,7 @@ class KeyMethods(BaseCache):
             full = f"{self.key_prefix}:{version}:{key}"
         else:
             full = self.key_func(key, self.key_prefix, version)
-        # Django warns about keys that memcached would refuse. Ordinary keys are recognized at C speed.
+        # Django warns about keys that memcached would refuse. Fast path: this test saves its loop over the characters.
         if len(full) > _WARN_CHARACTERS_MAX or " " in full or not full.isprintable():
             self.validate_key(full)
         elif full and key != "" and full.isascii():
@@ -81,9 +81,9 @@ class KeyMethods(BaseCache):
     def _key_list(self, keys: list[Any], version: Any) -> list[bytes]:
         """Return the stored keys, in order."""
         if self.key_func is default_key_func and not self._makes_keys:
-            full = self._ordinary_keys(keys, version)
-            if full is not None:
-                return full
+            stored_keys = self._ordinary_keys(keys, version)
+            if stored_keys is not None:
+                return stored_keys
         make = self._key
         return [make(key, version) for key in keys]
 
@@ -95,13 +95,17 @@ class KeyMethods(BaseCache):
         except TypeError:  # not all of them are str
             return None
         lengths = set(map(len, keys))
-        if not keys or 0 in lengths or max(lengths) + len(head) > _WARN_CHARACTERS_MAX or " " in head:
+        if not keys or 0 in lengths or " " in head:
             return None
-        full = head + text
+        if len(head) + max(lengths) > _WARN_CHARACTERS_MAX:
+            return None
+        joined = head + text
+        if not joined.isascii() or not joined.isprintable():
+            return None
         # The keys are joined by spaces, so an extra space is inside a key, and such a key gets a warning.
-        if not (full.isascii() and full.isprintable()) or text.count(" ") != len(keys) - 1:
+        if text.count(" ") != len(keys) - 1:
             return None
-        return full.encode("ascii").split(b" ")
+        return joined.encode("ascii").split(b" ")
 
     def _prefix_key(self, prefix: str, version: Any) -> bytes:
         """Return the stored prefix of all keys that begin with the user's ``prefix``.

@@ -44,7 +44,7 @@ from django_keyspace.exceptions import (
     NumberOverflow,
     WrongType,
 )
-from django_keyspace.operations import INT64_MAX, INT64_MIN, ops
+from django_keyspace.operations import INT64_MAX, INT64_MIN, Expire, ops
 from django_keyspace.operations.range_scans import RangeScan, RecordScan
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import escape
@@ -200,8 +200,10 @@ class DjangoRedisCache(KeyspaceCache):
         """Store a value, and return whether it was stored. A timeout of 0 deletes the key, and returns whether it existed."""
         self._check_client(client)
         if not nx and self._expire(timeout) == 0:
-            return set_result((yield from self._delete(key, version)), value, xx)
-        return set_result((yield from self._set(key, value, timeout, version, nx, xx, tags=tags)), value, nx or xx)
+            existed = yield from self._delete(key, version)
+            return set_result(existed, value, xx)
+        stored = yield from self._set(key, value, timeout, version, nx, xx, tags=tags)
+        return set_result(stored, value, nx or xx)
 
     set, aset = _methods(_redis_set)
 
@@ -296,13 +298,15 @@ class DjangoRedisCache(KeyspaceCache):
         """
         self._check_client(client)
         if ignore_key_check and default is None:
-            default, timeout = 0, None if timeout is DEFAULT_TIMEOUT else timeout
+            default = 0
+            if timeout is DEFAULT_TIMEOUT:
+                timeout = None
         if type(delta) is int and INT64_MIN <= delta <= INT64_MAX:
             with contextlib.suppress(NotANumber, NumberOverflow):
                 return (yield from self._incr(key, delta, version, default=default, timeout=timeout))
         # The store increments only 64-bit integers. Other sums are computed here and swapped in.
         full = self._key(key, version)
-        record = (yield from ops.safe_read(("get", self._database, full)))[0]
+        record, *_ = yield from ops.safe_read(("get", self._database, full))
         while True:
             if type(record) is Current:
                 raise NotANumber(f"The value of {key!r} has tags, so it cannot be a counter. Nothing was changed.")
@@ -317,9 +321,8 @@ class DjangoRedisCache(KeyspaceCache):
                 total: int = value + delta
             except TypeError as error:
                 raise NotANumber(f"Cannot add {shown(delta, 40)} to the value of {key!r}: {error}.") from error
-            condition, expire = (
-                (unchanged(full, record), "keep") if record else (("absent", full), self._expire(timeout))
-            )
+            condition = unchanged(full, record) if record else ("absent", full)
+            expire: Expire = "keep" if record else self._expire(timeout)
             swapped, record = yield from ops.cas(self._database, condition, self._encode(total), expire)
             if swapped:
                 return total
@@ -363,7 +366,7 @@ class DjangoRedisCache(KeyspaceCache):
         """Set a key's timeout, and return whether the key exists. With None, this is :meth:`persist`."""
         self._check_client(client)
         if self._expire(timeout) is None:
-            left_ms = (yield from ops.safe_read(("ttl", self._database, self._key(key, version))))[0]
+            left_ms, *_ = yield from ops.safe_read(("ttl", self._database, self._key(key, version)))
             if left_ms is None or left_ms < 0:
                 return False
         return (yield from self._touch(key, timeout, version))
@@ -399,7 +402,8 @@ class DjangoRedisCache(KeyspaceCache):
     ) -> Steps[bool]:
         """Let a key expire at a datetime or a Unix time. A naive datetime is in the process's time zone."""
         self._check_client(client)
-        return (yield from self._expire_at(key, int(when.timestamp()) if isinstance(when, datetime) else when, version))
+        moment_s = int(when.timestamp()) if isinstance(when, datetime) else when
+        return (yield from self._expire_at(key, moment_s, version))
 
     expire_at, aexpire_at = _methods(_redis_expire_at)
 
@@ -408,9 +412,8 @@ class DjangoRedisCache(KeyspaceCache):
     ) -> Steps[bool]:
         """Like :meth:`expire_at`, in milliseconds."""
         self._check_client(client)
-        return (
-            yield from self._expire_at(key, when.timestamp() if isinstance(when, datetime) else when / 1000, version)
-        )
+        moment_s = when.timestamp() if isinstance(when, datetime) else when / 1000
+        return (yield from self._expire_at(key, moment_s, version))
 
     pexpire_at, apexpire_at = _methods(_redis_pexpire_at)
 
@@ -427,7 +430,8 @@ class DjangoRedisCache(KeyspaceCache):
     def _redis_keys(self, search: str = "*", version: Version = None, client: object = None) -> Steps[list[str]]:
         """Return the keys that match a Redis pattern."""
         self._check_client(client)
-        pattern, keys = self._pattern(search, version), list[str]()
+        pattern = self._pattern(search, version)
+        keys: list[str] = []
         scan = RangeScan(self._database, pattern.prefix)
         for call in scan:
             keys += self._matches(pattern, scan.take((yield call)), version)
@@ -469,11 +473,8 @@ class DjangoRedisCache(KeyspaceCache):
         """Delete the keys that match a Redis pattern, and return their number. ``prefix`` replaces ``KEY_PREFIX``."""
         self._check_client(client)
         stored = self._with_prefix(prefix)._pattern(pattern, version)
-        return (
-            yield from self._delete_matching(
-                stored.prefix, None if stored.is_prefix else KeyMatcher(pattern, stored.matches)
-            )
-        )
+        matcher = None if stored.is_prefix else KeyMatcher(pattern, stored.matches)
+        return (yield from self._delete_matching(stored.prefix, matcher))
 
     delete_pattern, adelete_pattern = _methods(_redis_delete_pattern)
 

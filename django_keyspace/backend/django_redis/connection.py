@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 _LOST: Final = (TransportError, UnknownOutcome, AuthenticationFailed)
 """Errors that redis-py's callers expect from a broken connection, and not as a reply."""
 _STRING_WRITES: Final = frozenset(b"set setex psetex setnx getset mset msetnx".split())
+_WITHOUT_LEVEL: Final = frozenset({*WRITES, *RUNS, *BLOCKS, "status"})
+"""The operations that cannot be wrapped in a safe read."""
 _GROUP_COMMANDS_MAX: Final = 100
 _GROUP_BYTES_MAX: Final = 64 * 1024
 _listener: Final = Listener(None)
@@ -115,15 +117,19 @@ class InProcessConnection(redis.Connection):
         if EncodedItem in map(type, args):
             self._check_encoded(args)
         encode = self.encoder.encode
-        return [[*bytes(encode(args[0])).split(), *[bytes(encode(word)) for word in args[1:]]]]
+        command, *arguments = [bytes(encode(word)) for word in args]
+        return [command.split() + arguments]  # redis-py passes a name such as "CONFIG GET" as one argument
 
     def _check_encoded(self, args: Sequence[Any]) -> None:
         """Refuse to store an encoded item as a cache key's value, which ``cache.get`` would return as bytes."""
         name = bytes(self.encoder.encode(args[0]))
         if name.lower() not in _STRING_WRITES:
             return
-        one, other = self._cache._key("a", 1), self._cache._key("b", 2)
-        prefix = next(one[:end] for end in range(len(one), -1, -1) if other.startswith(one[:end]))  # of all cache keys
+        # Whatever KEY_FUNCTION does, two keys that differ in name and version share only the prefix of all cache keys.
+        prefix = self._cache._key("a", 1)
+        other_key = self._cache._key("b", 2)
+        while not other_key.startswith(prefix):
+            prefix = prefix[:-1]
         keys = args[1::2] if name.lower().startswith(b"mset") else args[1:2]
         if any(bytes(self.encoder.encode(key)).startswith(prefix) for key in keys):
             message = (
@@ -231,9 +237,8 @@ class InProcessConnection(redis.Connection):
                 return [self._run(session, request) for request in requests]
             answers = [(error.code, str(error))] * len(waiting)
         for (index, (steps, _)), (word, result) in zip(waiting.items(), answers, strict=True):
-            replies[index] = self._reply(
-                session, _resumed(steps, result if word == "ok" else error_from_code(word, result))
-            )
+            outcome = result if word == "ok" else error_from_code(word, result)
+            replies[index] = self._reply(session, _resumed(steps, outcome))
         return replies
 
     def _execute_checked(self, limits: Limits, call: Call) -> Any:
@@ -242,18 +247,19 @@ class InProcessConnection(redis.Connection):
         return self._execute(call)
 
     def _execute(self, call: Call) -> Any:
-        state, name = self._cache._alias_state, call[0]
+        state = self._cache._alias_state
+        name = call[0]
         if self._warns and state.config.evictable and warn_if_write(call, state.config):
             self._warns = False
         if name in RUNS and isinstance(state.safe_engine, EmbeddedEngine):
             result = ScriptRunner(state.safe_engine.store, hosts={LIBRARY: RedisDatabase}).run(call)
             own_writes.note()
             return result
-        is_safe = state.config.consistency == "safe"
         with never_bypassed():  # on_error does not apply to this client, and other packages build locks on it
-            if is_safe or name in WRITES or name in RUNS or name in BLOCKS or name == "status":
+            if state.config.consistency == "safe" or name in _WITHOUT_LEVEL:
                 return state.engine.execute(*call)
-            return state.engine.execute(*safe_read(call))[0]
+            result, *_ = state.engine.execute(*safe_read(call))  # as in Redis, a read is never stale
+            return result
 
 
 def _now_ms() -> int:
@@ -268,7 +274,8 @@ def _groups(session: Session, requests: list[Request]) -> Iterator[list[Request]
     position = 0
     while position < len(requests):
         group = [requests[position]]
-        if len(requests) > 1 and (kind := session.kind_of(group[0])) in ("read", "write"):
+        kind = session.kind_of(group[0]) if len(requests) > 1 else None  # a lone command needs no look-up
+        if kind in ("read", "write"):
             size_bytes = sum(map(len, group[0]))
             for request in requests[position + 1 : position + _GROUP_COMMANDS_MAX]:
                 size_bytes += sum(map(len, request))

@@ -32,4 +32,8 @@ def warn_if_write(call: Call, config: Config) -> bool:
 
 
 def _may_write(call: Call) -> bool:
-    return any(map(_may_write, call[-1])) if call[0] in BLOCKS else call[0] in CHANGES
+    name = call[0]
+    if name in BLOCKS:
+        inner_calls = call[-1]
+        return any(map(_may_write, inner_calls))
+    return name in CHANGES

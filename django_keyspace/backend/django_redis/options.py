@@ -29,7 +29,8 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     Raises:
         ConfigurationError: the location is invalid, or an option cannot be translated.
     """
-    given, reverse = params.get("OPTIONS"), params.get("REVERSE_KEY_FUNCTION")
+    given = params.get("OPTIONS")
+    reverse = params.get("REVERSE_KEY_FUNCTION")
     ignores_outages = bool(getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False))
     # Fast path: Django creates a cache object for each task, and get_alias_state recognizes options by identity.
     identity = (str(location), id(given), reverse, ignores_outages)
@@ -46,7 +47,9 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     for name in options.keys() - native.keys():
         equivalent = translate(name, options, is_remote)
         translated |= equivalent
-        if not equivalent and options[name] and not _sets_encoding(name, options[name]):
+        value = options[name]
+        is_used = equivalent or _sets_encoding(name, value)
+        if not is_used and value:  # an option that is off or empty asks for nothing
             ignored.append(str(name))
     if ignored:
         _log_once(", ".join(sorted(ignored)))

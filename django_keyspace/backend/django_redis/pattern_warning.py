@@ -12,9 +12,11 @@ def warn_of_redis_syntax(pattern: str) -> None:
     """Issue a ``RuntimeWarning``, attributed to the site's code, if a pattern uses Redis' negation or escapes."""
     if "[^" not in pattern and "\\" not in pattern.replace("[\\]", ""):
         return
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
+    level = 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("django_keyspace."):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level += 1
     warnings.warn(
         f"The pattern {shown(pattern, 80)} looks like one for Redis, but KeyspaceCache reads ^ and \\ literally. Write [!x] "
         "for [^x], [?] for \\? and [\\] for a backslash, or use django_keyspace.backend.DjangoRedisCache.",
