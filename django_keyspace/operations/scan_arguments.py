@@ -24,6 +24,7 @@ _ITEMS_MAX: Final = 20_000
 
 # A form is a type, a range of integers, a list with the form of all its items, or a dict of named parts in their order.
 _NUMBER, _POSITIVE = range(INT64_MAX + 1), range(1, INT64_MAX + 1)
+_PACKED: Final = "packed rows"  # bytes of any length, whose content the scan checks
 _RANGES: Final = [{"low": bytes, "high": bytes}]
 _RUNS: Final = {"prefix_bytes": _NUMBER, "columns": range(KEY_BYTES_MAX)}
 _LEVEL: Final = {"ranges": _RANGES, "forward": bool, **_RUNS, "can_probe": bool}
@@ -33,6 +34,11 @@ _QUESTIONS: Final[dict[str, dict[str, Any]]] = {
     "cheapest": {"candidates": [{"ranges": _RANGES, "further": _NUMBER, "weight": _POSITIVE}], "cost_max": _NUMBER},
     "keys": {
         "parts": [{"ranges": _RANGES, "probes": [bytes], "rows": [bytes]}],
+        "forward": bool,
+        "records_max": _NUMBER,
+    },
+    "keys_of_packed": {
+        "parts": [{"ranges": _RANGES, "probes": [bytes], "rows": _PACKED}],
         "forward": bool,
         "records_max": _NUMBER,
     },
@@ -76,6 +82,9 @@ def _check(name: str, value: Any, form: Any, items_left: int) -> int:
     if form is bytes:
         if type(value) is not bytes or not 0 < len(value) <= BOUND_BYTES_MAX:
             raise InvalidArgument(f"Argument {name!r} must have 1 to {BOUND_BYTES_MAX:,} bytes, not {value!r:.80}.")
+    elif form is _PACKED:
+        if type(value) is not bytes:
+            raise InvalidArgument(f"Argument {name!r} must be bytes, not {value!r:.80}.")
     elif form is bool:
         if type(value) is not bool:
             raise InvalidArgument(f"Argument {name!r} must be True or False, not {value!r:.80}.")

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, compress
 from typing import Any, Final, NamedTuple, Protocol
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations.arguments import KEY_BYTES_MAX
 from django_keyspace.operations.ordered_encoding import EXACT_BYTES, end_of_prefix, read_ordered, short_entry
+from django_keyspace.operations.packed_rows import unpack_rows
 
 Bounds = tuple[bytes, bytes]
 """An inclusive lower bound and an exclusive upper bound."""
@@ -38,10 +39,11 @@ Grouping = tuple[Ranges, int, int]
 UNLIMITED: Final = sys.maxsize
 SMALL: Final = 4_096
 """A plan with fewer rows is small: one scan returns its records."""
-PROBES_PER_OBJECT: Final = 24
-"""Loading and sorting an object costs about as much as this many probes."""
-_PROBED_MAX: Final = 1_000_000
-"""After this many probes, a scan also gives way to a rival that is not small."""
+_PROBES_PER_RIVAL_ROW: Final = 4
+"""A scan gives way to a rival after this many probes for each of the rival's rows.
+
+Loading an object costs more probes than that. But the probes are wasted once the scan gives way, and a slice may repeat them.
+"""
 _FIRST_ROWS, _ROWS_MAX = 16, 512
 _SORTED_RUN_MAX: Final = 500
 """The client sorts a run of this length faster than a scan finds its objects in another index."""
@@ -73,14 +75,14 @@ class Reader(Protocol):
     def contains(self, rows: list[bytes]) -> Sequence[object]:
         """Return a true value for each of these rows that exists."""
 
-    def look_up(self, rows: Sequence[bytes]) -> list[bytes]:
+    def look_up(self, rows: Iterable[bytes]) -> list[bytes]:
         """Return the objects' keys for those of some rows that exist."""
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the records of some objects, or an empty list if the reply has no room for them."""
 
     def reserve(self, items: Sequence[bytes]) -> None:
-        """Note that some keys become part of the reply."""
+        """Count some keys or rows, which the scan keeps, towards its limit of size."""
 
 
 def beyond(bounds: Bounds, row: bytes, forward: bool) -> Bounds:
@@ -90,14 +92,17 @@ def beyond(bounds: Bounds, row: bytes, forward: bool) -> Bounds:
 
 
 class _TooManyProbes(Exception):
-    pass
+    """Loading the objects of a rival has become cheaper than further probes."""
+
+    def __init__(self, rival: int) -> None:
+        self.rival = rival
 
 
 class Scanner:
     """Answers one question, which is the name of a public method.
 
     Arguments:
-        rivals: the ranges of other plans. It gives up once its probes have cost as much as loading a small rival's objects.
+        rivals: the ranges of other plans. It gives up once loading a rival's objects promises to be cheaper.
     """
 
     def __init__(self, reader: Reader, rivals: Sequence[Ranges]) -> None:
@@ -130,7 +135,7 @@ class Scanner:
         return best, cost
 
     def keys(
-        self, parts: Sequence[tuple[Ranges, Probes, Sequence[bytes]]], forward: bool, records_max: int
+        self, parts: Sequence[tuple[Ranges, Probes, Iterable[bytes]]], forward: bool, records_max: int
     ) -> tuple[Any, ...]:
         """Return the objects' keys for each part, and their records unless there are more than ``records_max``.
 
@@ -142,6 +147,13 @@ class Scanner:
         ]
         are_few = sum(map(len, found)) <= records_max
         return found, self._reader.records(list(chain.from_iterable(found))) if are_few else []
+
+    def keys_of_packed(
+        self, parts: Sequence[tuple[Ranges, Probes, bytes]], forward: bool, records_max: int
+    ) -> tuple[Any, ...]:
+        """Like :meth:`keys`, with each part's rows in the form of ``packed_rows.py``."""
+        unpacked = [(ranges, probes, unpack_rows(rows) if rows else ()) for ranges, probes, rows in parts]
+        return self.keys(unpacked, forward, records_max)
 
     def slice(
         self, levels: Sequence[Level], probes: Probes, offset: int, size: int, records_max: int
@@ -227,8 +239,16 @@ class Scanner:
             if not following[0]:
                 return self._slice([(run, *following[1:]), *after], probes, offset, size)
             if self.count(run, probes, _SORTED_RUN_MAX) == _SORTED_RUN_MAX:
-                probes = [prefix, *probes] if can_probe else [set(self._take(run, probes, True, UNLIMITED))]
-                return self._slice(later, probes, offset, size)
+                in_run: Probes = [prefix, *probes] if can_probe else [set(self._take(run, probes, True, UNLIMITED))]
+                # The run is a rival too, since its objects may all come late in the other index.
+                self._rivals.append((run, 0, 1))
+                try:
+                    return self._slice(later, in_run, offset, size)
+                except _TooManyProbes as signal:
+                    if signal.rival != len(self._rivals) - 1:
+                        raise
+                finally:
+                    self._rivals.pop()
         return self._take(run, probes, True, UNLIMITED), offset, True
 
     def _skip(self, ranges: Ranges, probes: Probes, forward: bool, most: int) -> tuple[int, Ranges]:
@@ -254,7 +274,9 @@ class Scanner:
         keys: list[bytes] = []
         for page in self._pages(ranges, probes, forward, most):
             if rows is not None:
-                rows += page.rows[: most - len(keys)]
+                added_rows = page.rows[: most - len(keys)]
+                self._reader.reserve(added_rows)
+                rows += added_rows
             keys += (added := page.keys[: most - len(keys)])
             self._reader.reserve(added)
             if len(keys) == most:
@@ -275,10 +297,10 @@ class Scanner:
         if not probes:
             return self._reader.page(bounds, forward, most)
         if self._rivals and self._probed >= self._compare_at:
-            objects = self._probed // PROBES_PER_OBJECT + 4 * _FIRST_ROWS
-            cheaper, _ = self.cheapest(self._rivals, objects if self._probed > _PROBED_MAX else min(objects, SMALL))
+            objects = self._probed // _PROBES_PER_RIVAL_ROW + 4 * _FIRST_ROWS
+            cheaper, _ = self.cheapest(self._rivals, objects)
             if cheaper is not None:
-                raise _TooManyProbes
+                raise _TooManyProbes(cheaper)
             self._compare_at = self._probed * 3 // 2 + _ROWS_MAX
         rows, keys, rest = self._reader.page(bounds, forward, most)
         self._probed += len(rows)

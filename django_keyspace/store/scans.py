@@ -5,7 +5,7 @@ A scan never enters the log, so whether it finishes may depend on the clock.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
@@ -94,15 +94,18 @@ class _Snapshot:
 
     def contains(self, rows: list[bytes]) -> Sequence[object]:
         self._check_time()
-        return list(map(self._cursor.set_key if self._are_all_live else self._get, rows))
+        if self._are_all_live:
+            return list(map(self._cursor.set_key, rows))
+        return [self._get(row) is not None for row in rows]
 
-    def look_up(self, rows: Sequence[bytes]) -> list[bytes]:
+    def look_up(self, rows: Iterable[bytes]) -> list[bytes]:
         keys, prefix = [], self._record_prefix
         for row in rows:
             self._check_time()
             if value := self._get(row):
-                keys.append(row[len(prefix) :] if row.startswith(prefix) else value[HEADER_BYTES:])
-        self.reserve(keys)
+                key = row[len(prefix) :] if row.startswith(prefix) else value[HEADER_BYTES:]
+                self._use_room(len(key) + _BYTES_PER_ITEM)
+                keys.append(key)
         return keys
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -116,7 +119,10 @@ class _Snapshot:
         return found
 
     def reserve(self, items: Sequence[bytes]) -> None:
-        self._room_bytes -= sum(map(len, items)) + _BYTES_PER_ITEM * len(items)
+        self._use_room(sum(map(len, items)) + _BYTES_PER_ITEM * len(items))
+
+    def _use_room(self, size_bytes: int) -> None:
+        self._room_bytes -= size_bytes
         if self._room_bytes < 0:
             raise _OverLimit
 

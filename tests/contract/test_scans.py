@@ -9,6 +9,7 @@ import pytest
 
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.ordered_encoding import ordered
+from django_keyspace.operations.packed_rows import pack_rows
 from django_keyspace.store.record import payload_of
 from tests.contract.records import Do
 
@@ -44,6 +45,7 @@ def test_questions(do: Do) -> None:
         [keys[::-2], [keys[2]]],
         [],
     ]
+    assert ask(do, "keys_of_packed", [([], [], pack_rows(b"e" + key for key in keys))], True, 0) == [[keys[::2]], []]
     found, lead, _, records = ask(do, "slice", [(INDEX, True, 1, 1, False), ([], False, 1, 0, False)], [], 18, 3, 3)
     assert found == list(map(payload_of, records)) == [keys[11], keys[10], keys[29]] and not lead
     assert ask(do, "slice", [(INDEX, True, 1, 1, False)], [], 18, 3, 0) == [keys[10:30], 8, True, []]

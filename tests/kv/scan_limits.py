@@ -16,6 +16,8 @@ SMALL_LIMITS = {
     "_FEW": 1,
     "SMALL": 6,
     "PROBES_PER_OBJECT": 2,
+    "_PROBES_PER_RIVAL_ROW": 2,
+    "_UNPACKED_ROWS_MAX": 6,
     "_ROWS_MAX": 5,
     "_SORTED_RUN_MAX": 3,
     "_SPARE_ROWS": 2,
@@ -26,7 +28,7 @@ READERS = ["store", "old node", "over the limit"]
 
 def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make two dozen objects take the paths of large models."""
-    for module in (cursor, groups, matches, paged_reader, scanner, slices):
+    for module in (cursor, groups, matches, paged_reader, scanner, scans, slices):
         for name in SMALL_LIMITS.keys() & vars(module):
             monkeypatch.setattr(module, name, SMALL_LIMITS[name])
     monkeypatch.setattr(matches, "PAGE_ROWS_MAX", 3)

@@ -20,7 +20,7 @@ from django.utils import timezone
 from django_keyspace import kv
 from django_keyspace.store.queries import READS
 from tests.kv.other_client import between_calls
-from tests.kv.scan_limits import shrink_pages, use_reader
+from tests.kv.scan_limits import READERS, shrink_pages, use_reader
 from tests.kv.test_against_orm import SEEDS
 from tests.kv.test_orm_classes import Define
 from tests.kv.test_orm_classes import define as define
@@ -235,6 +235,7 @@ def test_many_unique_values_are_looked_up_together(
 @pytest.mark.parametrize("tie", ["-pk", "z"])
 def test_ties_in_the_first_field_of_an_index(define: Define, monkeypatch: pytest.MonkeyPatch, tie: str) -> None:
     monkeypatch.setattr("django_keyspace.operations.scanner._SORTED_RUN_MAX", 5)
+    monkeypatch.setattr("django_keyspace.operations.scanner._FIRST_ROWS", 2)
     model = define(meta={"indexes": [("x", "y"), "z"]}, x=f.IntegerField(), y=f.IntegerField(), z=f.IntegerField())
     model.objects.bulk_create(model(pk=n, x=n % 2, y=n % 7, z=-n) for n in range(100))
     answers = between_calls(monkeypatch, model, lambda: None)
@@ -259,3 +260,26 @@ def test_an_object_that_moves_before_it_is_loaded(
     monkeypatch.setattr(model._storage(), "read_many", move_and_read)
     found = model.objects.filter(Q(x=0) | Q(x__gt=5)) if is_union else model.objects.order_by("x")[:1]
     assert [each.x for each in found] == [9 if is_union else 1]
+
+
+@pytest.mark.parametrize("reader", READERS)
+@pytest.mark.parametrize("is_written", [False, True])
+def test_no_call_but_a_scan_looks_up_a_long_list(
+    define: Define, monkeypatch: pytest.MonkeyPatch, reader: str, is_written: bool
+) -> None:
+    """A node runs ``get_many`` on its event loop, where other clients wait for it."""
+    model = define(x=f.IntegerField(unique=True))
+    model.objects.bulk_create(model(x=n) for n in range(0, 3000, 100))
+    monkeypatch.setattr("django_keyspace.kv.queries.paged_reader._COPIED_MAX", 2000)
+    use_reader(monkeypatch, model, reader)
+    answers = between_calls(monkeypatch, model, lambda: cache.set("a", 1) if is_written else None)
+    assert model.objects.filter(x__in=range(3000)).count() == 30
+    assert max(len(msgpack.packb(answer)) for answer in answers) < 2000
+
+
+def test_the_longest_list_is_one_scan(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    model = define(x=f.IntegerField(unique=True))
+    model.objects.bulk_create(model(x=n) for n in range(0, 30_000, 1000))
+    answers = between_calls(monkeypatch, model, lambda: cache.set("a", 1))
+    assert model.objects.filter(x__in=range(21_000)).count() == 21
+    assert len(answers) <= 3

@@ -10,7 +10,8 @@ import pytest
 
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import MODELS_BASE, Limits, check_call
-from django_keyspace.operations.scan_arguments import _QUESTIONS
+from django_keyspace.operations.packed_rows import pack_rows
+from django_keyspace.operations.scan_arguments import _PACKED, _QUESTIONS
 from django_keyspace.store import open_store, scans
 from tests.store.helpers import val
 
@@ -62,6 +63,8 @@ def test_senseless_questions_end(scan: Any) -> None:
             return list(map(make, form.values()))
         if isinstance(form, list):
             return [make(form[0]) for _ in range(chance.randint(form[0] is not bytes, 2))]
+        if form is _PACKED:
+            return pack_rows([b"i!9"] * chance.randrange(3))
         if isinstance(form, range):
             return chance.choice([*form[:4], form.stop - 1])
         return chance.choice(
@@ -72,3 +75,39 @@ def test_senseless_questions_end(scan: Any) -> None:
     for name, form in list(_QUESTIONS.items()) * 100:
         is_done, _ = scan(name, *make(form))
         assert is_done
+
+
+def test_the_rows_of_a_slice_count_towards_the_limit(scan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A slice with ties keeps its rows until it has ordered them, and they may be much longer than its keys."""
+    monkeypatch.setattr(scans, "REPLY_BYTES_MAX", 500)
+    without_ties = [(b"i", b"j")], True, 1, 0, False
+    with_ties = [(b"i", b"j")], True, 1, 1, False
+    is_done, _ = scan("slice", [without_ties], [], 0, 60, 0)
+    assert is_done
+    assert scan("slice", [with_ties], [], 0, 60, 0) == (False, None)
+
+
+def test_a_lookup_stops_at_the_limit(scan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def get(snapshot: Any, row: bytes) -> Any:
+        looked_up.append(row)
+        return real_get(snapshot, row)
+
+    looked_up: list[bytes] = []
+    real_get = scans._Snapshot._get
+    monkeypatch.setattr(scans._Snapshot, "_get", get)
+    monkeypatch.setattr(scans, "REPLY_BYTES_MAX", 200)
+    assert scan("keys", [([], [], [b"i" + KEYS[1]] * 1000)], True, 0) == (False, None)
+    assert len(looked_up) < 50
+
+
+def test_packed_rows_are_looked_up_like_a_list(scan: Any) -> None:
+    rows = [b"i" + key for key in reversed(KEYS)] + [b"i" * 1024]
+    parts = [([], [], rows), ([(b"r", b"s")], [b"p"], [])]
+    packed_parts = [(ranges, probes, pack_rows(rows)) for ranges, probes, rows in parts]
+    assert scan("keys_of_packed", packed_parts, True, 999) == scan("keys", parts, True, 999)
+
+
+@pytest.mark.parametrize("packed", [b"\0", b"\0\0", b"\0\2i", b"\0\1i\1", pack_rows([b"i" * 1025])])
+def test_malformed_packed_rows_are_refused(scan: Any, packed: bytes) -> None:
+    with pytest.raises(InvalidArgument, match="packed row must be complete"):
+        scan("keys_of_packed", [([], [], packed)], True, 0)

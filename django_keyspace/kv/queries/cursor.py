@@ -18,7 +18,7 @@ from django_keyspace.kv.queries.slices import Slice
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import PAGE_ROWS_MAX
-from django_keyspace.operations.scanner import PROBES_PER_OBJECT, SMALL, UNLIMITED
+from django_keyspace.operations.scanner import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 _FEW: Final = 10
 """A count up to this is checked against the records, so that it agrees with ``get()`` even on a damaged index."""
+PROBES_PER_OBJECT: Final = 24
+"""Loading an object from a node and testing it costs about as much as counting this many rows with a probe."""
 
 
 class Cursor:

@@ -7,7 +7,7 @@ written meanwhile, all pages are read again in one batch, and the scan is repeat
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -110,8 +110,11 @@ class PagedReader:
         """Probe rows."""
         return self._get(rows, self._execute if self._probes_may_lag else self._read)
 
-    def look_up(self, rows: Sequence[bytes]) -> list[bytes]:
+    def look_up(self, rows: Iterable[bytes]) -> list[bytes]:
         """Return the objects' keys for the rows that exist."""
+        rows = list(rows)
+        if len(rows) > self._room:  # too many to read again in one batch
+            self._room = 0
         prefix, pairs = self._record_prefix, zip(rows, self._get(rows, self._read), strict=True)
         return [row[len(prefix) :] if row.startswith(prefix) else value[HEADER_BYTES:] for row, value in pairs if value]
 
@@ -124,8 +127,11 @@ class PagedReader:
 
     def _get(self, rows: Sequence[bytes], read: Callable[[Call], Any]) -> list[bytes | None]:
         known = self._values if self._room > 0 else {}
-        if unknown := [row for row in rows if row not in known]:
-            known.update(zip(unknown, read(("get_many", self._database, unknown)), strict=True))
+        unknown = [row for row in rows if row not in known]
+        # A node answers get_many on its event loop, so other clients would wait for a long one.
+        for start in range(0, len(unknown), PAGE_ROWS_MAX):
+            part = unknown[start : start + PAGE_ROWS_MAX]
+            known.update(zip(part, read(("get_many", self._database, part)), strict=True))
         return [known[row] for row in rows]
 
     def _copy_at(self, bounds: Bounds, forward: bool, most: int) -> _Copy:

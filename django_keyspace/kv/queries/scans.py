@@ -13,6 +13,7 @@ from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.kv.queries.paged_reader import Answer, PagedReader
 from django_keyspace.kv.queries.planner import QueryPlan
 from django_keyspace.operations import safe_read
+from django_keyspace.operations.packed_rows import pack_rows
 from django_keyspace.operations.scan_arguments import TIME_MS_MAX
 from django_keyspace.operations.scanner import Ranges
 from django_keyspace.operations.steps import Steps
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
 _OLD_NODE_RETRY_S: Final = 5.0
+_UNPACKED_ROWS_MAX: Final = 5_000
+"""A node decodes and checks this many rows in a few milliseconds."""
 
 _ask_from_s: WeakKeyDictionary[Storage, float] = WeakKeyDictionary()
 
@@ -32,7 +35,8 @@ def scan(storage: Storage, ranges: Ranges, *question: Any, rivals: Sequence[Quer
     if monotonic() >= _ask_from_s.get(storage, 0):
         time_ms = min(storage.alias_state.config.timeout_ms * 2 // 5, TIME_MS_MAX)  # leaves time for a retry
         try:
-            (is_done, result), revision, *_ = yield safe_read(("scan", database, prefix, question, others, time_ms))
+            call = "scan", database, prefix, _packed_if_long(question), others, time_ms
+            (is_done, result), revision, *_ = yield safe_read(call)
             if is_done:
                 return Answer(result, revision)
         except UnknownOperation:
@@ -42,6 +46,17 @@ def scan(storage: Storage, ranges: Ranges, *question: Any, rivals: Sequence[Quer
     reader = PagedReader(storage._execute, database, prefix)
     answer: Answer = yield CallBlocking(partial(reader.scan, question, others, ranges))
     return answer
+
+
+def _packed_if_long(question: Sequence[Any]) -> Sequence[Any]:
+    """Return a question in a form that does not hold up a node. Short ones stay as they are, which older nodes understand."""
+    if question[0] != "keys":
+        return question
+    _, parts, forward, records_max = question
+    if sum(len(rows) for _, _, rows in parts) <= _UNPACKED_ROWS_MAX:
+        return question
+    packed = [(ranges, probes, pack_rows(rows)) for ranges, probes, rows in parts]
+    return "keys_of_packed", packed, forward, records_max
 
 
 def cheapest(

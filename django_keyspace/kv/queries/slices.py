@@ -27,6 +27,7 @@ class Slice:
 
     def __init__(self, storage: Storage, where: Term, low: int, high: int) -> None:
         self._storage, self._where, self._low, self._high = storage, where, low, high
+        self._has_given_way = False
 
     def by_best(self, plans: list[QueryPlan]) -> Steps[list[Found]]:
         """Walk a plan that has the order, until that costs as much as sorting the objects of a narrower plan."""
@@ -45,7 +46,7 @@ class Slice:
         narrow, most = None, SMALL
         while narrow is None:
             narrow, size = yield from cheapest(self._storage, rivals, most)
-            if self._high <= (loaded_max := size // (8 if decided else 2)) // 2:
+            if self._high <= (loaded_max := size // (8 if decided else 2)) // 2 and not self._has_given_way:
                 if (found := (yield from self._walk(ordered, loaded_max, rivals))) is not None:
                     return found
             narrow, most = narrow or decided, UNLIMITED
@@ -99,6 +100,7 @@ class Slice:
             question = "slice", levels, plan.probes, offset, min(size, UNLIMITED), 0 if dropped else SMALL
             answer = yield from scan(storage, ranges, *question, rivals=rivals if plan.probes else ())
             if answer.result is None:
+                self._has_given_way = True
                 return None
             keys, lead, is_full, records = answer.result
             if len(keys) > size + loaded_max:
