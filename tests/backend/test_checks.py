@@ -92,10 +92,14 @@ def test_harmless_variants_are_silent(check: Any) -> None:
     assert check("keyspace://127.0.0.1:1/0", evictable=False) == []
 
 
+def upper(key: str) -> str:
+    return key.upper()
+
+
 def test_key_function(check: Any) -> None:
-    entry = {"KEY_FUNCTION": "tests.backend.test_conf.upper"}
+    entry = {"KEY_FUNCTION": f"{__name__}.upper"}
     assert check(entry=entry) == ["keyspace.W002"]
-    assert check(entry=entry, reverse_key_function="tests.backend.test_conf.upper") == []
+    assert check(entry=entry, reverse_key_function=f"{__name__}.upper") == []
     assert default_key_func("k", "", 1) == ":1:k"
 
 

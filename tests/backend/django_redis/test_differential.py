@@ -20,6 +20,7 @@ from redis.exceptions import DataError, LockError, LockNotOwnedError
 
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.protocol.redis_patterns import Pattern
+from tests.backend.django_redis.outcomes import outcome
 
 SETTINGS = [
     {},
@@ -53,23 +54,10 @@ VALUES = [
 TIMEOUTS = [None, 0, -1, 1000, 2000.5]
 SLACK_S = 130
 """Longer than a test may run, and shorter than the difference between two timeouts."""
-ERRORS = (LockNotOwnedError, LockError, DataError, redis.ConnectionError, TypeError, ValueError)
 
 
-def outcome(target, name, args=(), kwargs=None, runner=None):
-    try:
-        result = getattr(target, f"a{name}" if runner else name)(*args, **kwargs or {})
-        if inspect.isasyncgen(result):
-            result = collected(result)
-        if runner:
-            result = runner.run(result)
-        return sorted(result) if name.endswith("keys") and result is not None else result
-    except ERRORS as error:
-        return next(kind for kind in ERRORS if isinstance(error, kind))
 
 
-async def collected(keys):
-    return [key async for key in keys]
 
 
 def assert_same(name, ours, theirs, history):

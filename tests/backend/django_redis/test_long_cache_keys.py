@@ -7,7 +7,7 @@ from django_redis.cache import RedisCache
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import KeyTooLong
-from tests.backend.django_redis.test_differential import outcome
+from tests.backend.django_redis.outcomes import outcome
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 

@@ -25,55 +25,19 @@ from django_keyspace.store.files.folder import LOCK_FILE
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from tests.cleanup import drop_pending_deletes
 from tests.waiting import await_condition
+from tests.backend.outages.networks import Network, cache_of, network, node  # noqa: F401
 
+# ruff: noqa: F811 - the fixtures
 pytestmark = [pytest.mark.slow, pytest.mark.node]
 posix = pytest.mark.skipif(sys.platform == "win32", reason="needs clusters, fork or SIGSTOP")
 
 
-class Network:
-    """Lets chosen calls time out without a wait, and records those of the test's own thread."""
-
-    def __init__(self) -> None:
-        self.hangs: Callable[[Call], bool] = lambda call: False
-        self.error_class: type[KeyspaceError] = DeadlineExceeded
-        self.waits: list[str] = []
-
-    def carry(self, call: Call) -> None:
-        if self.hangs(call):
-            if not threading.current_thread().name.startswith("keyspace-"):
-                self.waits.append(call[0])
-            raise self.error_class("No answer.")
-
-    def cut(self) -> None:
-        self.hangs = lambda call: True
-
-    def mend(self) -> None:
-        self.hangs = lambda call: False
 
 
-@pytest.fixture(scope="module")
-def node() -> Iterator[RunningNode]:
-    with running_node() as found:
-        yield found
 
 
-@pytest.fixture
-def network(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
-    found, execute, aexecute = Network(), RemoteEngine.execute, RemoteEngine.aexecute
-    monkeypatch.setattr(RemoteEngine, "execute", lambda engine, *call: found.carry(call) or execute(engine, *call))
-    monkeypatch.setattr(RemoteEngine, "aexecute", lambda engine, *call: found.carry(call) or aexecute(engine, *call))
-    monkeypatch.setattr(remote, "_engines", {})
-    monkeypatch.setattr("django_keyspace.backend.alias._states", {})
-    monkeypatch.setattr(bypass, "_SLOW_S", 0)
-    monkeypatch.setattr(bypass, "GRACE_S", 0)
-    yield found
-    drop_pending_deletes()
-    for engine in remote._engines.values():
-        engine.close()
 
 
-def cache_of(location: object, **options: Any) -> KeyspaceCache:
-    return KeyspaceCache(str(location), {"OPTIONS": {"on_error": "miss", "timeout_ms": 60_000} | options})
 
 
 @pytest.mark.parametrize("consistency", ["safe", "request", "session", "dirty"])

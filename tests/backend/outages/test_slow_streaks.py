@@ -17,7 +17,7 @@ from django_keyspace.backend.outages.slow_streaks import LagMonitor, Streak
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.operations import CHANGES, Call
 from django_keyspace.testing import RunningNode
-from tests.backend.outages.test_bypass import Network, cache_of, network, node  # noqa: F401
+from tests.backend.outages.networks import Network, cache_of, network, node  # noqa: F401
 from tests.waiting import await_condition
 
 # ruff: noqa: F811 - the fixtures

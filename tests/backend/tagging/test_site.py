@@ -32,40 +32,19 @@ from django_keyspace.store import tag_records
 from django_keyspace.store.record import pack_header
 from django_keyspace.testing import running_node
 from tests.waiting import await_condition
+from tests.backend.tagging.pages import PAGE, data, view
 
 OURS = "django_keyspace.backend.KeyspaceCache"
 MIDDLEWARE = "django_keyspace.tags.TagMiddleware"
 UPDATE, FETCH = (f"django.middleware.cache.{name}CacheMiddleware" for name in ("Update", "FetchFrom"))
-PAGE = (
-    "{% load cache keyspace %}{{ data.title }}{% cache 600 outer %}{% cache 600 price %}{% depends_on 'price' %}"
-    " {{ data.price }}{% endcache %}{% endcache %}{% cache 600 footer %} {{ data.footer }}{% endcache %}"
-)
-data: dict[str, Any] = {}
 
 
-def view(request: Any) -> HttpResponse:
-    tags.depends_on("title")
-    text = Template(PAGE).render(Context({"data": data}))
-    data.pop("meanwhile", str)()
-    return HttpResponse(text)
 
 
-async def async_view(request: Any) -> HttpResponse:
-    return HttpResponse(await cache.aget_or_set("price", lambda: data["price"], tags="price"))
 
 
-def login(request: Any) -> HttpResponse:
-    request.session["user"] = 7
-    request.session.save()
-    return view(request)
 
 
-urlpatterns = [
-    path("", view),
-    path("cached/", cache_page(600)(view)),
-    path("async/", cache_page(600)(async_view)),
-    path("login/", login),
-]
 
 
 @pytest.fixture(autouse=True)
@@ -75,7 +54,7 @@ def _site(settings: Any, location: str) -> None:
     data.update(title="Pear", price="3", footer="old")
     settings.CACHES = {"default": {"BACKEND": OURS, "LOCATION": location}}
     settings.MIDDLEWARE = [MIDDLEWARE]
-    settings.ROOT_URLCONF = __name__
+    settings.ROOT_URLCONF = "tests.backend.tagging.pages"
     settings.TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates"}]
 
 

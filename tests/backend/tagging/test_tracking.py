@@ -292,7 +292,7 @@ def test_a_log_handler_may_write_a_tracked_table_in_an_outage(
 
 
 def test_checks_find_what_would_leave_pages_stale(settings: Any, tmp_path: Path) -> None:
-    settings.ROOT_URLCONF, settings.MIDDLEWARE = "tests.backend.tagging.test_site", []
+    settings.ROOT_URLCONF, settings.MIDDLEWARE = "tests.backend.tagging.pages", []
     settings.CACHES = {
         "default": settings.CACHES["default"],
         "lasting": {"BACKEND": OURS, "LOCATION": tmp_path / "lasting", "OPTIONS": {"evictable": False}},

@@ -1,0 +1,35 @@
+"""Makes the results and errors of two backends comparable."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import time
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from random import Random
+import pytest
+import redis
+from django_redis.cache import RedisCache
+from django_redis.client import DefaultClient
+from redis.exceptions import DataError, LockError, LockNotOwnedError
+from django_keyspace.backend import DjangoRedisCache
+from django_keyspace.protocol.redis_patterns import Pattern
+
+ERRORS = (LockNotOwnedError, LockError, DataError, redis.ConnectionError, TypeError, ValueError)
+
+
+async def collected(keys):
+    return [key async for key in keys]
+
+
+def outcome(target, name, args=(), kwargs=None, runner=None):
+    try:
+        result = getattr(target, f"a{name}" if runner else name)(*args, **kwargs or {})
+        if inspect.isasyncgen(result):
+            result = collected(result)
+        if runner:
+            result = runner.run(result)
+        return sorted(result) if name.endswith("keys") and result is not None else result
+    except ERRORS as error:
+        return next(kind for kind in ERRORS if isinstance(error, kind))
