@@ -46,8 +46,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
     """Say so if the site's stores are replaced."""
-    config.stash[_HAS_NOTICE] = any(is_ours(entry) for each in sandboxes for entry in each.read_settings().values())
-    return [_NOTICE] if config.stash[_HAS_NOTICE] else []
+    entries = (entry for sandbox in sandboxes for entry in sandbox.read_settings().values())
+    has_notice = any(map(is_ours, entries))
+    config.stash[_HAS_NOTICE] = has_notice
+    return [_NOTICE] if has_notice else []
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:

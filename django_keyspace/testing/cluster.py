@@ -83,7 +83,8 @@ class RunningCluster:
         with ThreadPoolExecutor(len(self.nodes)) as pool:
             waits = [pool.submit(node.await_ready) for node in launched]
             wait(waits, return_when=FIRST_EXCEPTION)
-            failed = next((error for one in waits if one.done() and (error := one.exception()) is not None), None)
+            errors = [one.exception() for one in waits if one.done()]
+            failed = next(filter(None, errors), None)
             if failed is not None:
                 # The other nodes might wait for it forever.
                 for node in launched:
@@ -191,9 +192,11 @@ def ask_node(node: RunningNode, name: str, *arguments: Any, timeout_s: float = A
 def await_found(find_leader: Callable[[], T | None], timeout_s: float = WAIT_TIMEOUT_S) -> T | None:
     """Call ``find_leader`` until it returns a value, and return that; None if it does not in time."""
     deadline_at_s = steady_s() + timeout_s
-    while (found := find_leader()) is None and steady_s() < deadline_at_s:
+    while True:
+        found = find_leader()
+        if found is not None or steady_s() >= deadline_at_s:
+            return found
         time.sleep(_POLL_INTERVAL_S)
-    return found
 
 
 @contextlib.contextmanager

@@ -48,7 +48,8 @@ def stop(owner: object) -> None:
 
 @contextlib.contextmanager
 def _isolated() -> Iterator[None]:
-    start(owner := object())
+    owner = object()
+    start(owner)
     try:
         yield
     finally:
@@ -185,7 +186,8 @@ def _join_running_tests() -> None:
             frames.append(frame)
             frame = frame.f_back
     for frame in reversed(frames):  # the outermost lasts longest
-        module, name = frame.f_globals.get("__name__"), frame.f_code.co_qualname
+        module = frame.f_globals.get("__name__")
+        name = frame.f_code.co_qualname
         if module in _WRAPPERS and name.startswith(("DiscoverRunner.", "BaseDatabaseCreation.create_test_db")):
             start(frame.f_locals.get("self"))
             return

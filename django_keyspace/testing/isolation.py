@@ -88,13 +88,14 @@ class _SettingsSandbox(Sandbox):
             for alias, entry in entries.items()
             if is_keyspace_entry(entry)
         }
-        site, current = possible_stores(site_settings().CACHES), possible_stores(entries)
+        site = possible_stores(site_settings().CACHES)
+        current = possible_stores(entries)
         present = aliases_by_address({alias: entries[alias] for alias in places})
         options = {alias: native_options(entries[alias]) for alias in places}
         numbers = {alias: options[alias].get("database", place.database or 0) for alias, place in places.items()}
         locations: dict[str, str] = {}
         for alias, place in places.items():
-            first = present[addresses(place.location)[0]]
+            first = present[addresses(place.location)[0]]  # the first alias that uses this store
             if first not in locations:
                 path = self.root / f"store{len(locations)}"
                 locations[first] = _start_node(path, max(numbers.values()), nodes) if place.is_remote else str(path)
@@ -104,7 +105,8 @@ class _SettingsSandbox(Sandbox):
                 entries[alias]["OPTIONS"] = options[alias] = kept | {"database": numbers[alias]}
             self._moved[alias] = read_config(locations[first], options[alias])
             self._made.add(self._moved[alias].location)
-        self._site, self._entries = site_addresses() | present, site | current
+        self._site = site_addresses() | present
+        self._entries = site | current
         return entries
 
     def _stand_in(self, alias: str, config: Config) -> Config:

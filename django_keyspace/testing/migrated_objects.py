@@ -35,7 +35,8 @@ Dump = dict[str, Records]
 @contextlib.contextmanager
 def keeping_migrated_objects(connection: Any) -> Iterator[None]:
     """Around ``create_test_db``: load the saved objects before the migrations run, and save the objects afterwards."""
-    with kept(), _saving(connection) if connection.alias == DEFAULT_DB_ALIAS else contextlib.nullcontext():
+    saving = _saving(connection) if connection.alias == DEFAULT_DB_ALIAS else contextlib.nullcontext()
+    with kept(), saving:
         yield
 
 
@@ -56,7 +57,7 @@ def _saving(connection: Any) -> Iterator[None]:
         yield
     finally:
         pre_migrate.disconnect(load)
-    if saved and "" not in saved:
+    if saved and "" not in saved:  # the table lacks _MARK
         _save(connection, dump_objects())
         return
     made = {
@@ -75,7 +76,9 @@ def _made_by_migrations(records: Records, earlier: Records, saved: Records) -> R
         if key.startswith(_COUNTERS):
             return key in saved or record != earlier.get(key)
         if key.startswith(_INDEX_ENTRIES):
-            key = _OBJECT + key[1 : key.index(b"\0") + 1] + payload_of(record)
+            # An entry goes with its object, whose key values are the entry's payload.
+            model_prefix = key[1 : key.index(b"\0") + 1]
+            key = _OBJECT + model_prefix + payload_of(record)
         return key not in others
 
     made = {key: record for key, record in records.items() if is_made(key, record)}
@@ -89,7 +92,9 @@ def _merged(migrated: Dump, earlier: Dump) -> Dump:
         for key, record in earlier.get(alias, {}).items():
             if key.startswith(_COUNTERS):
                 records[key] = max(record, records[key], key=lambda each: int(payload_of(each)))
-            elif not key.startswith(_SCHEMA) and payload_of(record) != payload_of(records[key]):
+            elif key.startswith(_SCHEMA):
+                continue  # the one of the migrations stays
+            elif payload_of(record) != payload_of(records[key]):
                 label = key[1:].partition(b"\0")[0].decode(errors="replace")
                 raise ConfigurationError(
                     f"An object of {label} that was created before the test database has the same key or unique value as "

@@ -49,7 +49,8 @@ class Sandbox:
     needs_rollback = True
 
     def __init__(self, folder: Path | str | None = None) -> None:
-        self.root = Path(folder or Path(tempfile.gettempdir(), f"keyspace-tests-{os.urandom(8).hex()}")).resolve()
+        root = folder or Path(tempfile.gettempdir(), f"keyspace-tests-{os.urandom(8).hex()}")
+        self.root = Path(root).resolve()
         self.databases: dict[tuple[str, int], Config] = {}
         self.last_reads: dict[tuple[str, int], tuple[object, dict[bytes, bytes]]] = {}
         self._made: set[str] = set()
@@ -171,7 +172,8 @@ class Sandbox:
             store = replace(store, databases=MODELS_BASE)
         # A process can open a folder with only one set of options, and a test may override them.
         name = zlib.crc32(repr((alias, replace(store, lock_wait_ms=0))).encode())
-        self._made.add(location := str(self.root / f"{name:08x}"))
+        location = str(self.root / f"{name:08x}")
+        self._made.add(location)
         return replace(config, location=location, is_remote=False, store=store, secret=None)
 
 
@@ -237,7 +239,8 @@ def possible_stores(entries: Entries) -> dict[str, Mapping[str, Any]]:
 
 def is_ours(entry: Mapping[str, Any]) -> bool:
     """Return True if an entry names a backend of this package, or a subclass that is imported already."""
-    paths = [str(entry.get("BACKEND")), *(base.__module__ for base in getattr(_imported_backend(entry), "__mro__", ()))]
+    bases = getattr(_imported_backend(entry), "__mro__", ())
+    paths = [str(entry.get("BACKEND")), *(base.__module__ for base in bases)]
     return any(path.startswith("django_keyspace.") for path in paths)
 
 
@@ -279,7 +282,8 @@ def _reattach_caches() -> None:
 
     forget_alias_states()
     # Unlike values(), valuerefs() is safe while other threads create caches.
-    existing = [cache for reference in live_caches.valuerefs() if (cache := reference()) is not None]
+    referents = [reference() for reference in live_caches.valuerefs()]
+    existing = [cache for cache in referents if cache is not None]
     if not existing:
         return
     from django.conf import settings
@@ -292,6 +296,7 @@ def _reattach_caches() -> None:
         old = cache._alias_state
         config = redirected(old.config.as_written)
         # A cache of a past test may have other options than those with which the site opens the folder.
-        if config != old.config and (config.original or options.get(config.location, config.store) == config.store):
+        has_site_options = options.get(config.location, config.store) == config.store
+        if config != old.config and (config.original or has_site_options):
             cache._attach(alias_state_for(config))
             cache._alias_state.scripts.update(old.scripts)

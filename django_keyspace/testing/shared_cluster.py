@@ -57,12 +57,16 @@ class SharedCluster:
         self._stack.close()
 
     def _intact_cluster(self) -> RunningCluster:
-        if self._cluster is None or _processes(self._cluster) != self._processes or not _all_answer(self._cluster):
+        if self._cluster is None or not self._is_intact(self._cluster):
             self.close()
             databases = max(DATABASES_DEFAULT, len(settings.CACHES))
             self._cluster = self._stack.enter_context(running_cluster(databases=databases))
             self._processes = _processes(self._cluster)
         return self._cluster
+
+    def _is_intact(self, cluster: RunningCluster) -> bool:
+        """Return False if a test has stopped, restarted, added or frozen a node."""
+        return _processes(cluster) == self._processes and _all_answer(cluster)
 
 
 def _processes(cluster: RunningCluster) -> list[object]:

@@ -18,7 +18,8 @@ from django_keyspace.testing.sandbox import Sandbox
 def worker_initializer(initializer: Callable[..., None]) -> Callable[..., None]:
     """Extend a parallel suite's ``init_worker``. The result can be pickled for workers that are spawned."""
     sandbox = sandboxes[-1]
-    return functools.partial(_start_worker, initializer, sandbox.root, type(sandbox) is not Sandbox, dump_objects())
+    overrides_settings = type(sandbox) is not Sandbox  # inside isolated_caches()
+    return functools.partial(_start_worker, initializer, sandbox.root, overrides_settings, dump_objects())
 
 
 def _start_worker(
