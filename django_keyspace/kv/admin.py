@@ -25,12 +25,19 @@ class _RowForm(PartialSaveForm):
             field.show_hidden_initial = True
 
     def clean(self) -> Any:
-        for bound in self if self.has_changed() else ():
-            if bound.field.show_hidden_initial and bound.html_initial_name in self.data:
-                if bound.field.has_changed(bound.initial, self.data[bound.html_initial_name]):
+        if self.has_changed():  # the admin saves only the rows that were edited
+            for bound in self:
+                if self._is_outdated(bound):
                     message = _("Another user has changed this value. Leave this page and open it again.")
                     self.add_error(bound.name, forms.ValidationError(message, code="conflict"))
         return super().clean()
+
+    def _is_outdated(self, bound: forms.BoundField) -> bool:
+        """Return True if a field's stored value differs from the one that the list showed."""
+        if not bound.field.show_hidden_initial or bound.html_initial_name not in self.data:
+            return False
+        shown = self.data[bound.html_initial_name]
+        return bound.field.has_changed(bound.initial, shown)
 
 
 class ModelAdmin(admin.ModelAdmin):  # type: ignore[type-arg]

@@ -112,7 +112,7 @@ class ModelForm(PartialSaveForm):
         differences = shown ^ self._version_of(self.instance._state.record)
         if not self._has_custom_fields():
             return differences != 0
-        return differences & _STORED_PART != 0 and differences & _LOADED_PART != 0
+        return bool(differences & _STORED_PART and differences & _LOADED_PART)
 
     def _update_instance(self, update: Callable[[], None]) -> None:
         shown = self.cleaned_data.get(REVISION_NAME) if self._guards else None
@@ -171,9 +171,16 @@ class ModelForm(PartialSaveForm):
                 sentence = _("This object has been deleted.")
             self.add_error(None, ValidationError(sentence, code="conflict"))
         else:
-            name = error.fields[0] if len(error.fields) == 1 and error.fields[0] in self.fields else None
-            obj = self.instance
-            self.add_error(name, obj.unique_error_message(type(obj), error.fields) if error.fields else str(error))
+            self._add_duplicate_error(error)
+
+    def _add_duplicate_error(self, error: DuplicateValue) -> None:
+        if not error.fields:
+            self.add_error(None, str(error))
+            return
+        message = self.instance.unique_error_message(type(self.instance), error.fields)
+        name, *others = error.fields
+        concerns_one_form_field = not others and name in self.fields
+        self.add_error(name if concerns_one_form_field else None, message)
 
     def on_top_of_stored(self) -> Self:
         """Return a form with the same input for the currently stored object, to save it after a review.

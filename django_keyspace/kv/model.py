@@ -65,9 +65,11 @@ class Model(ModelHooks, metaclass=ModelBase):
         assign = super().__setattr__ if type(self).__setattr__ is Model.__setattr__ else self.__setattr__
         if stored := vars(self).pop(constructors.STORED, None):  # an override's keywords are meant for new objects
             given = dict(zip(stored, ordered, strict=True)) if len(ordered) == len(stored) else stored
-            ordered, values = (), values | given
+            values |= given
+            ordered = ()
         if ordered:
-            if len(ordered) > len(meta.fields) or values.keys() & meta.field_names[: len(ordered)]:
+            given_twice = values.keys() & meta.field_names[: len(ordered)]
+            if given_twice or len(ordered) > len(meta.fields):
                 raise TypeError(f"{meta.label} takes at most one value for each of: {', '.join(meta.field_names)}.")
             values.update(zip(meta.field_names, ordered, strict=False))
         for field in meta.fields:
@@ -86,8 +88,10 @@ class Model(ModelHooks, metaclass=ModelBase):
         if is_positional and names == cls._meta.field_names:
             obj = cls(*values)
         else:  # the site's code sees the arguments
-            obj = constructors.constructor_of(cls, cls.__init__, names)(dict(zip(names, values, strict=True)))
-        obj._state.adding, obj._state.db = False, db
+            construct = constructors.constructor_of(cls, cls.__init__, names)
+            obj = construct(dict(zip(names, values, strict=True)))
+        obj._state.adding = False
+        obj._state.db = db
         return obj
 
     # ------------------------------------------------------------------------------------------- where it is
@@ -190,8 +194,10 @@ class Model(ModelHooks, metaclass=ModelBase):
         self.__require_key("deleted")
         storage = self.__storage_for(using)
         lists_zero = self._state.adding and not storage.has_delete_receivers()  # as the ORM does
-        deleted = int((yield from storage.delete(self, self)))
-        return deleted, {self._meta.label: deleted} if deleted or lists_zero else {}
+        existed = yield from storage.delete(self, self)
+        deleted = int(existed)
+        by_model = {self._meta.label: deleted} if deleted or lists_zero else {}
+        return deleted, by_model
 
     delete, adelete = model_twins(_delete, alters_data=True)
 
@@ -227,19 +233,28 @@ class Model(ModelHooks, metaclass=ModelBase):
     refresh_from_db, arefresh_from_db = model_twins(_refresh_from_db)
 
     def __reload(self, using: str | None, fields: Collection[str] | None, from_queryset: Any = None) -> Steps[None]:
-        meta, storage, state = self._meta, self.__storage_for(using), self._state
+        meta = self._meta
+        storage = self.__storage_for(using)
+        state = self._state
         plans = [meta.plan_of(name) for name in (meta.field_names if fields is None else fields)]
         if not plans:
             return
         if from_queryset is not None:
             source = from_queryset.using(using) if using else from_queryset
-            fresh = yield CallMethod(source if fields is None else source.only(*fields), "get", {"pk": self.pk})
-        elif not self._is_pk_set() or (fresh := (yield from storage.load(self.key_bytes()))) is None:
+            if fields is not None:
+                source = source.only(*fields)
+            fresh = yield CallMethod(source, "get", {"pk": self.pk})
+        elif self._is_pk_set():
+            fresh = yield from storage.load(self.key_bytes())
+        else:
+            fresh = None
+        if fresh is None:
             raise self.DoesNotExist(f"{self!r} was deleted, or has expired.")
-        plans = [plan for plan in plans if plan.attname in vars(fresh)]
+        plans = [plan for plan in plans if plan.attname in vars(fresh)]  # from_queryset may defer some
         vars(self).update({plan.attname: vars(fresh)[plan.attname] for plan in plans})
         if (partial := vars(self).get(PARTIAL_SAVE)) is not None and partial.assigned:
             vars(self)[PARTIAL_SAVE] = partial._replace(assigned=partial.assigned - {plan.attname for plan in plans})
+        # The object takes the new revision only if its other fields are current. Otherwise a save must still conflict.
         others = meta.plans.keys() - {plan.name for plan in plans} - self.get_deferred_fields()
         if not others or (state.record and storage.agree(state.record, fresh._state.record, others)):
             self._state = fresh._state
@@ -359,12 +374,14 @@ class Model(ModelHooks, metaclass=ModelBase):
         errors: dict[str, Any] = {}
         excluded = set(exclude or ())
         steps: list[Callable[[set[str]], None]] = [self.clean_fields, lambda excluded: self.clean()]
-        steps += [self.validate_unique] * bool(validate_unique) + [self.validate_constraints] * bool(
-            validate_constraints
-        )
+        if validate_unique:
+            steps.append(self.validate_unique)
+        if validate_constraints:
+            steps.append(self.validate_constraints)
         for step in steps:
+            invalid = errors.keys() - {NON_FIELD_ERRORS}  # later steps leave these fields out
             try:
-                step(excluded | (errors.keys() - {NON_FIELD_ERRORS}))
+                step(excluded | invalid)
             except ValidationError as error:
                 errors = error.update_error_dict(errors)
         if errors:
@@ -375,7 +392,9 @@ class Model(ModelHooks, metaclass=ModelBase):
         errors: dict[str, Any] = {}
         for field in self._meta.fields:
             raw = getattr(self, field.attname)
-            if field.name in (exclude or ()) or is_expression(raw) or (field.blank and raw in field.empty_values):
+            if field.name in (exclude or ()) or is_expression(raw):
+                continue
+            if field.blank and raw in field.empty_values:
                 continue
             try:
                 assign_unnoticed(self, field.attname, field.clean(raw, self))  # type: ignore[arg-type]
@@ -396,7 +415,9 @@ class Model(ModelHooks, metaclass=ModelBase):
 
     def validate_constraints(self, exclude: Collection[str] | None = None) -> None:
         """Ask the store whether another object has the values of a ``UniqueConstraint``. Raises ValidationError."""
-        self.__refuse_taken([names for names in self._meta.constraint_groups if not {*names} & {*(exclude or ())}], {})
+        excluded = set(exclude or ())
+        groups = [names for names in self._meta.constraint_groups if excluded.isdisjoint(names)]
+        self.__refuse_taken(groups, {})
 
     def __refuse_taken(self, groups: list[tuple[str, ...]], errors: dict[str, Any]) -> None:
         for names in groups:
@@ -407,9 +428,8 @@ class Model(ModelHooks, metaclass=ModelBase):
                 own = self._own_storage().own_key(self)
                 same = QuerySet[Self](type(self), self._state.db).filter(**values)[:2]
                 if any(other.key_bytes() != own for other in same):
-                    errors.setdefault(names[0] if len(names) == 1 else NON_FIELD_ERRORS, []).append(
-                        self.unique_error_message(type(self), names)
-                    )
+                    place = names[0] if len(names) == 1 else NON_FIELD_ERRORS
+                    errors.setdefault(place, []).append(self.unique_error_message(type(self), names))
         if errors:
             raise ValidationError(errors)
 
@@ -418,11 +438,13 @@ class Model(ModelHooks, metaclass=ModelBase):
         if not self._is_pk_set():
             raise InvalidArgument(f"{self!r} has no key yet, so it has no next or previous object. Save it first.")
         lookup, sign = ("gt", "") if is_next else ("lt", "-")
-        beyond, equal = Q(), Q()
+        beyond = Q()
+        equal = Q()
         for each in (name, *self._meta.key_names):
             beyond |= equal & Q((f"{each}__{lookup}", getattr(self, each)))
             equal &= Q((each, getattr(self, each)))
         objects = self._meta.default_manager.using(self._state.db).filter(**keywords)
+        # The second condition follows from the first, but lets an index on the field narrow the search.
         objects = objects.filter(beyond, **{f"{name}__{lookup}e": getattr(self, name)})
         return objects.earliest(sign + name, f"{sign}pk")
 

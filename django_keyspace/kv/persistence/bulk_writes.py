@@ -46,7 +46,8 @@ def create(storage: Storage, objs: Sequence[Model], size: int, ignore_conflicts:
         return (yield from storage.insert(rows, timeout, size))
     for _ in attempts(storage):
         with contextlib.suppress(DuplicateValue):  # another process was faster
-            return (yield from storage.insert((yield from _without_conflicts(storage, rows)), timeout, size))
+            free = yield from _without_conflicts(storage, rows)
+            return (yield from storage.insert(free, timeout, size))
 
 
 def _without_conflicts(storage: Storage, rows: list[tuple[Model, Data]]) -> Steps[list[tuple[Model, Data]]]:
@@ -77,31 +78,44 @@ def update_objects(storage: Storage, objs: Sequence[Model], names: Sequence[str]
     passes = storage.evaluator(where)
 
     def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
-        return storage.changed(data, rows[key][1]) if data is not None and passes(data) else None
+        if data is None or not passes(data):
+            return None
+        _, changes = rows[key]
+        return storage.changed(data, changes)
 
     def on_stored(write: Write, record: bytes | None) -> None:
-        storage.note_change(*rows[write.key], write, record)
+        obj, changes = rows[write.key]
+        storage.note_change(obj, changes, write, record)
 
     keys = sorted(rows)
     records = yield from storage.read_many(keys)
-    return (yield from Writer(storage, edit, lambda key: UNSET, on_stored).run(zip(keys, records, strict=True), size))
+    writer = Writer(storage, edit, lambda key: UNSET, on_stored)
+    return (yield from writer.run(zip(keys, records, strict=True), size))
 
 
 def change_found(storage: Storage, found: list[Found], where: Term, changes: Data) -> Steps[int]:
     """Change or :data:`DELETE` the results of a query. An object that has changed since must still meet the condition."""
-    records, passes = dict(found), storage.evaluator(where)
+    records = dict(found)
+    passes = storage.evaluator(where)
 
     def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
-        if data is None or (old is not records[key] and not passes(data)):
+        if data is None:
+            return None
+        has_changed = old is not records[key]
+        if has_changed and not passes(data):
             return None
         return DELETE if changes is DELETE else storage.changed(data, changes)
 
-    return (yield from Writer(storage, edit, lambda key: UNSET).run(records.items())) if records else 0
+    if not records:
+        return 0
+    writer = Writer(storage, edit, lambda key: UNSET)
+    return (yield from writer.run(records.items()))
 
 
 def delete_found(storage: Storage, found: list[Found], where: Term) -> Steps[int]:
     """Delete the results of a query. Fast path for :func:`change_found`: plans whole blocks, not each object."""
-    state, meta = (yield from storage.schema.for_writing()), storage.meta
+    state = yield from storage.schema.for_writing()
+    meta = storage.meta
     size = min(BLOCK_OBJECTS, BLOCK_KEYS // (1 + len(meta.indexes)))
     blocks = [found[start : start + size] for start in range(0, len(found), size)]
     calls = None
@@ -115,14 +129,18 @@ def delete_found(storage: Storage, found: list[Found], where: Term) -> Steps[int
             done, _ = yield call
             if done:
                 note_write(storage)
-            progress.done += len(block) if done else (yield from change_found(storage, block, where, DELETE))
+                progress.done += len(block)
+            else:  # an object or the schema has changed since the query
+                progress.done += yield from change_found(storage, block, where, DELETE)
     return progress.done
 
 
 def _deletion(storage: Storage, state: IndexState, found: list[Found]) -> Call:
     """Return the atomic block that deletes some objects with their index entries, unless one of them has changed."""
-    database, prefix = storage.database, storage.meta.record_prefix
-    keys, rows = [key for key, _ in found], storage.data_of_many([record for _, record in found])
+    database = storage.database
+    prefix = storage.meta.record_prefix
+    keys = [key for key, _ in found]
+    rows = storage.data_of_many([record for _, record in found])
     if storage.schema.fields.has_renames:
         rows = list(map(storage.schema.fields.renamed, rows))
     gone = [prefix + key for key in keys]
@@ -141,7 +159,15 @@ def load(storage: Storage, items: Sequence[tuple[Model, object]], keep_existing:
         raise DuplicateValue(f"Two objects of {storage.meta.label} have the same key.", storage.meta.key_names, True)
 
     def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
-        return None if keep_existing and data is not None else (data or {}) | rows[key][0]
+        if keep_existing and data is not None:
+            return None
+        dumped, _ = rows[key]
+        return (data or {}) | dumped
+
+    def timeout_of(key: bytes) -> object:
+        _, timeout = rows[key]
+        return timeout
 
     records = yield from storage.read_many(list(rows))
-    return (yield from Writer(storage, edit, lambda key: rows[key][1]).run(zip(rows, records, strict=True)))
+    writer = Writer(storage, edit, timeout_of)
+    return (yield from writer.run(zip(rows, records, strict=True)))

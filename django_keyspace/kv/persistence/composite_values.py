@@ -44,11 +44,17 @@ def _try_assignment(model: Any, plan: FieldPlan, value: object, data: Data) -> s
     old = {each.attname: each.loaded(data[name]) for name, each in model._meta.plans.items()}
     assigned = _object_with(model, old)
     setattr(assigned, plan.attname, value)
-    others = {name: new for name in old.keys() - {plan.attname} if (new := vars(assigned).get(name)) != old[name]}
+    others = {}
+    for name in old.keys() - {plan.attname}:
+        new = vars(assigned).get(name)
+        if new != old[name]:
+            others[name] = new
     if not others:
         return set()
+    # The other changes are parts of the value only if the field reads differently without them.
     updated = old | {plan.attname: plan.loaded(plan.stored(value))}
-    alone, whole = (getattr(_object_with(model, each), plan.attname) for each in (updated, updated | others))
+    alone = getattr(_object_with(model, updated), plan.attname)
+    whole = getattr(_object_with(model, updated | others), plan.attname)
     return set(others) if alone != whole else set()
 
 

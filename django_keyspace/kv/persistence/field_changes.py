@@ -47,7 +47,12 @@ It lasts until the field record has the new type, so that a run that was interru
 """
 _KEPT_JSON: Final = "@json"
 """The entry of an object with the scalars that were kept from a JSONField, by field. If it returns, they are not parsed."""
-FILLED, CONVERTED, MOVED, NARROWED, REMOVED = "filled", "converted", "moved", "narrowed", "removed"
+# What happens to a value. ``keyspace_reindex`` reports these words.
+FILLED: Final = "filled"
+CONVERTED: Final = "converted"
+MOVED: Final = "moved"
+NARROWED: Final = "narrowed"
+REMOVED: Final = "removed"
 LEFT_NONE: Final = "left None"
 
 
@@ -114,7 +119,8 @@ class FieldChanges:
     """
 
     def __init__(self, storage: Storage) -> None:
-        self._storage, self._meta = storage, storage.meta
+        self._storage = storage
+        self._meta = storage.meta
         self.key = self._meta.schema_key + b"fields"
         self._present = {
             name: Definition(
@@ -139,21 +145,33 @@ class FieldChanges:
         content = msgpack.unpackb(payload_of(record)) if record else {}
         if content.get("format") != FIELDS_FORMAT:
             content = {"version": self._meta.version, "fields": {}}
-        recorded, former = (
-            {name: Definition(*values) for name, values in content.get(part, {}).items()}
-            for part in ("fields", "former")
-        )
-        known = former | recorded
-        columns = {column: column for column in self._by_column} | {name: each.column for name, each in known.items()}
-        new_names = {
+        recorded = _definitions(content.get("fields", {}))
+        known = _definitions(content.get("former", {})) | recorded
+        new_names = self._renames(known)
+        # Until keyspace_reindex switches the record, a renamed field is stored under the name that the record has.
+        stored_names = {name: old for old, name in new_names.items() if old in recorded and name not in recorded}
+        has_renames = bool(new_names)
+        condition = unchanged(self.key, record)
+        # Threads share this object. Everything is computed first, so that no call separates these assignments.
+        self._new_names = new_names
+        self.has_renames = has_renames
+        self._stored_names = stored_names
+        self.recorded = recorded
+        self._known = known
+        self._version = content["version"]
+        self._record = record
+        self.condition = condition
+
+    def _renames(self, known: Mapping[str, Definition]) -> dict[str, str]:
+        """Return the current names of renamed fields, by former name. A rename shows in the column, which stays."""
+        # Without a record, a field's former name is taken to be its column.
+        columns = {column: column for column in self._by_column}
+        columns |= {name: each.column for name, each in known.items()}
+        return {
             old: self._by_column[column]
             for old, column in columns.items()
             if old not in self._present and column in self._by_column
         }
-        self._new_names, self.has_renames = new_names, bool(new_names)
-        self._stored_names = {name: old for old, name in new_names.items() if old in recorded and name not in recorded}
-        self.recorded, self._known, self._version, self._record = recorded, known, content["version"], record
-        self.condition = unchanged(self.key, record)
 
     @property
     def is_current(self) -> bool:
@@ -169,7 +187,8 @@ class FieldChanges:
             name = self._by_column.get(each.column, old)
             is_taken = name not in self.recorded and name in self._known and self._known[name].column != each.column
             if name != old and (old in self._present or is_taken):
-                if (yield from self._storage.page(self._meta.record_prefix, None))[0]:
+                rows, _ = yield from self._storage.page(self._meta.record_prefix, None)
+                if rows:
                     reused = name if is_taken else old
                     raise ModelChanged(
                         f"{self._meta.label}.{reused} has another db_column than the values that are stored under that "
@@ -184,14 +203,13 @@ class FieldChanges:
     def _write(self, version: int, fields: Mapping[str, Definition], former: Iterable[str]) -> Steps[None]:
         unknown = Definition("", "", True, None)
         others = {name: self._known.get(name, unknown._replace(column=name)) for name in sorted(former)}
-        content = {
-            "format": FIELDS_FORMAT,
-            "version": version,
-            "fields": fields,
-            **({"former": others} if others else {}),
-        }
-        yield from ops.set_many(self._storage.database, [(self.key, (RECORD_TAG, 0, msgpack.packb(content)))], None)
-        self.take((yield from ops.get(self._storage.database, self.key)))
+        content: dict[str, object] = {"format": FIELDS_FORMAT, "version": version, "fields": fields}
+        if others:
+            content["former"] = others
+        value = (RECORD_TAG, 0, msgpack.packb(content))
+        yield from ops.set_many(self._storage.database, [(self.key, value)], None)
+        record = yield from ops.get(self._storage.database, self.key)
+        self.take(record)
 
     def store(self, kept: Iterable[str]) -> Steps[None]:
         """Record the current fields, and the former ones whose values were kept."""
@@ -232,14 +250,22 @@ class FieldChanges:
     def renamed(self, data: Data) -> Data:
         """Return data in which the values of renamed fields have their new names; the same dict if they have them."""
         for old, name in self._new_names.items():
-            if old in data:
-                plan = self._meta.plans[name]
-                # An object that was saved before the rename was declared has both names, and the default under the new.
-                if name in data and not plan.is_volatile and data[name] != self._storage.default(plan):
-                    data = {each: value for each, value in data.items() if each != old}
-                else:
-                    data = {name if each == old else each: value for each, value in data.items() if each != name}
+            if old not in data:
+                continue
+            if self._has_own_value(self._meta.plans[name], data):
+                data = {each: value for each, value in data.items() if each != old}
+            else:
+                data = {name if each == old else each: value for each, value in data.items() if each != name}
         return data
+
+    def _has_own_value(self, plan: FieldPlan, data: Data) -> bool:
+        """Return True if a renamed field has a value under its new name that must win over the one under the old.
+
+        An object that was saved before the rename was declared has both names, and only the default under the new.
+        """
+        if plan.name not in data or plan.is_volatile:
+            return False
+        return bool(data[plan.name] != self._storage.default(plan))
 
     def as_stored(self, data: Data) -> Data:
         """Return data with the names that the field record has."""
@@ -259,8 +285,10 @@ class FieldChanges:
 
     def _lacks_conversion(self, plan: FieldPlan, data: Data) -> bool:
         """Return True for a key from before 0.3.0 that the field now converts irreversibly, as by hashing it."""
-        is_old = not self.recorded and plan.name in self._meta.key_names and plan.name not in data.get(_DONE, ())
-        return is_old and data.get(plan.name) is not None and plan.lacks_conversion(data[plan.name])
+        if self.recorded or plan.name not in self._meta.key_names or plan.name in data.get(_DONE, ()):
+            return False
+        value = data.get(plan.name)
+        return value is not None and plan.lacks_conversion(value)
 
     def _migrated(self, data: Data, findings: Findings) -> Data:
         """Return upgraded and renamed data with all the model's fields, each in its current form."""
@@ -302,10 +330,22 @@ class FieldChanges:
         former = self._former(plan.name)
         return _cast_text(former.kind, plan.kind, text) if former and former.kind else text
 
+    def _can_cast(self, plan: FieldPlan, value: object) -> bool:
+        return type(value) is str and self._cast(plan, value) is not value
+
+    def _was_json(self, name: str, data: Data) -> bool:
+        """Return True if a field's value was stored by a JSONField, so that text is a JSON string and not JSON source."""
+        kept = data.get(_KEPT_JSON, {})
+        if _is_same(kept.get(name), data[name]):
+            return True
+        former = self._former(name)
+        return former is not None and former.kind == Json.__name__
+
     def _restored(self, plan: FieldPlan, data: Data, marks: Data, findings: Findings) -> Any:
         """Return a field's value in its current form, or as it is if narrowing it lacks consent. Adds to the marks."""
-        name, value, former = plan.name, data[plan.name], self._former(plan.name)
-        was_json = _is_same(data.get(_KEPT_JSON, {}).get(name), value) or (former and former.kind == Json.__name__)
+        name = plan.name
+        value = data[name]
+        was_json = self._was_json(name, data)
         is_done = name in data.get(_DONE, ())
         if self._lacks_conversion(plan, data):
             if plan.stored(plan.loaded(value)) != plan.stored(plan.loaded(value)):
@@ -314,10 +354,12 @@ class FieldChanges:
             findings.has_marks = True  # moving the object converts the key
         elif is_done and not self.recorded:
             marks.setdefault(_DONE, []).append(name)
-        elif type(value) is str and (cast := self._cast(plan, value)) is not value:
-            value = value if is_done or was_json else cast
-            if type(value) is str and self._cast(plan, value) is not value:
+        elif self._can_cast(plan, value):
+            if not is_done and not was_json:
+                value = self._cast(plan, value)
+            if self._can_cast(plan, value):  # a repeated run must not cast it again
                 marks.setdefault(_DONE, []).append(name)
+        # An integer is checked even so, because the field's range may have shrunk.
         is_current = value is None or (type(value) is plan.plain and plan.kind is not int)
         restored = value if is_current else plan.restored(value)
         is_same = _is_same(restored, value)
@@ -345,13 +387,15 @@ class FieldChanges:
         if stored.get(VERSION_NAME, 1) > self._meta.version:  # written by newer code, whose fields must stay
             return None
         upgraded = self._storage._upgraded(stored)
-        new = self._migrated(data := self.renamed(upgraded), findings)
+        data = self.renamed(upgraded)
+        new = self._migrated(data, findings)
         findings.has_marks |= _DONE in new
-        if new.keys() == stored.keys() and all(_is_same(value, stored[name]) for name, value in new.items()):
+        if _is_same_data(new, stored):
             return None
         findings.values.update((MOVED, old) for old in upgraded.keys() & self._new_names.keys())
         for name in self._present:
-            if name not in data or (data[name] is None and new[name] is not None):
+            replaces_none = data.get(name) is None and new[name] is not None
+            if name not in data or replaces_none:
                 findings.values[FILLED, name] += 1
             elif not _is_same(new[name], data[name]):
                 findings.values[CONVERTED, name] += 1
@@ -367,9 +411,8 @@ class FieldChanges:
                 new = self._convert(record, findings)
                 findings.outdated += new is not None
                 if any(plan.is_custom or plan.kind is Decimal for plan in meta.key_plans):
-                    findings.misplaced += key != meta.record_prefix + meta.key_of(
-                        new or self._storage.current_data(record)
-                    )
+                    data = new or self._storage.current_data(record)
+                    findings.misplaced += key != meta.record_prefix + meta.key_of(data)
             except UNUSABLE as error:
                 reraise_interrupt(error)
                 findings.problems.append(Drift(UNREADABLE, "", key[len(meta.record_prefix) :], b"", str(error)))
@@ -388,18 +431,33 @@ class FieldChanges:
 
     def rewrite(self, rows: Iterable[Found], consent: Consent) -> Steps[int]:
         """Convert a page of records. Returns how many were written."""
-        storage, skip, findings = self._storage, len(self._meta.record_prefix), Findings(consent)
-        state = yield from storage.schema.for_writing()
+        findings = Findings(consent)
+        state = yield from self._storage.schema.for_writing()
         # An incomplete unique index may have duplicates, which building it will list.
         is_building = any(index.unique and name not in state.ready for name, index in self._meta.indexes.items())
-        writer = Writer(
-            storage, lambda key, old, data: self._convert(old, findings) if old else None, None, None, is_building
-        )
-        return (yield from writer.run((key[skip:], record) for key, record in rows))
+
+        def edit(key: bytes, old: bytes | None, data: Data | None) -> Data | None:
+            return self._convert(old, findings) if old else None
+
+        writer = Writer(self._storage, edit, tolerates_duplicates=is_building)
+        prefix_bytes = len(self._meta.record_prefix)
+        return (yield from writer.run((key[prefix_bytes:], record) for key, record in rows))
+
+
+def _definitions(stored: Mapping[str, Any]) -> dict[str, Definition]:
+    return {name: Definition(*values) for name, values in stored.items()}
 
 
 def _is_same(one: object, other: object) -> bool:
-    return one is other or (type(one) is type(other) and one == other)
+    if one is other:  # also NaN
+        return True
+    return type(one) is type(other) and one == other
+
+
+def _is_same_data(one: Data, other: Data) -> bool:
+    if one.keys() != other.keys():
+        return False
+    return all(_is_same(value, other[name]) for name, value in one.items())
 
 
 def _cast_text(old_kind: str, kind: type, text: str) -> Any:

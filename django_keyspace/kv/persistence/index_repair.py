@@ -17,14 +17,21 @@ from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.records import Data
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import payload_of, unchanged, unpack_header
+from django_keyspace.store.record import deadline_of, payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
 SAMPLE_ROWS: Final = 2_000
-MISSING, WRONG, DEADLINE, ORPHAN = "missing", "wrong", "other deadline", "orphan"
-UNREADABLE, DUPLICATE, UNFILLED, MISPLACED = "unreadable", "duplicate", "unfilled", "misplaced"
+# The kinds of a Drift.
+MISSING: Final = "missing"
+WRONG: Final = "wrong"
+DEADLINE: Final = "other deadline"
+ORPHAN: Final = "orphan"
+UNREADABLE: Final = "unreadable"
+DUPLICATE: Final = "duplicate"
+UNFILLED: Final = "unfilled"
+MISPLACED: Final = "misplaced"
 
 UNUSABLE: Final = (DamagedStore, ModelChanged, InvalidArgument, KeyTooLong, KeyError, TypeError, ValueError)
 """The errors that reading a foreign record may raise: its map may have any values."""
@@ -87,7 +94,8 @@ def inspect_records(storage: Storage, last: bytes | None, indexes: frozenset[str
     found = yield from storage.read_keys([entry for entry, _, _ in wanted])
     suspects = [key for (_, key, record), other in zip(wanted, found, strict=True) if _fault(record, key, other)]
     for key in dict.fromkeys(suspects):
-        drifts += (yield from _inspect_record(storage, key))[1]
+        _, confirmed, _ = yield from _inspect_record(storage, key)
+        drifts += confirmed
     return Page(len(rows), list(dict.fromkeys(drifts)), last)
 
 
@@ -131,8 +139,11 @@ def _inspect_record(storage: Storage, key: bytes) -> Steps[tuple[bytes | None, l
             break
     for (entry, index), other in zip(wanted.items(), found, strict=True):
         fault = _fault(record, key, other)
-        if fault == WRONG and index.unique and other and (yield from _has_entry(storage, payload_of(other), entry)):
-            fault = DUPLICATE
+        if fault == WRONG and index.unique and other:
+            # The entry names another object. If that one has the same values, no repair can give both an entry.
+            is_rightful = yield from _has_entry(storage, payload_of(other), entry)
+            if is_rightful:
+                fault = DUPLICATE
         if fault:
             drifts.append(Drift(fault, index.name, key, entry))
     return record, drifts, dict(zip(wanted, found, strict=True))
@@ -152,7 +163,8 @@ def mend_object(storage: Storage, key: bytes) -> Steps[list[Drift]]:
             yield from writer.run([(key, record)])
             continue
         state = yield from storage.schema.for_writing()
-        conditions = [(database, unchanged(*each)) for each in {**entries, storage.record_key(key): record}.items()]
+        inspected = {**entries, storage.record_key(key): record}
+        conditions = [(database, unchanged(*each)) for each in inspected.items()]
         pairs = [(entry, (ENTRY_TAG, 0, key)) for entry in entries]
         calls = [("set_many", database, pairs, storage.expire_of(UNSET, record))]
         done, _ = yield from ops.atomic([*state.conditions, *conditions], calls)
@@ -167,7 +179,7 @@ def _fault(record: bytes, key_bytes: bytes, other: bytes | None) -> str:
         return MISSING
     if payload_of(other) != key_bytes:
         return WRONG
-    return DEADLINE if unpack_header(other)[4] != unpack_header(record)[4] else ""
+    return DEADLINE if deadline_of(other) != deadline_of(record) else ""
 
 
 def _has_entry(storage: Storage, key_bytes: bytes, entry: bytes) -> Steps[bool]:
@@ -208,7 +220,10 @@ def inspect_entries(storage: Storage, prefix: bytes, last: bytes | None) -> Step
     records = yield from storage.read_many(owners)
     found = []
     for (entry, _), owner, record in zip(rows, owners, records, strict=True):
-        if not _owns(storage, record, owner, entry) and (yield from _as_orphan(storage, entry, [])):
+        if _owns(storage, record, owner, entry):
+            continue
+        is_confirmed = yield from _as_orphan(storage, entry, [])
+        if is_confirmed:
             name = entry.split(b"\0", 2)[1].decode("utf-8", "replace")
             found.append(Drift(ORPHAN, name, owner, entry))
     return Page(len(rows), found, last)
@@ -229,14 +244,14 @@ def _as_orphan(storage: Storage, entry: bytes, calls: list[Call]) -> Steps[bool]
         record = yield from ops.get(storage.database, key)
         if _owns(storage, record, payload_of(other), entry):
             return False
-        state = unchanged(key, record)
-        conditions = [(storage.database, unchanged(entry, other)), (storage.database, state)]
+        conditions = [(storage.database, unchanged(entry, other)), (storage.database, unchanged(key, record))]
         if calls:
-            conditions += (yield from storage.schema.for_writing()).conditions
+            state = yield from storage.schema.for_writing()
+            conditions += state.conditions
         done, answer = yield from ops.atomic(conditions, calls)
         if done:
             return True
-        if answer >= 2:
+        if answer >= 2:  # the position of the condition that failed: the third and later ones are the schema's
             storage.schema.forget()
 
 
@@ -253,7 +268,7 @@ def former_prefixes(storage: Storage) -> Steps[list[bytes]]:
             name = keys[0][len(prefix) :].partition(b"\0")[0]
             if prefix + name + b"\0" not in kept:
                 found.append(prefix + name + b"\0")
-            start = prefix + name + b"\1"
+            start = prefix + name + b"\1"  # skips the other entries of this index
     return found
 
 
@@ -298,23 +313,31 @@ class Sample(NamedTuple):
 
 def survey(storage: Storage, indexes: frozenset[str], rows_max: int = SAMPLE_ROWS) -> Steps[Sample]:
     """Check the first pages of objects and their entries in the given indexes, without writing."""
-    meta, kinds, is_whole = storage.meta, set(), True
-    # Entries of the other sort remain from a change of ``unique``.
-    former = {prefix[1:] for prefix in (yield from former_prefixes(storage))}
-    indexes = frozenset(name for name in indexes if meta.indexes[name].prefix[1:] not in former)
-    for name in (None, *indexes):
+    meta = storage.meta
+    kinds: set[str] = set()
+    is_whole = True
+    # Entries of the other sort remain from a change of ``unique``. The sort is the first byte of a prefix.
+    prefixes = yield from former_prefixes(storage)
+    former = {prefix[1:] for prefix in prefixes}
+    sound = frozenset(name for name in indexes if meta.indexes[name].prefix[1:] not in former)
+    for name in (None, *sound):  # None stands for the records themselves
         last: bytes | None = b""
         rows = 0
-        while last is not None and rows < rows_max and (name is None or name in indexes):
+        while last is not None and rows < rows_max:
             if name is None:
-                page = yield from inspect_records(storage, last, indexes)
-            else:
+                page = yield from inspect_records(storage, last, sound)
+            elif name in sound:
                 page = yield from inspect_entries(storage, meta.indexes[name].prefix, last)
-            rows, last = rows + page.examined, page.last
+            else:
+                break  # one fault is enough
+            rows += page.examined
+            last = page.last
             kinds |= {drift.kind for drift in page.found}
-            indexes -= {drift.index_name for drift in page.found}
+            sound -= {drift.index_name for drift in page.found}
         is_whole &= last is None
-    return Sample(frozenset(), kinds, False) if UNREADABLE in kinds else Sample(indexes, kinds, is_whole)
+    if UNREADABLE in kinds:
+        return Sample(frozenset(), kinds, is_whole=False)
+    return Sample(sound, kinds, is_whole)
 
 
 def has_misplaced(storage: Storage) -> Steps[bool]:
@@ -323,7 +346,9 @@ def has_misplaced(storage: Storage) -> Steps[bool]:
     The first page decides. The sample is larger if a release before 0.3.0 has stored keys without the conversions for a
     database.
     """
-    meta, fields, last = storage.meta, storage.schema.fields, None
+    meta = storage.meta
+    fields = storage.schema.fields
+    last = None
     is_old = not fields.recorded and any(overrides(plan.field, *DATABASE_HOOKS) for plan in meta.key_plans)
     rows_left = SAMPLE_ROWS if is_old else 1
     while True:
@@ -342,6 +367,7 @@ def has_misplaced(storage: Storage) -> Steps[bool]:
 def is_empty(storage: Storage) -> Steps[bool]:
     """Return True if there are no objects, and no entries in the model's indexes."""
     for prefix in (storage.meta.record_prefix, *(index.prefix for index in storage.meta.indexes.values())):
-        if (yield from ops.list_page(storage.database, prefix, b"", False, True, 1, False))[0]:
+        keys, _ = yield from ops.list_page(storage.database, prefix, b"", False, True, 1, False)
+        if keys:
             return False
     return True

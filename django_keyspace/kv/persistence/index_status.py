@@ -30,7 +30,8 @@ from django_keyspace.store.record import payload_of, unchanged
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
-READY, BUILDING = "ready", "building"
+READY: Final = "ready"
+BUILDING: Final = "building"
 LAYOUT_FORMAT: Final = 1
 TRUSTED_S: Final = 1.0
 """A reader rereads the records after this time."""
@@ -67,7 +68,8 @@ class Schema:
     """
 
     def __init__(self, storage: Storage) -> None:
-        self._storage, meta = storage, storage.meta
+        self._storage = storage
+        meta = storage.meta
         self._keys = [meta.schema_key, meta.schema_key + b"layout"]
         self._key = [meta.version, *([plan.name, plan.encoding] for plan in meta.key_plans)]
         self._definitions = {
@@ -90,19 +92,24 @@ class Schema:
         seen = self._seen
         if seen is None or time.monotonic() >= self._trusted_until_s:
             seen = yield from self.read()
-        return self._usable(seen[1])
+        _, state = seen
+        return self._usable(state)
 
     def for_writing(self) -> Steps[IndexState]:
         """Return the state with its conditions, after storing this process's definition of the model."""
         state = self._writable
         if state is None:
             records, state = yield from self.agree()
-            conditions = tuple(
-                (self._storage.database, ("value", key, None, payload_of(record)) if record else ("absent", key))
-                for key, record in zip(self._keys, records, strict=True)
-            ) + ((self._storage.database, self.fields.condition),)
-            state = self._writable = state._replace(conditions=conditions)
+            state = self._writable = state._replace(conditions=self._conditions(records))
         return state
+
+    def _conditions(self, records: Records) -> tuple[tuple[int, tuple[object, ...]], ...]:
+        """Return the conditions that the schema and the layout have this content, and that the fields are as known."""
+        conditions: list[tuple[object, ...]] = []
+        for key, record in zip(self._keys, records, strict=True):
+            conditions.append(("value", key, None, payload_of(record)) if record else ("absent", key))
+        conditions.append(self.fields.condition)
+        return tuple((self._storage.database, condition) for condition in conditions)
 
     def _usable(self, state: IndexState) -> IndexState:
         if not state.has_key:
@@ -118,20 +125,23 @@ class Schema:
         *records, fields = yield from self._storage.read_keys([*self._keys, self.fields.key])
         self.fields.take(fields)
         yield from self.fields.refuse_reused_name()
-        seen = self._seen
-        if seen is None or seen[0] != records or not any(records):
+        seen_records, state = self._seen or (None, self.known)
+        # Without either record, the state depends on the objects, which may have changed.
+        if seen_records != records or not any(records):
             state = yield from self._assess(records)
             # Earlier releases called other hooks.
             if state.has_key and any(plan.is_custom for plan in self._storage.meta.key_plans):
-                state = state._replace(has_key=not (yield from index_repair.has_misplaced(self._storage)))
-            seen = self._seen = records, state
+                has_misplaced = yield from index_repair.has_misplaced(self._storage)
+                state = state._replace(has_key=not has_misplaced)
+            self._seen = records, state
         self._trusted_until_s = time.monotonic() + TRUSTED_S
-        self.known = seen[1]
-        return seen
+        self.known = state
+        return records, state
 
     def _assess(self, records: Records) -> Steps[IndexState]:
+        """Compare what the records say with this definition of the model."""
         meta = self._storage.meta
-        schema, layout = (msgpack.unpackb(payload_of(record)) if record else dict[str, Any]() for record in records)
+        schema, layout = map(_content, records)
         states = schema.get("indexes", {}) if schema.get("version", 1) == meta.version else {}
         ready = frozenset(name for name in meta.indexes if states.get(name) == READY)
         if layout.get("format") != LAYOUT_FORMAT:
@@ -139,25 +149,27 @@ class Schema:
                 return self.complete
             sound, faults, is_whole = yield from index_repair.survey(self._storage, ready)
             unfilled = meta.volatile_names if index_repair.UNFILLED in faults or not is_whole else frozenset()
-            return IndexState(sound, unfilled, index_repair.MISPLACED not in faults, is_whole)
-        ready = frozenset(name for name in ready if layout["definitions"].get(name) == self._definitions[name])
+            return IndexState(sound, unfilled, has_key=index_repair.MISPLACED not in faults, is_verified=is_whole)
+        built_by = layout["definitions"]
+        ready = frozenset(name for name in ready if built_by.get(name) == self._definitions[name])
         custom = frozenset(name for name in ready if any(plan.is_custom for plan in meta.indexes[name].plans))
         if custom and not self.fields.recorded:  # release 0.2.0 did not convert their values to the column's type
-            ready -= custom - (yield from index_repair.survey(self._storage, custom, rows_max=1)).sound
+            sample = yield from index_repair.survey(self._storage, custom, rows_max=1)
+            ready -= custom - sample.sound
         unfilled = frozenset(name for name in meta.volatile_names if not layout["filled"].get(name))
-        if layout["key"] in (self._key, None):
-            return IndexState(ready, unfilled, layout["key"] is not None, layout["verified"])
+        if layout["key"] in (self._key, None):  # None while the objects move to a new key
+            return IndexState(ready, unfilled, has_key=layout["key"] is not None, is_verified=layout["verified"])
         # A renamed field or a new version may give the same keys.
         sample = yield from index_repair.survey(self._storage, frozenset(), rows_max=1)
-        return IndexState(
-            ready, unfilled, index_repair.MISPLACED not in sample.kinds, layout["verified"] and sample.is_whole
-        )
+        has_key = index_repair.MISPLACED not in sample.kinds
+        return IndexState(ready, unfilled, has_key, is_verified=layout["verified"] and sample.is_whole)
 
     def agree(self) -> Steps[tuple[Records, IndexState]]:
         """Bring both records into line with the model, and return them with the state."""
         for _ in attempts(self._storage):
             records, state = yield from self.read()
-            stored, wanted = [record and payload_of(record) for record in records], self._payloads(self._usable(state))
+            stored = [record and payload_of(record) for record in records]
+            wanted = self._payloads(self._usable(state))
             try:
                 if stored != wanted:
                     yield from self.replace(records, state)
@@ -168,9 +180,12 @@ class Schema:
                     yield from self.fields.adopt()
                     break
             except NoSpace:
-                if stored[0] != wanted[0] or stored[1] not in (None, wanted[1]):
+                # A full store must still accept deletes, unless its records describe another definition.
+                stored_schema, stored_layout = stored
+                wanted_schema, wanted_layout = wanted
+                if stored_schema != wanted_schema or stored_layout not in (None, wanted_layout):
                     raise
-                break  # a full store must still accept deletes
+                break
         return records, state
 
     def replace(self, records: Records, state: IndexState) -> Steps[bool]:
@@ -185,7 +200,9 @@ class Schema:
     def _payloads(self, state: IndexState) -> list[bytes]:
         meta = self._storage.meta
         states = {name: READY if name in state.ready else BUILDING for name in self._definitions}
-        schema = {"indexes": states, **({} if meta.version == 1 else {"version": meta.version})}
+        schema: dict[str, object] = {"indexes": states}
+        if meta.version != 1:
+            schema["version"] = meta.version
         layout = {
             "format": LAYOUT_FORMAT,
             "key": self._key if state.has_key else None,
@@ -205,4 +222,11 @@ class Schema:
         found += [f"older objects may lack a value for {name}" for name in sorted(state.unfilled)]
         if (yield from self.fields.are_pending()):
             found.append("objects were stored with other fields")
-        return found if state.is_verified else [*found, "only a sample of the objects has been verified"]
+        if not state.is_verified:
+            found.append("only a sample of the objects has been verified")
+        return found
+
+
+def _content(record: bytes | None) -> dict[str, Any]:
+    content: dict[str, Any] = msgpack.unpackb(payload_of(record)) if record else {}
+    return content

@@ -46,7 +46,8 @@ _PAUSE_ATTEMPTS_MAX: Final = 32
 """A pause lasts at most as long as this many attempts."""
 _PAUSE_S_MAX: Final = 0.5
 _RANDOM: Final = random.SystemRandom()  # leaves the site's seeded generator alone, and differs after a fork
-RECORD_TAG, ENTRY_TAG = int(ValueType.MSGPACK), int(ValueType.BYTES)
+RECORD_TAG = int(ValueType.MSGPACK)
+ENTRY_TAG = int(ValueType.BYTES)
 
 Edit = Callable[[bytes, bytes | None, Data | None], Data | None]
 """From an object's key, record and data (None if it does not exist) to its new data, :data:`DELETE`, or None to skip it."""
@@ -58,7 +59,8 @@ _written: Final = ContextVar[set[type] | None]("written_models", default=None)
 @contextlib.contextmanager
 def written_models() -> Iterator[set[type]]:
     """Collect the models that a block writes to, also through receivers. Such a block must not be repeated."""
-    outer, written = _written.get(), set[type]()
+    outer = _written.get()
+    written: set[type] = set()
     _written.set(written)
     try:
         yield written
@@ -82,7 +84,8 @@ def partial_write(storage: Storage) -> PartialWrite:
 
 def attempts(storage: Storage) -> Iterator[None]:
     """Allow retries for the alias's ``timeout_ms``, and at least 100 attempts, then raise Conflict."""
-    end_s, number = steady_s() + storage.alias_state.config.timeout_ms / 1000, 0
+    end_s = steady_s() + storage.alias_state.config.timeout_ms / 1000
+    number = 0
     while number < _ATTEMPTS_MIN or steady_s() < end_s:
         yield
         number += 1
@@ -138,7 +141,9 @@ class Writer:
         writes = [write for key, old in found if (write := self._plan(state, key, old))]
         blocks = list(_blocks(writes, size))
         if len(blocks) > 1 and any(write.payload for write in writes):
-            blocks = list(_blocks((yield from self._refreshed(state, writes, only_new=True)), size))
+            # A taken key or unique value must be found before the first block is written.
+            writes = yield from self._refreshed(state, writes, only_new=True)
+            blocks = list(_blocks(writes, size))
         else:
             self._assign_owners(state, writes, {})
         return (yield from self._write_blocks(state, blocks))
@@ -164,6 +169,7 @@ class Writer:
         indexes: Iterable[Index] = storage.meta.indexes.values()
         before = {}
         if current is not None and stored is not None:
+            # With the same deadline, only the entries of changed values and of incomplete indexes need a write.
             if data is not DELETE and current is stored and timeout is UNSET:
                 indexes = [
                     index
@@ -171,7 +177,7 @@ class Writer:
                     if index.values_of(data) != index.values_of(stored) or index.name not in state.ready
                 ]
             before = _old_entries(indexes, stored, key)
-            if current is not stored:
+            if current is not stored:  # an object of an earlier definition may have entries for either form
                 before |= _old_entries(indexes, current, key)
         if data is DELETE:
             return Write(key, old, None, None, before, {}, {})
@@ -188,14 +194,18 @@ class Writer:
             DuplicateValue: another object has a value.
         """
         unique = {name for name, index in self.storage.meta.indexes.items() if index.unique}
+        if not unique:
+            return
         # Fast path: in a complete index, an object that is deleted owns its entry.
-        if not unique or (unique <= state.ready and state.is_verified and not any(write.payload for write in writes)):
+        are_complete = unique <= state.ready and state.is_verified
+        if are_complete and not any(write.payload for write in writes):
             return
         for write in writes:
             for entry, index in (write.before | write.after).items():
                 if not index.unique:
                     continue
-                owner = write.owners[entry] = owners.get(entry, write.key if entry in write.before else None)
+                assumed_owner = write.key if entry in write.before else None
+                owner = write.owners[entry] = owners.get(entry, assumed_owner)
                 if owner is None or owner == write.key:
                     owners[entry] = write.key if entry in write.after else None
                 elif write.payload and entry in write.after and not self.tolerates_duplicates:
@@ -206,53 +216,68 @@ class Writer:
     ) -> Steps[list[Write]]:
         """Read records and unique entries, and plan those writes again whose record has changed."""
         keys = [write.key for write in writes if write.old is None or not only_new]
-        records = dict(zip(keys, (yield from self.storage.read_many(keys)), strict=True))
+        current = yield from self.storage.read_many(keys)
+        records = dict(zip(keys, current, strict=True))
         fresh = []
         for write in writes:
             record = records.get(write.key, write.old)
-            if again := (write if record == write.old and not replan else self._plan(state, write.key, record)):
-                fresh.append(again)
+            if record == write.old and not replan:
+                fresh.append(write)
+            elif replanned := self._plan(state, write.key, record):
+                fresh.append(replanned)
         entries = [entry for write in fresh for entry, index in (write.before | write.after).items() if index.unique]
         found = yield from self.storage.read_keys(entries)
-        self._assign_owners(
-            state, fresh, {key: other and payload_of(other) for key, other in zip(entries, found, strict=True)}
-        )
+        owners = {entry: record and payload_of(record) for entry, record in zip(entries, found, strict=True)}
+        self._assign_owners(state, fresh, owners)
         return fresh
 
     def _write(self, state: IndexState, writes: list[Write]) -> Steps[int]:
-        schema, losses, began_s = self.storage.schema, 0, 0.0
+        """Write one block, and retry until its conditions hold. Returns the number of objects that were written."""
+        schema = self.storage.schema
+        losses = 0
+        began_s = 0.0
         for _ in attempts(self.storage):
             done, answer = yield self._block(state, writes)
             if done:
-                if self.timeout_of is not None:
+                if self.timeout_of is not None:  # maintenance is no write of the site's
                     note_write(self.storage)
                 self._report(writes, answer[-1])
                 break
-            if is_outdated := answer < len(state.conditions):
+            # The answer is now the position of the condition that failed. Those of the schema come first.
+            is_outdated = answer < len(state.conditions)
+            if is_outdated:
                 schema.forget()
                 state = yield from schema.for_writing()
-            elif len(writes) == 1 and (losses := losses + 1) in _PAUSED_LOSSES:
-                yield Sleep(_RANDOM.uniform(0, min(_PAUSE_ATTEMPTS_MAX * (steady_s() - began_s), _PAUSE_S_MAX)))
+            elif len(writes) == 1:
+                losses += 1
+                if losses in _PAUSED_LOSSES:
+                    yield Sleep(_random_pause_s(attempt_s=steady_s() - began_s))
             began_s = steady_s()
             writes = yield from self._refreshed(state, writes, replan=is_outdated)
             if not writes:
                 break
-            if len(writes) > 1 and not is_outdated and any(write.old for write in writes):
+            if is_outdated or len(writes) == 1:
+                continue
+            if any(write.old for write in writes):  # a busy object must not hold up the others
                 half = len(writes) // 2
                 return (yield from self._write_blocks(state, [writes[:half], writes[half:]]))
         return len(writes)
 
     def _block(self, state: IndexState, writes: list[Write]) -> Call:
-        database, prefix = self.storage.database, self.storage.meta.record_prefix
-        conditions = [*state.conditions, *[(database, unchanged(prefix + write.key, write.old)) for write in writes]]
-        expected: dict[bytes, bytes | None] = {}
+        """Return the atomic operation that applies some writes."""
+        database = self.storage.database
+        prefix = self.storage.meta.record_prefix
+        conditions = list(state.conditions)
+        conditions += [(database, unchanged(prefix + write.key, write.old)) for write in writes]
+        expected: dict[bytes, bytes | None] = {}  # the owner of each unique entry before the block
         gone: list[bytes] = []
         pairs: dict[Expire, list[tuple[bytes, Value]]] = {}
         for write in writes:
-            key, before, after = write.key, write.before, write.after
+            key = write.key
+            before, after = write.before, write.after
             for entry, owner in write.owners.items():
                 expected.setdefault(entry, owner)
-                if owner not in (None, key):
+                if owner not in (None, key):  # a tolerated duplicate: the entry stays with its owner
                     before, after = before.copy(), after.copy()
                     before.pop(entry, None)
                     after.pop(entry, None)
@@ -276,12 +301,18 @@ class Writer:
     def _report(self, writes: list[Write], samples: list[bytes | None]) -> None:
         if self.on_stored is None:
             return
-        by_expiry = dict(zip(dict.fromkeys(write.expire for write in writes), samples, strict=True))
+        expiries = dict.fromkeys(write.expire for write in writes)  # _block() has read one sample for each
+        by_expiry = dict(zip(expiries, samples, strict=True))
         for write in writes:
             record = None
             if (sample := by_expiry[write.expire]) and write.payload:
                 record = make_record(write.payload, sample)
             self.on_stored(write, record)
+
+
+def _random_pause_s(attempt_s: float) -> float:
+    longest_s = min(_PAUSE_ATTEMPTS_MAX * attempt_s, _PAUSE_S_MAX)
+    return _RANDOM.uniform(0, longest_s)
 
 
 def make_record(payload: bytes, like: bytes) -> bytes:
@@ -306,6 +337,8 @@ def _blocks(writes: list[Write], size: int) -> Iterator[list[Write]]:
     for end, write in enumerate(writes, 1):
         total_bytes += len(write.payload or b"")
         keys += 1 + len(write.before) + len(write.after)
-        if end - start >= size or total_bytes >= _BLOCK_BYTES or keys >= BLOCK_KEYS or end == len(writes):
+        is_large = total_bytes >= _BLOCK_BYTES or keys >= BLOCK_KEYS
+        if is_large or end - start >= size or end == len(writes):
             yield writes[start:end]
-            start, total_bytes, keys = end, 0, 0
+            start = end
+            total_bytes = keys = 0

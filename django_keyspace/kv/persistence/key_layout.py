@@ -81,7 +81,7 @@ class Index:
         for plan in self.plans:
             value = values[plan.name]
             # Fast path: integers, text and booleans need no conversion and always have an order.
-            if type(value) is plan.plain is not float:
+            if type(value) is plan.plain and plan.plain is not float:
                 entry += ENCODERS[plan.kind](value)
             elif value is None and self.unique:
                 return None

@@ -34,7 +34,10 @@ def move_objects(storage: Storage) -> None:
     if storage.meta.auto_field is not None:
         storage._run(storage.raise_sequence(highest_id))
     for prefix in index_repair.entry_prefixes(storage):
-        while rows := storage._run(storage.page(prefix, None))[0]:
+        while True:
+            rows, _ = storage._run(storage.page(prefix, None))
+            if not rows:
+                break
             storage._send_operation("delete_many", storage.database, [entry for entry, _ in rows])
     for key, _ in _all(storage):
         storage._run(_move(storage, key))
@@ -55,12 +58,14 @@ def _store(storage: Storage, state: IndexState) -> Steps[None]:
 
 def check_keys(storage: Storage) -> int:
     """Return the highest automatic id. Raises ModelChanged unless the converted objects have distinct keys."""
-    meta, seen, highest_id = storage.meta, set(), 0
+    meta = storage.meta
+    seen: set[bytes] = set()
+    highest_id = 0
     for _, record in _all(storage):
         data = storage.schema.fields.with_current_key(record)
         values = [plan.column(data[plan.name]) for plan in meta.key_plans]
         if meta.auto_field is not None:
-            if values == [None]:
+            if values == [None]:  # the move will give it an id
                 continue
             highest_id = max(highest_id, values[0])
         if None in values or meta.key_of(data) in seen:
@@ -78,7 +83,8 @@ def _bad_key(storage: Storage, values: list[object]) -> ModelChanged:
 
 def _move(storage: Storage, place: bytes) -> Steps[None]:
     """Move a record. If a record that has yet to move is in the way, swap the two, and move that one next."""
-    meta, database = storage.meta, storage.database
+    meta = storage.meta
+    database = storage.database
 
     def put(key: bytes, payload: bytes, old: bytes) -> Call:
         return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, old), "always"

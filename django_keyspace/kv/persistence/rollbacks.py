@@ -43,7 +43,8 @@ class _Hook:
     """A commit hook for the writes inside some savepoints. It warns if it is dropped without being called."""
 
     def __init__(self, transaction: _Transaction, savepoints: frozenset[str]) -> None:
-        self.transaction, self.savepoints = transaction, savepoints
+        self.transaction = transaction
+        self.savepoints = savepoints
         self._finalizer = weakref.finalize(self, transaction.warn)
         self._finalizer.atexit = False
 
@@ -58,10 +59,13 @@ def warn_on_rollback(label: str) -> None:
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block:
             continue
-        latest, savepoints = first_commit_hook(connection), open_savepoints(connection)
+        latest = first_commit_hook(connection)  # each of our hooks is put first
+        savepoints = open_savepoints(connection)
         transaction = latest.transaction if isinstance(latest, _Hook) else latest
         if not isinstance(transaction, _Transaction):
-            on_commit_first(connection, transaction := _Transaction(), frozenset())
+            transaction = _Transaction()
+            on_commit_first(connection, transaction, frozenset())
         transaction.labels.add(label)
-        if not (isinstance(latest, _Hook) and savepoints <= latest.savepoints):
+        is_watched = isinstance(latest, _Hook) and savepoints <= latest.savepoints
+        if not is_watched:
             on_commit_first(connection, _Hook(transaction, savepoints), savepoints)

@@ -79,6 +79,34 @@ class PartialSave(NamedTuple):
     assigned: frozenset[str] | None = None
 
 
+class _SaveFields(NamedTuple):
+    """What ``save()`` does with each field of an object that was read from the store.
+
+    Attributes:
+        written: the values to store, or functions that compute them from the stored data.
+        guarded: the fields that cause a conflict if another process has changed them.
+        untouched: the object's values for the fields that a partial save leaves as they are in the store.
+        loaded: the data from which the object was read; empty unless the save is partial.
+    """
+
+    written: Data
+    guarded: Collection[str]
+    untouched: Data
+    loaded: Data
+
+    def renewed(self, stored: Data) -> Data:
+        """Return the untouched fields that no other process has written.
+
+        Storing them again changes no value, but may give it a new form, as after the rotation of an encryption key.
+        """
+        return {name: new for name, new in self.untouched.items() if _are_alike(stored[name], self.loaded[name])}
+
+
+def _are_alike(one: object, other: object) -> bool:
+    """Return True if two stored values have the same form. ``==`` would confuse 1 with True, and NaN would differ."""
+    return bool(msgpack.packb(one) == msgpack.packb(other))
+
+
 def assign_unnoticed(obj: Model, name: str, value: object) -> None:
     """Set an attribute without making the next partial save write it."""
     attributes = vars(obj)
@@ -99,11 +127,14 @@ class Storage(EffectRunner):
     _thrown = (Exception,)  # steps also call user code
 
     def __init__(self, model: type[Model], alias: str, alias_state: AliasState) -> None:
-        self.model, self.alias, self.alias_state = model, alias, alias_state
+        self.model = model
+        self.alias = alias
+        self.alias_state = alias_state
         self.meta = model._meta.under(alias_state.config.model_prefix)
         self.database = MODELS_BASE + alias_state.config.database
         self.schema = Schema(self)
-        self._send_operation, self._asend_operation = alias_state.safe_engine.execute, alias_state.safe_engine.aexecute
+        self._send_operation = alias_state.safe_engine.execute
+        self._asend_operation = alias_state.safe_engine.aexecute
         self._value_bytes_max = alias_state.config.store.value_bytes_max
         self._loading = Loading(model)
         self._warned: set[str] = set()
@@ -135,7 +166,9 @@ class Storage(EffectRunner):
 
     def data_of_many(self, records: Sequence[bytes]) -> list[Data]:
         """Return :meth:`data_of` for each record. Fast path: all are unpacked as one array."""
-        array = b"".join([b"\xdd", len(records).to_bytes(4), *[record[HEADER_BYTES:] for record in records]])
+        array_header = b"\xdd" + len(records).to_bytes(4)  # msgpack's "array 32"
+        payloads = [record[HEADER_BYTES:] for record in records]
+        array = b"".join([array_header, *payloads])
         with contextlib.suppress(ValueError, msgpack.exceptions.UnpackException):
             rows: list[Data] = msgpack.unpackb(array, strict_map_key=False)
             if set(map(type, rows)) == {dict}:
@@ -172,7 +205,9 @@ class Storage(EffectRunner):
             raise InvalidArgument(f"{self.meta.label}.upgrade() must return the data as a dict, not {made!r:.80}.")
         made = {**made, VERSION_NAME: self.meta.version}
         for name, plan in self.meta.plans.items():
-            if plan.plain is None and not plan.is_custom and type(made.get(name)) is plan.kind:  # such as a Decimal
+            # upgrade() may return a Python value that is stored in another form, such as a Decimal.
+            needs_conversion = plan.plain is None and not plan.is_custom
+            if needs_conversion and type(made.get(name)) is plan.kind:
                 made[name] = plan.stored(made[name])
         return made
 
@@ -185,7 +220,8 @@ class Storage(EffectRunner):
 
     def unfilled(self, record: bytes) -> frozenset[str]:
         """Return the fields with a computed default for which a record has no value."""
-        return self.meta.volatile_names.difference(self.schema.fields.renamed(self._upgraded(self.data_of(record))))
+        upgraded = self._upgraded(self.data_of(record))
+        return self.meta.volatile_names.difference(self.schema.fields.renamed(upgraded))
 
     def row_reader(self, terms: Iterable[Term]) -> Callable[[Data], Row]:
         """Return a function from data to the row that some terms need."""
@@ -215,7 +251,9 @@ class Storage(EffectRunner):
                 value = data[name]
                 values[attname] = value if type(value) is plain else load(value)
         values["_state"] = state = ModelState()
-        state.adding, state.db, state.record = False, self.alias, record
+        state.adding = False
+        state.db = self.alias
+        state.record = record
         return obj
 
     # ------------------------------------------------------------------------------------------- to records
@@ -234,7 +272,8 @@ class Storage(EffectRunner):
                     data[name] = None
                     continue
                 if plan.field.has_default():
-                    setattr(obj, plan.attname, value := plan.default())
+                    value = plan.default()
+                    setattr(obj, plan.attname, value)
             if type(value) is not plan.kind and is_expression(value):
                 data[name] = self._initial(plan, value)
                 setattr(obj, plan.attname, plan.loaded(data[name]))
@@ -437,7 +476,8 @@ class Storage(EffectRunner):
     def own_key(self, obj: Model) -> bytes | None:
         """Return an object's key if it was read from this alias and still has that key."""
         state = obj._state
-        if state.adding or not state.record or state.db != self.alias or not obj._is_pk_set():
+        was_read_here = not state.adding and state.record and state.db == self.alias
+        if not was_read_here or not obj._is_pk_set():
             return None
         key = obj.key_bytes()
         return key if key == self.meta.key_of(self.current_data(state.record)) else None
@@ -457,6 +497,7 @@ class Storage(EffectRunner):
         except DuplicateValue as error:
             if not error.is_key or numbered == data:
                 raise
+            # The automatic id was taken, so the sequence has fallen behind the stored objects.
             yield from self.give_ids([data], check_highest=True)
             yield from self.insert([(obj, data)], timeout)
 
@@ -464,13 +505,15 @@ class Storage(EffectRunner):
         """Store new objects, each with its data. Raises DuplicateValue if a key or a unique value is taken."""
         rows: dict[bytes, tuple[Model, Data]] = {}
         for row in objs:
-            if rows.setdefault(self.meta.key_of(row[1]), row) is not row:
-                raise self.duplicate(row[1])
+            _, new = row
+            if rows.setdefault(self.meta.key_of(new), row) is not row:
+                raise self.duplicate(new)
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
+            _, new = rows[key]
             if old is not None:
-                raise self.duplicate(rows[key][1])
-            return rows[key][1]
+                raise self.duplicate(new)
+            return new
 
         def on_stored(write: Write, record: bytes | None) -> None:
             obj, data = rows[write.key]
@@ -481,54 +524,79 @@ class Storage(EffectRunner):
         yield from Writer(self, edit, lambda key: timeout, on_stored).run(dict.fromkeys(rows).items(), size)
 
     def _update(self, obj: Model, key: bytes, timeout: object) -> Steps[None]:
+        """Store an object that was read from this alias. Raises Conflict if a guarded field has changed since."""
         values = self._values(obj)
         changes = yield from self.changes(values)
-        # Expressions and deferred fields build on what is stored, so they cannot undo another process's change.
-        guarded = {name for name, value in changes.items() if not callable(value)}
-        untouched: Data = {}
-        partial, merges = vars(obj).get(PARTIAL_SAVE), self.meta.merge_saves
-        if partial is None and merges:
-            partial = PartialSave(assigned=frozenset())
-        if partial is not None:
-            loaded = self.current_data(obj._state.record)
-            same = {name for name in guarded - partial.forced if self._is_same(name, changes[name], loaded[name])}
-            assigned = set() if partial.assigned is None else {*partial.assigned, *vars(obj).get(ASSIGNED, ())}
-            untouched = {name: changes.pop(name) for name in same - assigned}
-            automatic = {name for name in guarded if self.meta.plans[name].has_pre_save}
-            guarded = guarded.difference(same, partial.forced, automatic) | partial.guarded
-            if merges and partial.assigned is not None:  # update_or_create() keeps its guards, because it retries
-                guarded = set(partial.guarded)
+        fields = self._save_fields(obj, changes)
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
-            if old is None or data is None or not self.agree(obj._state.record, old, guarded):
+            if old is None or data is None or not self.agree(obj._state.record, old, fields.guarded):
                 raise self.conflict(obj, old)
-            if merges and old != obj._state.record:  # an amount must not get another process's currency
-                for name in [name for name in changes if has_setter(self.model, name) and not callable(changes[name])]:
-                    parts = fields_with_parts(self.model, self.meta.plans[name], values[name], data)
-                    changes.update({part: untouched.pop(part) for part in parts & untouched.keys()})
-            # An equal value may have a new stored form, as after a rotation of its encryption key.
-            renewed = {n: new for n, new in untouched.items() if msgpack.packb(data[n]) == msgpack.packb(loaded[n])}
-            return self.changed(data, renewed | changes)
+            if self.meta.merge_saves and old != obj._state.record:
+                # A value is written with all its parts: an amount must not get another process's currency.
+                parts = self._fields_with_parts(fields.written, values, data)
+                for name in parts & fields.untouched.keys():
+                    fields.written[name] = fields.untouched.pop(name)
+            return self.changed(data, fields.renewed(data) | fields.written)
 
         def on_stored(write: Write, record: bytes | None) -> None:
-            self.note_change(obj, changes, write, record)
-            if untouched and write.payload:  # otherwise the next save would undo other processes' changes
+            self.note_change(obj, fields.written, write, record)
+            if fields.untouched and write.payload:
+                # The object gets the changes of other processes, or its next save would undo them.
                 data = self.written(write.payload)
-                self._assign(obj, data, [n for n in untouched if msgpack.packb(data[n]) != msgpack.packb(untouched[n])])
+                outdated = [name for name, own in fields.untouched.items() if not _are_alike(data[name], own)]
+                self._assign(obj, data, outdated)
             self._note_record(obj, record)
 
         yield from Writer(self, edit, lambda key: timeout, on_stored).run([(key, obj._state.record)])
+
+    def _save_fields(self, obj: Model, changes: Data) -> _SaveFields:
+        """Decide which of an object's fields a save writes, guards and leaves alone."""
+        # Expressions and deferred fields build on what is stored, so they cannot undo another process's change.
+        given = {name for name, value in changes.items() if not callable(value)}
+        partial = vars(obj).get(PARTIAL_SAVE)
+        if partial is None and self.meta.merge_saves:
+            partial = PartialSave(assigned=frozenset())
+        if partial is None:
+            return _SaveFields(written=changes, guarded=given, untouched={}, loaded={})
+
+        loaded = self.current_data(obj._state.record)
+        same = {name for name in given - partial.forced if self._is_same(name, changes[name], loaded[name])}
+        assigned: set[str] = set()
+        if partial.assigned is not None:
+            assigned.update(partial.assigned, vars(obj).get(ASSIGNED, ()))
+        untouched = {name: changes[name] for name in same - assigned}
+        written = {name: value for name, value in changes.items() if name not in untouched}
+
+        # update_or_create() tracks no assignments. It keeps its guards even with merge_saves, because it retries.
+        if self.meta.merge_saves and partial.assigned is not None:
+            return _SaveFields(written, partial.guarded, untouched, loaded)
+        automatic = {name for name in given if self.meta.plans[name].has_pre_save}  # such as auto_now
+        edited = given.difference(same, partial.forced, automatic)
+        return _SaveFields(written, edited | partial.guarded, untouched, loaded)
+
+    def _fields_with_parts(self, written: Data, values: Mapping[str, object], data: Data) -> set[str]:
+        """Return the fields that hold a part of a written value. See ``composite_values.py``."""
+        parts: set[str] = set()
+        for name, change in written.items():
+            if has_setter(self.model, name) and not callable(change):
+                parts |= fields_with_parts(self.model, self.meta.plans[name], values[name], data)
+        return parts
 
     def _is_same(self, name: str, new: object, old: object) -> bool:
         """Compare two stored values of a field. One that encrypts may store an equal value differently each time."""
         if self.pack({name: new}) == self.pack({name: old}):
             return True
         plan = self.meta.plans[name]
-        return self.meta.merge_saves and plan.is_custom and (plan.loaded(new) == plan.loaded(old)) is True
+        if not (self.meta.merge_saves and plan.is_custom):
+            return False
+        return (plan.loaded(new) == plan.loaded(old)) is True  # an array, for one, compares to another array
 
     def _overwrite(self, obj: Model, timeout: object, raw: bool) -> Steps[bool]:
         """Store an object whether or not it exists. Returns True if it did not."""
-        key, is_own, olds = obj.key_bytes(), self.own_key(obj) is not None, []
+        key = obj.key_bytes()
+        is_own = self.own_key(obj) is not None
+        existed = False
         if is_own:
             changes = yield from self.changes(self._values(obj, raw=raw))
         else:
@@ -536,15 +604,18 @@ class Storage(EffectRunner):
             yield from self.give_ids([changes])
 
         def edit(key: bytes, old: bytes | None, data: Data | None) -> Data:
-            olds.append(old)
-            return self.changed(data or (self.current_data(obj._state.record) if is_own else {}), changes)
+            nonlocal existed
+            existed = old is not None
+            if not data and is_own:  # it was deleted meanwhile, so its deferred fields keep the values that were read
+                data = self.current_data(obj._state.record)
+            return self.changed(data or {}, changes)
 
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record)
             self._note_record(obj, record)
 
         yield from self._write_one(key, Writer(self, edit, lambda key: timeout, on_stored))
-        return olds[-1] is None
+        return not existed
 
     def change(
         self, obj: Model, values: Mapping[str, object], timeout: object = UNSET, reload: bool = False
@@ -559,7 +630,8 @@ class Storage(EffectRunner):
         def on_stored(write: Write, record: bytes | None) -> None:
             self.note_change(obj, changes, write, record, reload)
             if not obj._state.record:
-                obj._state.adding, obj._state.db = False, self.alias
+                obj._state.adding = False
+                obj._state.db = self.alias
                 # With a record, the next save() would write the defaults of the fields that were never read.
                 if self._names <= {*changes, *self.meta.key_names}:
                     self._note_record(obj, record)
@@ -585,14 +657,17 @@ class Storage(EffectRunner):
             yield CallMethod(signals.pre_delete, "send", sent)
         writer = Writer(self, lambda key, old, data: None if old is None else DELETE, lambda key: UNSET)
         existed = yield from self._write_one(obj.key_bytes(), writer)
-        obj._state.adding, obj._state.db, obj._state.record = True, obj._state.db or self.meta.using, b""
+        obj._state.adding = True
+        obj._state.db = obj._state.db or self.meta.using
+        obj._state.record = b""
         if signals.post_delete.has_listeners(self.model):
             yield CallMethod(signals.post_delete, "send", sent)
         return existed
 
     def _write_one(self, key: bytes, writer: Writer) -> Steps[bool]:
         old = yield from ops.get(self.database, self.record_key(key))
-        return bool((yield from writer.run([(key, old)])))
+        written = yield from writer.run([(key, old)])
+        return bool(written)
 
     def agree(self, record: bytes, other: bytes, names: Iterable[str]) -> bool:
         """Return True if two records have the same values in some fields."""
@@ -600,7 +675,7 @@ class Storage(EffectRunner):
             return True
         first, second = self.current_data(record), self.current_data(other)
         for name in names:
-            if msgpack.packb(first[name]) == msgpack.packb(second[name]):
+            if _are_alike(first[name], second[name]):
                 continue
             if self.value_bytes(name, first[name]) != self.value_bytes(name, second[name]):
                 return False
@@ -626,7 +701,8 @@ class Storage(EffectRunner):
 
         If the object was current, it also gets the new revision.
         """
-        if write.payload and (names := [name for name, value in changes.items() if reload or callable(value)]):
+        names = [name for name, value in changes.items() if reload or callable(value)]
+        if write.payload and names:
             self._assign(obj, self.written(write.payload), names)
         state = obj._state
         was_read = state.record and state.db == self.alias
@@ -640,8 +716,9 @@ class Storage(EffectRunner):
         state = obj._state
         if not state.record or state.db != self.alias:
             return
-        if assigned := vars(obj).pop(ASSIGNED, frozenset()).difference(names):
-            vars(obj)[ASSIGNED] = assigned
+        assigned = vars(obj).pop(ASSIGNED, frozenset())
+        if still_assigned := assigned.difference(names):
+            vars(obj)[ASSIGNED] = still_assigned
         if payload_of(state.record) != payload_of(record):
             # The header keeps its outdated revision, so no write can build on this mixture of two records.
             new = self.current_data(record)
@@ -649,18 +726,23 @@ class Storage(EffectRunner):
             state.record = make_record(msgpack.packb(data), state.record)
 
     def _assign(self, obj: Model, data: Data, names: Iterable[str]) -> None:
-        for plan in map(self.meta.plans.__getitem__, names):
-            value = plan.loaded(data[plan.name])
-            # The site may still hold the object's own list or dict.
-            if not isinstance(value, list | dict) or value != vars(obj).get(plan.attname):
-                try:
-                    assign_unnoticed(obj, plan.attname, value)
-                except Exception as error:  # the value is stored already, so a setter is too late to refuse it
-                    reraise_interrupt(error)
-                    vars(obj)[plan.attname] = value
+        for name in names:
+            plan = self.meta.plans[name]
+            value = plan.loaded(data[name])
+            is_container = isinstance(value, list | dict)
+            if is_container and value == vars(obj).get(plan.attname):
+                continue  # the site may still hold the object's own list or dict
+            try:
+                assign_unnoticed(obj, plan.attname, value)
+            except Exception as error:  # the value is stored already, so a setter is too late to refuse it
+                reraise_interrupt(error)
+                vars(obj)[plan.attname] = value
 
     def _note_record(self, obj: Model, record: bytes | None) -> None:
-        obj._state.adding, obj._state.db, obj._state.record = record is None, self.alias, record or b""
+        state = obj._state
+        state.adding = record is None  # it has expired already
+        state.db = self.alias
+        state.record = record or b""
         vars(obj).pop(ASSIGNED, None)
 
     # ------------------------------------------------------------------------------------------- automatic ids
@@ -673,7 +755,8 @@ class Storage(EffectRunner):
         """
         if self.meta.auto_field is None:
             return
-        name, prefix = self.meta.auto_field.name, self.meta.record_prefix
+        name = self.meta.auto_field.name
+        prefix = self.meta.record_prefix
         used = [data[name] for data in datas if data[name] is not None]
         if check_highest:
             yield from self.schema.for_reading()
@@ -690,13 +773,14 @@ class Storage(EffectRunner):
         """Make sure that automatic ids continue after ``least``. Returns the last id that was handed out."""
         key = self.meta.sequence_key
         record = yield from ops.get(self.database, key)
-        while (last := int(payload_of(record)) if record else 0) < least:
-            done, record = yield from ops.cas(
-                self.database, unchanged(key, record), (int(ValueType.INTEGER), 0, b"%d" % least), None
-            )
+        while True:
+            last = int(payload_of(record)) if record else 0
+            if last >= least:
+                return last
+            raised = (int(ValueType.INTEGER), 0, b"%d" % least)
+            done, record = yield from ops.cas(self.database, unchanged(key, record), raised, None)
             if done:
                 return least
-        return last
 
     # ------------------------------------------------------------------------------------------- errors
 
