@@ -82,6 +82,23 @@ def make_app(folder: Path) -> Any:
     return app
 
 
+def stop_during_a_slow_poll(folder: Path) -> None:
+    """Make each poll of this worker slow, and send it SIGTERM during the first one in which a job has started."""
+    from celery.worker import state
+
+    from django_keyspace.celery_broker import Channel
+
+    def slow_fetch(*args: Any) -> Any:
+        fetched = real_fetch(*args)
+        time.sleep(0.2)  # the round trip
+        if (folder / "starts").read_text() and state.should_stop is None:
+            os.kill(os.getpid(), signal.SIGTERM)
+        return fetched
+
+    real_fetch = Channel.fetch
+    Channel.fetch = slow_fetch
+
+
 if __name__ == "__main__":
     settings.configure(
         SECRET_KEY="only for the tests of django-keyspace",
@@ -89,6 +106,9 @@ if __name__ == "__main__":
     )
 
     django.setup()
-    site = make_app(Path(os.environ["JOBS_FOLDER"]))
+    jobs_folder = Path(os.environ["JOBS_FOLDER"])
+    if os.environ.get("JOBS_STOP_DURING_A_POLL"):
+        stop_during_a_slow_poll(jobs_folder)
+    site = make_app(jobs_folder)
     site.set_default()
     site.start(sys.argv[1:])

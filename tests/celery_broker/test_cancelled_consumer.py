@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.celery_broker.test_transport import Connect, bodies, listen, send
-from tests.celery_broker.test_transport import connect as connect
+from tests.celery_broker.connections import Connect, bodies, listen, send
 
 kombu = pytest.importorskip("kombu")
 

@@ -162,12 +162,15 @@ def test_the_solo_pool_acknowledges_each_job_and_starts_none_after_sigterm(make_
         assert [message.payload[0][0] for message in left] == ["tomorrow"] * 7 + ["next", "last"]
 
 
-def test_a_warm_shutdown_during_a_poll_repeats_no_job(make_site: Callable[..., Site]) -> None:
+def test_a_warm_shutdown_during_a_poll_repeats_no_job(
+    make_site: Callable[..., Site], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("JOBS_STOP_DURING_A_POLL", "1")
     site = make_site()
     names = [f"job{number:02}" for number in range(12)]
     for name in names:
         site.note.delay(name)
-    worker = site.start_worker("--include=tests.celery_broker.slow_polls", "--without-mingle", "--without-gossip")
+    worker = site.start_worker("--without-mingle", "--without-gossip")
     assert worker.wait(WAIT_S) == 0
     with site.app.connection() as connection:
         messages = iter(lambda: connection.default_channel.basic_get("celery"), None)
