@@ -130,7 +130,8 @@ class Backend(KeyValueStoreBackend):
     ) -> Iterator[tuple[str, Any]]:
         """Yield the id and the result of each task of a group, as soon as it is ready."""
         pending = task_ids if isinstance(task_ids, set) else set(task_ids)
-        for _ in islice(_polls(timeout, interval, on_interval), max_iterations or None):
+        polls = _polls(timeout, interval, on_interval)
+        for _ in islice(polls, max_iterations or None):
             # One look without a pause, which removes the finished tasks from the set.
             yield from super().get_many(pending, None, 0, no_ack, on_message, None, 1, *args, **kwargs)
             if not pending:
@@ -142,14 +143,20 @@ class Backend(KeyValueStoreBackend):
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
         """Record a finished task. After the last one, let Celery collect the results and send the callback."""
-        if request.group and request.id and guarded(self._alias, lambda: self._record(request.group, request.id, 1)):
-            last = copy.copy(request)
-            last.chord = {**request.chord, "chord_size": 1}
-            token = _ending_group.set(request.group)
-            try:
-                super().on_chord_part_return(last, state, result, **kwargs)
-            finally:
-                _ending_group.reset(token)
+        if not request.group or not request.id:
+            return
+        is_last = guarded(self._alias, lambda: self._record(request.group, request.id, 1))
+        if not is_last:
+            return
+
+        # The base class sends the callback when incr() returns the chord's size, so both are 1.
+        last = copy.copy(request)
+        last.chord = {**request.chord, "chord_size": 1}
+        token = _ending_group.set(request.group)
+        try:
+            super().on_chord_part_return(last, state, result, **kwargs)
+        finally:
+            _ending_group.reset(token)
 
     def delete_group(self, group_id: str) -> None:
         """Delete a saved group. As with Redis, the end of a chord does not, since a progress bar may still read it."""
@@ -161,27 +168,43 @@ class Backend(KeyValueStoreBackend):
         return 1
 
     def _record(self, group_id: str, field: str, value: int) -> bool:
-        """Set a field of a chord's hash, and return whether its callback is due."""
-        key, group = self.get_key_for_chord(group_id), self.get_key_for_group(group_id)
-        results = [] if field == _SIZE else [self.get_key_for_task(field)]
-        expires = getattr(self, "_chord_result_expires", self.expires)  # older releases lack result_chord_expires
+        """Set a field of a chord's hash, renew what the callback needs, and return whether the callback is due."""
+        chord_key = self.get_key_for_chord(group_id)
+        group_key = self.get_key_for_group(group_id)
+        lifetime_s = getattr(self, "_chord_result_expires", self.expires)  # older releases lack result_chord_expires
         with DirectAtomic(self._store) as block:
-            block.hset(key, field, value)
-            for needed in (key, *results):
-                block.touch(needed, expires or None)
-            size, fields, group_ttl = block.hget(key, _SIZE), block.hlen(key), block.ttl(group)
-        if group_ttl.result and group_ttl.result < (expires or inf):
-            self._store.touch(group, expires * _GROUP_LIFETIMES if expires else None)
-        return bool(size.result == fields.result - 1)  # Celery deletes the hash once it has sent the callback
+            block.hset(chord_key, field, value)
+            block.touch(chord_key, lifetime_s or None)
+            if field != _SIZE:
+                block.touch(self.get_key_for_task(field), lifetime_s or None)
+            size = block.hget(chord_key, _SIZE)
+            fields = block.hlen(chord_key)
+            group_ttl = block.ttl(group_key)
+        self._renew_group(group_key, group_ttl.result, lifetime_s)
+
+        finished = fields.result - 1  # one field holds the size
+        return bool(size.result == finished)  # Celery deletes the hash once it has sent the callback
+
+    def _renew_group(self, key: str, left_s: float | None, lifetime_s: float | None) -> None:
+        """Make a saved group last at least as long as its chord's hash."""
+        if not left_s:  # the group is absent, or never expires
+            return
+        if not lifetime_s:
+            self._store.touch(key, None)
+        elif left_s < lifetime_s:
+            self._store.touch(key, lifetime_s * _GROUP_LIFETIMES)
 
 
 def _polls(
     timeout_s: float | None, interval_s: float | None, on_interval: Callable[[], object] | None
 ) -> Iterator[None]:
     """Yield whenever it is time to look for a result: often at first, and last at the timeout. Then raise Celery's error."""
-    if timeout_s is None or (not timeout_s and VERSION < (5, 7)):  # there, 0 means no limit
+    if timeout_s is None or (not timeout_s and VERSION < (5, 7)):  # before Celery 5.7, 0 means no limit
         timeout_s = inf
-    began_s, slept_s = time.monotonic(), 0.0
+    if interval_s is None:
+        interval_s = _INTERVAL_S
+    began_s = time.monotonic()
+    slept_s = 0.0
     while True:
         # The pauses count too, in case a test has frozen the clock.
         waited_s = max(time.monotonic() - began_s, slept_s)
@@ -191,7 +214,7 @@ def _polls(
         if waited_s >= timeout_s:
             raise exceptions.TimeoutError("The operation timed out.")
         pause_s = max(waited_s * _PAUSE_SHARE, _PAUSE_S_MIN)
-        pause_s = min(pause_s, _INTERVAL_S if interval_s is None else interval_s, timeout_s - waited_s)
+        pause_s = min(pause_s, interval_s, timeout_s - waited_s)
         time.sleep(pause_s)
         slept_s += pause_s
 

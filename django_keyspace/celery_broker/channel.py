@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from fnmatch import fnmatchcase
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kombu.transport import virtual
 from kombu.utils import json
 
-from django_keyspace.celery_broker.keys import BOUND, INBOX, READY, quoted
+from django_keyspace.celery_broker.keys import BOUND, INBOX, READY, Lane, quoted
 from django_keyspace.celery_broker.queue_client import QueueClient
 from django_keyspace.celery_broker.session import Message
 from django_keyspace.celery_writes import guarded
@@ -20,11 +19,19 @@ if TYPE_CHECKING:
     from django_keyspace.celery_broker.transport import Transport
 
 _REPLIES_S: Final = 3600
+"""How long the binding for the replies to a command lasts, since a killed caller does not remove it."""
 _PRESENCE_EVENTS: Final = ("worker.online", "worker.heartbeat", "worker.offline")
 
 
 class Channel(virtual.Channel):
-    """Maps kombu's exchanges and queues to keys. kombu calls the methods with an underscore."""
+    """Maps kombu's exchanges and queues to keys. kombu calls the methods with an underscore.
+
+    A binding's value is kombu's triple of a routing key, a pattern and a destination, which is a queue or an inbox.
+
+    Attributes:
+        client: reads the queues as Redis' client would.
+        has_backlog: whether the last ``fetch`` may have left messages in the store.
+    """
 
     supports_fanout = True
     from_transport_options = (*virtual.Channel.from_transport_options, "queue_order_strategy")
@@ -42,8 +49,10 @@ class Channel(virtual.Channel):
 
     def lists(self, queue: str, ready: list[str] | None = None) -> list[str]:
         """Return the keys of a queue's lists that have messages, in the order in which they are served."""
-        ready = self.session.cache.list_keys(READY) if ready is None else ready
-        return [key for key in ready if key.split(":", 3)[3] == quoted(queue)]
+        if ready is None:
+            ready = self.session.cache.list_keys(READY)
+        suffix = f":{quoted(queue)}"
+        return [key for key in ready if key.endswith(suffix) and not key.startswith(INBOX)]
 
     def _subscriptions(self, queue: str) -> dict[str, str | None]:
         """Return the keys that make broadcasts reach a queue. As with Redis, they exist only while it is consumed."""
@@ -51,18 +60,25 @@ class Channel(virtual.Channel):
         for exchange, routing_key, _ in self.state.queue_bindings(queue):
             if self.typeof(exchange).type == "fanout":
                 key = BOUND + quoted(exchange, self.session.owner, queue, routing_key)
-                keys |= {key: json.dumps([routing_key, None, self.inbox(queue)]), self.inbox(queue): None}
+                inbox = self.inbox(queue)
+                keys[key] = json.dumps([routing_key, None, inbox])
+                keys[inbox] = None
         return keys
 
     def _is_for_replies(self, exchange: str) -> bool:
         return exchange.endswith(".pidbox") and self.typeof(exchange).type != "fanout"
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
-        if self.typeof(exchange).type != "fanout":
-            is_reply = self._is_for_replies(exchange)
-            key = BOUND + quoted(exchange, queue, routing_key)
-            binding = json.dumps([routing_key, pattern, self.inbox(queue) if is_reply else queue])
-            self.session.with_reserve(lambda: self.session.cache.set(key, binding, _REPLIES_S if is_reply else None))
+        if self.typeof(exchange).type == "fanout":
+            return  # basic_consume subscribes to broadcasts
+        destination = queue
+        timeout_s = None
+        if self._is_for_replies(exchange):
+            destination = self.inbox(queue)
+            timeout_s = _REPLIES_S
+        key = BOUND + quoted(exchange, queue, routing_key)
+        binding = json.dumps([routing_key, pattern, destination])
+        self.session.with_reserve(lambda: self.session.cache.set(key, binding, timeout_s))
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *args: Any, **kwargs: Any) -> None:
         self.state.binding_delete(queue, exchange, routing_key)
@@ -73,22 +89,29 @@ class Channel(virtual.Channel):
         return [tuple(json.loads(binding)) for binding in bindings.values()]
 
     def _put(self, queue: str, message: Message, **kwargs: Any) -> None:
-        if queue.startswith(INBOX):
-            self.session.with_reserve(lambda: self.session.broadcast([queue], json.dumps(message)))
+        text = json.dumps(message)
+        if queue.startswith(INBOX):  # a reply
+            self.session.with_reserve(lambda: self.session.broadcast([queue], text))
         else:
-            key = f"{READY}{self._get_message_priority(message)}w:{quoted(queue)}"
-            guarded(self.session.alias, lambda: self.session.push(key, json.dumps(message)))
+            lane = Lane(priority=self._get_message_priority(message), is_returned=False, queue=queue)
+            guarded(self.session.alias, lambda: self.session.push(lane.key, text))
 
     def _put_fanout(self, exchange: str, message: Message, routing_key: str, **kwargs: Any) -> None:
-        table = self.get_table(exchange)
-        inboxes = [inbox for key, _, inbox in table if fnmatchcase(routing_key or "", (key or "#").replace("#", "*"))]
+        inboxes = []
+        for bound_key, _, inbox in self.get_table(exchange):
+            pattern = (bound_key or "#").replace("#", "*")  # a binding without a key receives everything
+            if fnmatchcase(routing_key or "", pattern):
+                inboxes.append(inbox)
         self.session.with_reserve(lambda: self.session.broadcast(inboxes, json.dumps(message)))
 
     def _get(self, queue: str, timeout: float | None = None) -> Message:
         for key in self.lists(queue):
-            if messages := self.session.with_reserve(lambda: self.session.take(key, 1)):  # noqa: B023
+            if messages := self._take(key, 1):  # another worker may have emptied the list
                 return messages[0]
         raise Empty
+
+    def _take(self, key: str, number: int) -> list[Message]:
+        return self.session.with_reserve(lambda: self.session.take(key, number))
 
     def _size(self, queue: str) -> int:
         return sum(map(self.session.cache.llen, self.lists(queue)))
@@ -130,9 +153,12 @@ class Channel(virtual.Channel):
         for key, value in subscriptions.items():
             self.session.renew(key, value)
         self.session.kept.update(subscriptions)
-        if subscriptions or not no_ack:
+        if subscriptions or not no_ack:  # otherwise, there is nothing to renew
             self.session.start()
-        (self.no_ack_queues.add if no_ack else self.no_ack_queues.discard)(queue)
+        if no_ack:
+            self.no_ack_queues.add(queue)
+        else:
+            self.no_ack_queues.discard(queue)
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -142,24 +168,35 @@ class Channel(virtual.Channel):
         super().basic_cancel(consumer_tag)
         for key in subscriptions:
             self.session.kept.pop(key, None)
-        if self.session.pid == os.getpid():
+        if not self.session.is_inherited:
             with self.session.surviving():
                 self.session.delete(*subscriptions)
 
     def fetch(self, ready: list[str], most: int) -> tuple[str, list[Message]]:
         """Take messages of the most urgent queue, and return them with its name. The queues' order breaks ties."""
         queues = sorted(self._active_queues) if self.queue_order_strategy == "sorted" else self._active_queues
-        sources = [(key, queue) for queue in queues for key in self.lists(queue, ready)]
-        self.has_backlog = bool(sources)
-        if not sources or not self.qos.can_consume():
+        lanes: list[Lane] = []
+        for queue in queues:
+            lanes.extend(Lane.of(key) for key in self.lists(queue, ready))
+        self.has_backlog = bool(lanes)
+        if not lanes or not self.qos.can_consume():
             return "", []
-        key, queue = min(sources, key=lambda source: source[0].removeprefix(READY)[0])
-        if self.queue_order_strategy != "priority":
-            self._active_queues.append(self._active_queues.pop(self._active_queues.index(queue)))
-        if queue in self.no_ack_queues:
-            return queue, self.session.pop(key, 1)
+
+        lane = min(lanes, key=lambda lane: lane.priority)
+        if self.queue_order_strategy != "priority":  # the queues take turns
+            self._active_queues.remove(lane.queue)
+            self._active_queues.append(lane.queue)
+        if lane.queue in self.no_ack_queues:
+            return lane.queue, self.session.pop(lane.key, 1)
+
+        number = self._number_to_take(most)
+        messages = self._take(lane.key, number)
+        self.has_backlog = len(messages) == number or len(lanes) > 1
+        return lane.queue, messages
+
+    def _number_to_take(self, most: int) -> int:
         # worker_disable_prefetch replaces can_consume, which then has to be asked for each message.
-        number = 1 if "can_consume" in vars(self.qos) else min(most, self.qos.can_consume_max_estimate() or most)
-        messages = self.session.with_reserve(lambda: self.session.take(key, number))
-        self.has_backlog = len(messages) == number or len(sources) > 1
-        return queue, messages
+        if "can_consume" in vars(self.qos):
+            return 1
+        room: int | None = self.qos.can_consume_max_estimate()  # None if prefetching has no limit
+        return min(most, room or most)

@@ -26,11 +26,12 @@ RESERVE: Final = "celery:reserve"
 
 @functools.lru_cache(maxsize=1024)
 def quoted(*parts: str | None) -> str:
+    """Join names for a key. Quoting keeps a colon in a name from being read as a separator."""
     return ":".join(quote(part or "", safe="") for part in parts)
 
 
 class Lane(NamedTuple):
-    """The parts of the key of a list with waiting messages."""
+    """The parts of the key of a list with waiting messages. These keys sort in the order in which they are served."""
 
     priority: int
     is_returned: bool
@@ -40,3 +41,30 @@ class Lane(NamedTuple):
     def of(cls, key: str) -> Lane:
         lane, queue = key.removeprefix(READY).split(":")
         return cls(priority=int(lane[0]), is_returned=lane.endswith("r"), queue=unquote(queue))
+
+    @property
+    def key(self) -> str:
+        kind = "r" if self.is_returned else "w"
+        return f"{READY}{self.priority}{kind}:{quoted(self.queue)}"
+
+
+class Held(NamedTuple):
+    """The parts of the key of an unacknowledged message. An owner's keys sort in the order in which it took them."""
+
+    owner: str
+    number: int
+    priority: int
+    queue: str
+
+    @classmethod
+    def of(cls, key: str) -> Held:
+        owner, number, priority, queue = key.removeprefix(HELD).split(":")
+        return cls(owner, int(number), int(priority), unquote(queue))
+
+    @property
+    def key(self) -> str:
+        return f"{HELD}{self.owner}:{self.number:012}:{self.priority}:{quoted(self.queue)}"
+
+    def lane(self, *, is_returned: bool) -> Lane:
+        """Return a lane to which the message can go back."""
+        return Lane(self.priority, is_returned, self.queue)

@@ -20,7 +20,7 @@ from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import keyspace_cache
-from django_keyspace.celery_broker.keys import HELD, LEASE, READY, RESERVE
+from django_keyspace.celery_broker.keys import HELD, LEASE, RESERVE, Held, Lane
 from django_keyspace.celery_writes import DirectAtomic, guarded
 from django_keyspace.exceptions import ConditionFailed, KeyspaceError, NoSpace, UnknownOutcome
 
@@ -31,7 +31,9 @@ Outcome = Literal["delete", "front", "back"]
 
 _RESERVE_BYTES: Final = 128 * 1024
 _INBOX_MAX: Final = 10_000
+"""How many messages an inbox keeps, so that a listener which does not read cannot fill the store."""
 _STEP_MAX: Final = 16
+_RENEWALS_PER_LEASE: Final = 10
 _RECONNECT_S: Final = 15
 """How long another process may need to notice that a node is back: the pause of its circuit breaker, and a call."""
 
@@ -49,10 +51,14 @@ class Session:
     """
 
     def __init__(self, alias: str, lease_s: float) -> None:
-        self.alias, self.lease_s, self.owner, self.pid = alias, lease_s, uuid4().hex, os.getpid()
+        self.alias = alias
+        self.lease_s = lease_s
+        self.owner = uuid4().hex
+        self.pid = os.getpid()
         self.kept: dict[str, str | None] = {}
         self.settled: dict[str, Outcome] = {}
-        self.step, self.failed_s = 1, float("-inf")
+        self.step = 1
+        self.failed_s = float("-inf")
         self._numbers = count()
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
@@ -61,11 +67,17 @@ class Session:
     def cache(self) -> KeyspaceCache:
         return keyspace_cache(self.alias)
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that opened the connection, and must leave its keys alone."""
+        return self.pid != os.getpid()
+
     def delete(self, *keys: str) -> None:
         guarded(self.alias, lambda: self.cache.delete_many(keys))
 
     def pop(self, key: str, most: int) -> list[Message]:
-        return [json.loads(text) for text in guarded(self.alias, lambda: self.cache.lpop(key, most)) or ()]
+        texts = guarded(self.alias, lambda: self.cache.lpop(key, most))
+        return [json.loads(text) for text in texts or ()]
 
     def with_reserve(self, write: Callable[[], _T]) -> _T:
         """Run a write that workers need. If the store is full, give up the reserve for it."""
@@ -81,7 +93,8 @@ class Session:
         try:
             yield
         except KeyspaceError as error:
-            self.step, self.failed_s = 1, steady_s()
+            self.step = 1
+            self.failed_s = steady_s()
             _log.log(logging.WARNING, (self.alias, type(error)), f"Celery's broker failed, and will retry: {error}")
 
     def push(self, key: str, text: str) -> None:
@@ -90,9 +103,9 @@ class Session:
             with DirectAtomic(self.cache) as block:
                 block.require_present(RESERVE)
                 block.rpush(key, text)
-        except ConditionFailed:
+        except ConditionFailed:  # the store is new, or a worker has given up the reserve
             with self.cache.atomic() as block:
-                block.set(RESERVE, os.urandom(_RESERVE_BYTES), None)
+                block.set(RESERVE, os.urandom(_RESERVE_BYTES), None)  # random, so that it cannot be compressed
                 block.rpush(key, text)
 
     def broadcast(self, inboxes: list[str], text: str) -> None:
@@ -111,30 +124,40 @@ class Session:
     def take(self, source: str, number: int) -> list[Message]:
         """Move up to ``number`` messages from a queue's list to this connection, and return them."""
         self.start()
-        lane, queue = source.removeprefix(READY).split(":")
-        keys = [f"{HELD}{self.owner}:{next(self._numbers):012}:{lane[0]}:{queue}" for _ in range(number)]
+        lane = Lane.of(source)
+        keys = [Held(self.owner, next(self._numbers), lane.priority, lane.queue).key for _ in range(number)]
         try:
             with DirectAtomic(self.cache) as block:
                 block.set(LEASE + self.owner, "", self.lease_s)
                 replies = {key: block.lmove(source, key) for key in keys}
-        except UnknownOutcome:
+        except UnknownOutcome:  # the messages may have moved, and would otherwise stay held without being delivered
             self.settled.update(dict.fromkeys(keys, "front"))
             raise
         self.step = min(2 * self.step, _STEP_MAX)
-        messages = {key: json.loads(reply.result) for key, reply in replies.items() if reply.result is not None}
-        for key, message in messages.items():
+
+        messages = []
+        for key, reply in replies.items():
+            if reply.result is None:  # the list had fewer messages
+                continue
+            message = json.loads(reply.result)
+            # A rejected message waits in the usual lane, so it has a mark of its own.
+            is_redelivered = message.pop("redelivered", lane.is_returned)
             message["properties"]["delivery_tag"] = key
-            message["properties"]["delivery_info"]["redelivered"] = message.pop("redelivered", lane[1] == "r")
-        return list(messages.values())
+            message["properties"]["delivery_info"]["redelivered"] = is_redelivered
+            messages.append(message)
+        return messages
 
     def flush(self) -> None:
         """Delete or return the settled messages."""
-        settled = self.settled.copy()
-        if done := [key for key, outcome in settled.items() if outcome == "delete"]:
-            self.delete(*done)
-            self._forget(done)
-        self._give_back([key for key, outcome in settled.items() if outcome == "front"], self.owner)
-        for key in [key for key, outcome in settled.items() if outcome == "back"]:
+        keys: dict[Outcome, list[str]] = {"delete": [], "front": [], "back": []}
+        for key, outcome in self.settled.copy().items():  # another thread may settle more
+            keys[outcome].append(key)
+
+        if keys["delete"]:
+            self.delete(*keys["delete"])
+            self._forget(keys["delete"])
+        self._give_back(keys["front"], self.owner)
+        for key in keys["back"]:
             try:
                 self.with_reserve(functools.partial(self._requeue, key))
             except NoSpace:  # a move needs less room than a rewrite
@@ -143,12 +166,15 @@ class Session:
 
     def _requeue(self, key: str) -> None:
         """Move a rejected message to the back of its queue, where it cannot hold up the others."""
-        priority, queue = key.split(":")[-2:]
-        if text := self.cache.lindex(key, 0):
-            with contextlib.suppress(ConditionFailed), self.cache.atomic() as block:
-                block.require_present(key)
-                block.delete(key)
-                block.rpush(f"{READY}{priority}w:{queue}", json.dumps(json.loads(text) | {"redelivered": True}))
+        text = self.cache.lindex(key, 0)
+        if not text:  # it has been returned already
+            return
+        lane = Held.of(key).lane(is_returned=False)
+        message = json.loads(text) | {"redelivered": True}
+        with contextlib.suppress(ConditionFailed), self.cache.atomic() as block:
+            block.require_present(key)
+            block.delete(key)
+            block.rpush(lane.key, json.dumps(message))
 
     def _forget(self, keys: list[str]) -> None:
         for key in keys:
@@ -156,41 +182,47 @@ class Session:
 
     def _give_back(self, keys: list[str], owner: str) -> None:
         """Move held messages to the front of their queues, in the order in which they were taken."""
-
-        def move() -> None:
-            with DirectAtomic(self.cache) as block:
-                if owner != self.owner:
-                    block.require_absent(LEASE + owner)
-                block.touch(LEASE + self.owner, self.lease_s)  # thousands of messages can take longer than a lease
-                for key in reversed(keys[-step:]):
-                    priority, queue = key.split(":")[-2:]
-                    block.lmove(key, f"{READY}{priority}r:{queue}", "LEFT", "LEFT")
-
         keys = sorted(keys)
         while keys:
             step = self.step
-            self.with_reserve(move)
-            self._forget(keys[-step:])  # a retry would otherwise reach the same messages with the same step
+            newest = keys[-step:]
+            self.with_reserve(functools.partial(self._move_to_front, newest, owner))
+            self._forget(newest)  # a retry would otherwise reach the same messages with the same step
             del keys[-step:]
             self.step = min(2 * step, _STEP_MAX)
 
+    def _move_to_front(self, keys: list[str], owner: str) -> None:
+        with DirectAtomic(self.cache) as block:
+            if owner != self.owner:
+                block.require_absent(LEASE + owner)  # the owner may have renewed it at the last moment
+            block.touch(LEASE + self.owner, self.lease_s)  # thousands of messages can take longer than a lease
+            for key in reversed(keys):
+                lane = Held.of(key).lane(is_returned=True)
+                block.lmove(key, lane.key, "LEFT", "LEFT")
+
     def _reclaim(self) -> int:
         """Give back the messages of all connections whose lease has expired. Returns the number of pages that it read."""
-        start, pages = "", 0
+        start = ""
+        pages = 0
         while keys := self.cache.list_keys(HELD, start, count=100):
-            owners = sorted({key.split(":")[2] for key in keys})
-            alive = self.cache.get_many([LEASE + owner for owner in owners])
+            owners = sorted({Held.of(key).owner for key in keys})
+            leases = self.cache.get_many([LEASE + owner for owner in owners])
             for owner in owners:
-                if LEASE + owner not in alive:
+                if LEASE + owner not in leases:
                     with contextlib.suppress(ConditionFailed):
-                        self._give_back(self.cache.list_keys(f"{HELD}{owner}:"), owner)
-            start = f"{HELD}{owners[-1]};"  # ";" sorts after ":"
+                        self._give_back(self._held_by(owner), owner)
+            start = f"{HELD}{owners[-1]};"  # skips the last owner's other keys, since ";" sorts after ":"
             pages += 1
         return pages
 
+    def _held_by(self, owner: str) -> list[str]:
+        return self.cache.list_keys(f"{HELD}{owner}:")
+
     def renew(self, key: str, value: str | None) -> None:
+        """Extend a key's life by one lease. If the key is absent and a value is given, create it."""
         # A full store accepts touch, but not set.
-        if not guarded(self.alias, lambda: self.cache.touch(key, self.lease_s)) and value is not None:
+        is_present = guarded(self.alias, lambda: self.cache.touch(key, self.lease_s))
+        if not is_present and value is not None:
             self.with_reserve(lambda: self.cache.set(key, value, self.lease_s))
 
     def start(self) -> None:
@@ -201,8 +233,10 @@ class Session:
             self._thread.start()
 
     def _run(self) -> None:
-        renewed_s = reclaim_from_s = float("-inf")
-        round_s = self.lease_s / 10
+        """In each round, renew this connection's keys and settle its messages. Sometimes, look for dead workers too."""
+        renewed_s = float("-inf")
+        reclaim_from_s = float("-inf")
+        round_s = self.lease_s / _RENEWALS_PER_LEASE
         while not self._closing.wait(round_s):
             with self.surviving():
                 for key, value in self.kept.copy().items():
@@ -213,17 +247,19 @@ class Session:
                 renewed_s = steady_s()
                 self.flush()
                 if renewed_s >= max(reclaim_from_s, self.failed_s + _RECONNECT_S):
+                    pages = self._reclaim()
                     # More pages mean more workers that search too, so each can do it less often.
-                    pause_s = random.uniform(0, self._reclaim() * round_s)
+                    pause_s = random.uniform(0, pages * round_s)
                     reclaim_from_s = renewed_s + min(pause_s, self.lease_s)
 
     def close(self) -> None:
         """Return all that is still held. If that fails, other workers do it after the lease."""
-        if self._thread is not None and self.pid == os.getpid():  # kombu closes the connections that a fork inherits
-            self._closing.set()
-            self._thread.join()
-            with self.surviving():
-                for key in self.cache.list_keys(f"{HELD}{self.owner}:"):
-                    self.settled.setdefault(key, "front")
-                self.flush()
-                self.delete(*self.kept)
+        if self._thread is None or self.is_inherited:  # kombu closes the connections that a fork inherits
+            return
+        self._closing.set()
+        self._thread.join()
+        with self.surviving():
+            for key in self._held_by(self.owner):
+                self.settled.setdefault(key, "front")
+            self.flush()
+            self.delete(*self.kept)

@@ -171,7 +171,7 @@ def test_an_event_loop_batches_its_polls_and_delivers_nothing_after_sigterm(
             next(iter(loop.on_tick))()
         return bodies(arrived)
 
-    monkeypatch.setattr("django_keyspace.celery_broker.transport.steady_s", clock := Mock(return_value=100))
+    monkeypatch.setattr("django_keyspace.celery_broker.worker_loop.steady_s", clock := Mock(return_value=100))
     send(connection := connect(), 1, 2, 3, 4)
     arrived: list[Any] = []
     connection.Consumer([kombu.Queue("q")], on_message=arrived.append).consume()
