@@ -3,18 +3,9 @@
 from __future__ import annotations
 
 import inspect
-import os
-import time
-from datetime import UTC, datetime, timedelta
-from decimal import Decimal
-from random import Random
-import pytest
+
 import redis
-from django_redis.cache import RedisCache
-from django_redis.client import DefaultClient
 from redis.exceptions import DataError, LockError, LockNotOwnedError
-from django_keyspace.backend import DjangoRedisCache
-from django_keyspace.protocol.redis_patterns import Pattern
 
 ERRORS = (LockNotOwnedError, LockError, DataError, redis.ConnectionError, TypeError, ValueError)
 

@@ -16,7 +16,6 @@ import pytest
 import redis
 from django_redis.cache import RedisCache
 from django_redis.client import DefaultClient
-from redis.exceptions import DataError, LockError, LockNotOwnedError
 
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.protocol.redis_patterns import Pattern
@@ -54,10 +53,6 @@ VALUES = [
 TIMEOUTS = [None, 0, -1, 1000, 2000.5]
 SLACK_S = 130
 """Longer than a test may run, and shorter than the difference between two timeouts."""
-
-
-
-
 
 
 def assert_same(name, ours, theirs, history):

@@ -2,28 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import os
-import signal
-import sys
 import threading
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
+
 import pytest
-from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.outages import bypass
 from django_keyspace.client import remote
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, LockTimeout, NoSpace, TooStale
-from django_keyspace.operations import CHANGES, Call
-from django_keyspace.store.concurrency.locking import WriterLock
-from django_keyspace.store.files.folder import LOCK_FILE
-from django_keyspace.testing import RunningNode, running_cluster, running_node
+from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError
+from django_keyspace.operations import Call
+from django_keyspace.testing import RunningNode, running_node
 from tests.cleanup import drop_pending_deletes
-from tests.waiting import await_condition
-
 
 
 class Network:

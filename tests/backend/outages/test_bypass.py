@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,28 +15,17 @@ import pytest
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.outages import bypass
-from django_keyspace.client import remote
-from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, LockTimeout, NoSpace, TooStale
 from django_keyspace.operations import CHANGES, Call
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.files.folder import LOCK_FILE
-from django_keyspace.testing import RunningNode, running_cluster, running_node
-from tests.cleanup import drop_pending_deletes
-from tests.waiting import await_condition
+from django_keyspace.testing import RunningNode, running_cluster
 from tests.backend.outages.networks import Network, cache_of, network, node  # noqa: F401
+from tests.waiting import await_condition
 
 # ruff: noqa: F811 - the fixtures
 pytestmark = [pytest.mark.slow, pytest.mark.node]
 posix = pytest.mark.skipif(sys.platform == "win32", reason="needs clusters, fork or SIGSTOP")
-
-
-
-
-
-
-
-
 
 
 @pytest.mark.parametrize("consistency", ["safe", "request", "session", "dirty"])

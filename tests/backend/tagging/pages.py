@@ -2,34 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import contextvars
-import logging
-import threading
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
-import pytest
-from django.core.cache import cache, caches
-from django.core.cache.utils import make_template_fragment_key
-from django.db import connection, models, transaction
-from django.db.models.signals import post_delete
+
+from django.core.cache import cache
 from django.http import HttpResponse
 from django.template import Context, Template
-from django.test import AsyncClient, Client
-from django.test.utils import isolate_apps
 from django.urls import path
 from django.views.decorators.cache import cache_page
-from django_keyspace import kv, tags
-from django_keyspace.backend.tagging import computations
-from django_keyspace.checks.tags import check_tag_middleware
-from django_keyspace.exceptions import InvalidArgument, NoConnection, NotSupported
-from django_keyspace.kyoto import KT_NONE, KyotoTycoon, TokyoTyrant
-from django_keyspace.store import tag_records
-from django_keyspace.store.record import pack_header
-from django_keyspace.testing import running_node
-from tests.waiting import await_condition
+
+from django_keyspace import tags
 
 PAGE = (
     "{% load cache keyspace %}{{ data.title }}{% cache 600 outer %}{% cache 600 price %}{% depends_on 'price' %}"

@@ -16,12 +16,9 @@ from django.core.cache import cache, caches
 from django.core.cache.utils import make_template_fragment_key
 from django.db import connection, models, transaction
 from django.db.models.signals import post_delete
-from django.http import HttpResponse
 from django.template import Context, Template
 from django.test import AsyncClient, Client
 from django.test.utils import isolate_apps
-from django.urls import path
-from django.views.decorators.cache import cache_page
 
 from django_keyspace import kv, tags
 from django_keyspace.backend.tagging import computations
@@ -31,20 +28,12 @@ from django_keyspace.kyoto import KT_NONE, KyotoTycoon, TokyoTyrant
 from django_keyspace.store import tag_records
 from django_keyspace.store.record import pack_header
 from django_keyspace.testing import running_node
+from tests.backend.tagging.pages import PAGE, data
 from tests.waiting import await_condition
-from tests.backend.tagging.pages import PAGE, data, view
 
 OURS = "django_keyspace.backend.KeyspaceCache"
 MIDDLEWARE = "django_keyspace.tags.TagMiddleware"
 UPDATE, FETCH = (f"django.middleware.cache.{name}CacheMiddleware" for name in ("Update", "FetchFrom"))
-
-
-
-
-
-
-
-
 
 
 @pytest.fixture(autouse=True)
