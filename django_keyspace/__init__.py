@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from django_keyspace.former_names import FormerNames
+from django_keyspace._utils.former_names import FormerNames
 
 __version__ = "0.11.0"
 

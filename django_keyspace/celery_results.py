@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
-from django_keyspace.celery_writes import (
+from django_keyspace.backend.celery_writes import (
     EVICTABLE_RESULTS,
     EVICTABLE_RESULTS_REMEDY,
     RECOVERABLE,

@@ -25,8 +25,8 @@ from django.core.management.base import BaseCommand
 
 import django_keyspace
 from django_keyspace.backend import DjangoRedisCache, DurableCache, KeyspaceCache
-from django_keyspace.backend.collections.methods import METHOD_NAMES, CollectionMethods
-from django_keyspace.status_codes import Status
+from django_keyspace.backend.methods.collections import METHOD_NAMES, CollectionMethods
+from django_keyspace.operations.status_codes import Status
 
 PACKAGE = django_keyspace.__name__
 FOLDER = Path(__file__).parent

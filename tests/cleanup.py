@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 
-from django_keyspace.backend import alias
+from django_keyspace.backend import alias_state
 from django_keyspace.backend.outages import bypass, pending_deletes
 from django_keyspace.client import local_replica, remote
 from django_keyspace.scripting.threads import threads as script_threads
@@ -53,7 +53,7 @@ def close_everything(earlier: set[threading.Thread]) -> list[str]:
         registry.shutdown_all()
         return not our_threads(earlier)
 
-    alias.forget_alias_states()
+    alias_state.forget_alias_states()
     if script_threads._executor is not None:
         script_threads._executor.shutdown()
         script_threads.after_fork()

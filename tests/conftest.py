@@ -19,7 +19,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace.backend import alias
+from django_keyspace.backend import alias_state
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
@@ -149,7 +149,7 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
 def store_folder(tmp_path: Path) -> Iterator[Path]:
     """A folder that does not exist yet."""
     yield tmp_path / "store"
-    alias.forget_alias_states()
+    alias_state.forget_alias_states()
 
 
 @pytest.fixture

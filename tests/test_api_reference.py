@@ -20,10 +20,10 @@ from django.utils.module_loading import import_string
 
 from django_keyspace import exceptions, keyspace, kv, kyoto
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, batch
-from django_keyspace.backend.collections.methods import CollectionMethods
 from django_keyspace.backend.locks import Lock
+from django_keyspace.backend.methods.collections import CollectionMethods
 from django_keyspace.node.cli import add_arguments
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from django_keyspace.testing import running_cluster, running_node
 from docs import api_reference
 from tests.doc_pages import blocks, codes, read, run_block, table_rows

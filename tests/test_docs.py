@@ -32,7 +32,7 @@ from django.test import modify_settings, override_settings
 from django_keyspace import exceptions, keyspace, kyoto, operations
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.conf import OPTIONS, Config, make_config
+from django_keyspace.backend.config.options import OPTIONS, Config, make_config
 from django_keyspace.backend.outages.fallbacks import MISS_ANSWERS
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.cli import add_arguments, config_from

@@ -8,8 +8,8 @@ from importlib import import_module
 
 import pytest
 
+from django_keyspace._utils.former_names import MODULES
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.former_names import MODULES
 
 SCRIPT = """
 import sys

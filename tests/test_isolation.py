@@ -15,7 +15,7 @@ from django.core.cache import caches
 from django.test import override_settings
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.conf import make_config
+from django_keyspace.backend.config.options import make_config
 from django_keyspace.checks import check_aliases
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.testing import isolated_caches, rollback, running_node, sandbox

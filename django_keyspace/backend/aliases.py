@@ -13,8 +13,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.conf import Config, make_config
-from django_keyspace.backend.settings import native_options
+from django_keyspace.backend.config.entries import native_options
+from django_keyspace.backend.config.options import Config, make_config
 from django_keyspace.exceptions import ConfigurationError
 
 

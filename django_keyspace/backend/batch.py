@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from django.conf import settings
 
-from django_keyspace.backend.collections.methods import METHOD_NAMES
+from django_keyspace.backend.methods.collections import METHOD_NAMES
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, KeyspaceError, NotSupported, error_from_code
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call
-from django_keyspace.status_codes import Status, status_of_error
+from django_keyspace.operations.status_codes import Status, status_of_error
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.interface import CacheCore
+    from django_keyspace.backend.methods.cache_core import CacheCore
     from django_keyspace.operations.steps import Steps
 
 logger = logging.getLogger("django_keyspace.backend")

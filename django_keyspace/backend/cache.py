@@ -21,33 +21,33 @@ from django.core.exceptions import ImproperlyConfigured
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.redirects import live_caches
 from django_keyspace._utils.units import checked_int64, checked_integer
-from django_keyspace.backend.alias import AliasState, get_alias_state
-from django_keyspace.backend.arguments import KeyMatcher, checked_float, parse_glob
+from django_keyspace.backend.alias_state import AliasState, get_alias_state
+from django_keyspace.backend.arguments.patterns import KeyMatcher, checked_float, parse_glob
+from django_keyspace.backend.arguments.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
 from django_keyspace.backend.batch import Atomic, Batch
-from django_keyspace.backend.borrowed_names import BorrowedNames
-from django_keyspace.backend.collections.methods import CollectionMethods
-from django_keyspace.backend.conf import REQUEST, default_timeout
-from django_keyspace.backend.destructive_reads import DestructiveReads, cannot_load, has_pops, is_durable_value
+from django_keyspace.backend.config.entries import list_addresses, runs_checks
+from django_keyspace.backend.config.options import REQUEST, default_timeout
 from django_keyspace.backend.django_redis.unsupported import REPLACED
-from django_keyspace.backend.former_bases import FormerBases
 from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
 from django_keyspace.backend.memoize import Memoize
+from django_keyspace.backend.methods.borrowed_names import BorrowedNames
+from django_keyspace.backend.methods.collections import CollectionMethods
+from django_keyspace.backend.methods.former_bases import FormerBases
+from django_keyspace.backend.methods.overridden_methods import adapt, needs_location, show_async_calls
+from django_keyspace.backend.methods.tagger import Tagger, with_dependencies
 from django_keyspace.backend.outages.fallbacks import OUTAGES
-from django_keyspace.backend.overridden_methods import adapt, needs_location, show_async_calls
-from django_keyspace.backend.planner import PLANNED, Planner, latest_records
+from django_keyspace.backend.per_request.running_requests import note_key, require_fresh_reads
 from django_keyspace.backend.responses import set_result
-from django_keyspace.backend.running_requests import note_key, require_fresh_reads
-from django_keyspace.backend.settings import list_addresses, runs_checks
 from django_keyspace.backend.single_flight import Flight
+from django_keyspace.backend.sync_async.twin_signatures import TwinSignatures
+from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.backend.tagging import checking, computations
 from django_keyspace.backend.tagging.computations import FRAGMENT_PREFIX, Computation
 from django_keyspace.backend.tagging.computations import current as current_computation
-from django_keyspace.backend.tagging.tagger import Tagger, with_dependencies
-from django_keyspace.backend.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
-from django_keyspace.backend.twin_signatures import TwinSignatures
-from django_keyspace.backend.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seconds
+from django_keyspace.backend.writes.destructive_reads import DestructiveReads, cannot_load, has_pops, is_durable_value
+from django_keyspace.backend.writes.planner import PLANNED, Planner, latest_records
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import LastRead
 from django_keyspace.client.errors import not_an_integer
@@ -63,8 +63,8 @@ from django_keyspace.exceptions import (
 from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Expire, ops
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
 from django_keyspace.operations.results import Members
+from django_keyspace.operations.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
-from django_keyspace.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.store.record import FINGERPRINT_BYTES, TYPE_AT, ValueType, revision_of
 from django_keyspace.store.tag_records import CHECK_TAGS, TAGGED, Current, tag_names
 
@@ -1386,7 +1386,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             raise InvalidArgument(
                 f"The name of a Lua function must be a str, not {function!r:.80}. Nothing was changed."
             )
-        from django_keyspace.backend.scripts import configured_sources  # most sites run no scripts
+        from django_keyspace.backend.config.scripts import configured_sources  # most sites run no scripts
 
         sources = [*configured_sources(), *self._alias_state.scripts.items()]
         return (yield from self._run_script(function, arguments, sources, version, time_ms))

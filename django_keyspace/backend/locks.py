@@ -17,20 +17,20 @@ from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from django_keyspace.backend.effects import Sleep
 from django_keyspace.backend.outages.bypass import never_bypassed
-from django_keyspace.backend.planner import latest_records
-from django_keyspace.backend.twins import twins
+from django_keyspace.backend.sync_async.effects import Sleep
+from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, pauses_s, seconds
+from django_keyspace.backend.writes.planner import latest_records
 from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired, UnknownOutcome
 from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value, ops
+from django_keyspace.operations.status_codes import Status
 from django_keyspace.operations.steps import Steps
-from django_keyspace.status_codes import Status
 from django_keyspace.store.record import Flag, ValueType, payload_of, revision_of
 from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.interface import CacheCore
+    from django_keyspace.backend.methods.cache_core import CacheCore
 
 Seconds = float | timedelta
 

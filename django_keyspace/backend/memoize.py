@@ -39,7 +39,7 @@ from django.utils.safestring import SafeString
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.real_dates import REAL, real_value
 from django_keyspace._utils.signatures import signature_of
-from django_keyspace.backend.primary_keys import loaded_key
+from django_keyspace.backend.arguments.key_parts import loaded_key
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong, NotSupported
 
 if TYPE_CHECKING:

@@ -18,17 +18,17 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.backend.effects import Compute, Encode, Sleep
-from django_keyspace.backend.former_bases import FlightMethods as FlightMethods
 from django_keyspace.backend.locks import Lease, lease_ms, owned_by
 from django_keyspace.backend.memoize import legible_key
+from django_keyspace.backend.methods.former_bases import FlightMethods as FlightMethods
+from django_keyspace.backend.methods.tagger import Tagger
 from django_keyspace.backend.outages.fallbacks import OUTAGES
-from django_keyspace.backend.planner import latest_records
+from django_keyspace.backend.sync_async.effects import Compute, Encode, Sleep
 from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.tagging.computations import Computation
-from django_keyspace.backend.tagging.tagger import Tagger
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.waiting_steps import pauses_s
+from django_keyspace.backend.writes.planner import latest_records
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
@@ -36,7 +36,7 @@ from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTE
 from django_keyspace.store.tag_records import is_placeholder
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.interface import CacheCore
+    from django_keyspace.backend.methods.cache_core import CacheCore
 
 FLIGHT_STEM: Final = "flight:"
 """A key's lease is stored under this stem followed by the key, or by its digest if the key is long or unprintable."""

@@ -14,12 +14,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.effects import EffectRunner
+from django_keyspace.backend.sync_async.effects import EffectRunner
 from django_keyspace.exceptions import InvalidArgument, KeyspaceError
-from django_keyspace.status_codes import Status, status_of_error
+from django_keyspace.operations.status_codes import Status, status_of_error
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.interface import CacheCore
+    from django_keyspace.backend.methods.cache_core import CacheCore
 
 LEASE_S_DEFAULT: Final = 30.0
 """How long a lease lasts, for locks and single flight, if the caller does not say."""

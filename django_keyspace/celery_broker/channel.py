@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 from kombu.transport import virtual
 from kombu.utils import json
 
+from django_keyspace.backend.celery_writes import guarded
 from django_keyspace.celery_broker.keys import BOUND, INBOX, READY, Lane, quoted
 from django_keyspace.celery_broker.queue_client import QueueClient
 from django_keyspace.celery_broker.session import Message
-from django_keyspace.celery_writes import guarded
 
 if TYPE_CHECKING:
     from django_keyspace.celery_broker.transport import Transport

@@ -20,8 +20,8 @@ from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import keyspace_cache
+from django_keyspace.backend.celery_writes import DirectAtomic, guarded
 from django_keyspace.celery_broker.keys import HELD, LEASE, RESERVE, Held, Lane
-from django_keyspace.celery_writes import DirectAtomic, guarded
 from django_keyspace.exceptions import ConditionFailed, KeyspaceError, NoSpace, UnknownOutcome
 
 _T = TypeVar("_T")

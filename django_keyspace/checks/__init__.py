@@ -18,7 +18,7 @@ from django.core.checks import CheckMessage, Error, Info, Tags, Warning, registe
 from django.core.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.conf import Config
+    from django_keyspace.backend.config.options import Config
 
 NETWORK_FILESYSTEMS: Final = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "fuse.sshfs", "fuse.glusterfs", "lustre"}
@@ -53,8 +53,8 @@ def check_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check every alias of ours."""
     from django_keyspace._utils.quoting import printable
     from django_keyspace.backend.aliases import keyspace_aliases
-    from django_keyspace.backend.conf import read_config
-    from django_keyspace.backend.settings import native_options, with_defaults
+    from django_keyspace.backend.config.entries import native_options, with_defaults
+    from django_keyspace.backend.config.options import read_config
     from django_keyspace.checks.celery import check_environment, check_results
     from django_keyspace.checks.nodes import check_databases, check_durability
     from django_keyspace.checks.settings import check_entry, check_names

@@ -9,8 +9,8 @@ from typing import Final
 from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
-from django_keyspace.backend.conf import Config
-from django_keyspace.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY
+from django_keyspace.backend.celery_writes import EVICTABLE_RESULTS, EVICTABLE_RESULTS_REMEDY
+from django_keyspace.backend.config.options import Config
 
 _BROKER_VARIABLES: Final = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
 """The environment variables that Celery prefers to the broker in its settings."""

@@ -10,7 +10,7 @@ from django.core.checks import CheckMessage, Info, Warning
 
 from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend.aliases import entry_config
-from django_keyspace.backend.conf import Config
+from django_keyspace.backend.config.options import Config
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.cluster.alias_locations import asks_for_commit, overwrite_each_other

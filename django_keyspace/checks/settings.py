@@ -13,7 +13,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Warning
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.conf import OPTIONS, Config, timeout_problem
+from django_keyspace.backend.config.options import OPTIONS, Config, timeout_problem
 
 _ENTRY_NAMES: Final = ("BACKEND", "LOCATION", "OPTIONS", "TIMEOUT", "KEY_PREFIX", "VERSION", "KEY_FUNCTION")
 _SETTING_NAMES: Final = ("SCRIPTS", "NODE", "ISOLATE_TESTS")

@@ -10,7 +10,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace._utils.units import parse_size
 from django_keyspace.backend.aliases import entry_config, keyspace_aliases, keyspace_cache
-from django_keyspace.backend.settings import native_options
+from django_keyspace.backend.config.entries import native_options
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures

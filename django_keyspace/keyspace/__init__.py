@@ -24,8 +24,8 @@ from django_keyspace.keyspace.base_client import (
 from django_keyspace.keyspace.commands import FLAGS, Text, to_bytes, to_key, to_value
 from django_keyspace.keyspace.result import Result as Result
 from django_keyspace.operations import DEADLINE_MS_MAX, KEY_BYTES_MAX, Call
-from django_keyspace.status_codes import Status, statuses_of_error
-from django_keyspace.status_codes import str_status as str_status
+from django_keyspace.operations.status_codes import Status, statuses_of_error
+from django_keyspace.operations.status_codes import str_status as str_status
 from django_keyspace.store.record import ValueType
 
 KEYSPACE_SUCCESS: Final = int(Status.SUCCESS)

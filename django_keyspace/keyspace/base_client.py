@@ -18,7 +18,7 @@ from django_keyspace.keyspace.node_discovery import Master
 from django_keyspace.keyspace.result import Result, Row
 from django_keyspace.operations import Call, check_call
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
-from django_keyspace.status_codes import Status, Statuses, status_of_error, statuses_of_error
+from django_keyspace.operations.status_codes import Status, Statuses, status_of_error, statuses_of_error
 
 P = ParamSpec("P")
 R = TypeVar("R")

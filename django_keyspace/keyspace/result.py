@@ -7,7 +7,7 @@ from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.keyspace.commands import Text
-from django_keyspace.status_codes import Status, Statuses
+from django_keyspace.operations.status_codes import Status, Statuses
 
 Row = tuple[Status, Text, Text | None]
 """Status, key and value of a command, or of a row of a listing."""

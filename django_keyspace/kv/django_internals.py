@@ -25,7 +25,7 @@ from django.utils.encoding import force_str
 from django.utils.hashable import make_hashable
 from django.utils.text import capfirst
 
-from django_keyspace.backend.effects import CallBlocking, RunOn
+from django_keyspace.backend.sync_async.effects import CallBlocking, RunOn
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv.errors import NotSupported, QueryError
 from django_keyspace.operations.steps import Steps

@@ -19,7 +19,7 @@ from django.utils.translation import gettext, override
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.real_dates import REAL
 from django_keyspace._utils.units import checked_integer
-from django_keyspace.backend.timeouts import make_expire
+from django_keyspace.backend.arguments.timeouts import make_expire
 from django_keyspace.exceptions import ConfigurationError, InvalidArgument
 from django_keyspace.kv.django_internals import OptionsBase, mark_unique
 from django_keyspace.kv.errors import UnknownField, nearest, unknown_field

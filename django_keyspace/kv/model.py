@@ -14,7 +14,7 @@ from django.db.models.signals import post_init, pre_init
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.signatures import signature_of
-from django_keyspace.backend.effects import CallMethod
+from django_keyspace.backend.sync_async.effects import CallMethod
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.django_internals import ModelHooks, own_receivers, send_to_own_receivers
 from django_keyspace.kv.earlier_releases import constructors

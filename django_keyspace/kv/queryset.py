@@ -13,7 +13,7 @@ from django.db.models import Q
 from django.db.models.functions import Trunc
 
 from django_keyspace._utils.units import checked_integer
-from django_keyspace.backend.effects import CallMethod
+from django_keyspace.backend.sync_async.effects import CallMethod
 from django_keyspace.kv.django_internals import QuerySetBase
 from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError, warn_if_database
 from django_keyspace.kv.persistence import bulk_writes

@@ -1,4 +1,4 @@
-"""The sync and async methods of models and query sets: see ``backend/twins.py``."""
+"""The sync and async methods of models and query sets: see ``backend/sync_async/twins.py``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
 
-from django_keyspace.backend.twins import describe_twins
+from django_keyspace.backend.sync_async.twins import describe_twins
 from django_keyspace.operations.steps import Steps
 
 P = ParamSpec("P")

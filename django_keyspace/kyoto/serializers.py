@@ -25,7 +25,7 @@ from django.core.exceptions import ImproperlyConfigured as DjangoImproperlyConfi
 
 from django_keyspace._utils.checksum import crc32
 from django_keyspace._utils.interrupts import reraise_interrupt
-from django_keyspace.backend.conf import Config
+from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.values.codec import Codec, Unreadable, keys_of_secrets, signing_keys
 from django_keyspace.backend.values.plain_pickles import is_plain, load_plain
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, WrongType

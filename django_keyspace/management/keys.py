@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.collections.encoding import decode_field, decode_member, record_in
-from django_keyspace.backend.conf import Config, make_config
+from django_keyspace.backend.config.options import Config, make_config
 from django_keyspace.backend.tagging import tag_store
 from django_keyspace.backend.values.codec import Codec, Unreadable
+from django_keyspace.backend.values.collection_items import decode_field, decode_member, record_in
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported, WrongType
 from django_keyspace.management.output.value_display import INVALIDATED, NOT_READ, DisplayedValue, show
 from django_keyspace.management.targets import Target, target_from

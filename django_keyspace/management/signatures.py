@@ -11,8 +11,8 @@ from typing import Final
 from django.core.cache.backends.base import default_key_func
 
 from django_keyspace.backend.aliases import keyspace_cache
-from django_keyspace.backend.collections.encoding import item_of, record_in
 from django_keyspace.backend.values.codec import resigned_payload, signing_key_index
+from django_keyspace.backend.values.collection_items import item_of, record_in
 from django_keyspace.exceptions import ConditionFailed, DamagedStore, InvalidArgument, WrongType
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import Target, UnusedStore, target_from

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from django_keyspace.backend.aliases import keyspace_cache, valid_configs
-from django_keyspace.backend.conf import Config
+from django_keyspace.backend.config.options import Config
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.registry import get_models

@@ -17,8 +17,8 @@ from django.test import override_settings
 
 from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend.aliases import is_keyspace_entry, keyspace_cache
-from django_keyspace.backend.conf import Config, read_config
-from django_keyspace.backend.settings import native_options
+from django_keyspace.backend.config.entries import native_options
+from django_keyspace.backend.config.options import Config, read_config
 from django_keyspace.node.process import running_node
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.locations import parse_store_location

@@ -15,7 +15,7 @@ from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.testing.sandbox import Sandbox, is_ours
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.conf import Config
+    from django_keyspace.backend.config.options import Config
     from django_keyspace.operations import Call, Expire, Value
 
 Records = dict[bytes, bytes]
@@ -128,7 +128,7 @@ def _snapshot(among: Iterable[Sandbox]) -> Savepoint:
 
 
 def _call(config: Config, operation: str, *arguments: object) -> Any:
-    from django_keyspace.backend.alias import alias_state_for
+    from django_keyspace.backend.alias_state import alias_state_for
     from django_keyspace.store import open_store
 
     if config.is_remote:
@@ -138,7 +138,7 @@ def _call(config: Config, operation: str, *arguments: object) -> Any:
 
 def _version(config: Config) -> object:
     """Return a value that changes when an object does. Only this process's writes to a folder are told from cache writes."""
-    from django_keyspace.backend.alias import alias_state_for
+    from django_keyspace.backend.alias_state import alias_state_for
     from django_keyspace.store import open_store
 
     revision = alias_state_for(config).safe_engine.execute("status")["revision"]

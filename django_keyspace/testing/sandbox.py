@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Self
 from django_keyspace._utils.redirects import live_caches, redirected, sandboxes
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.conf import Config
+    from django_keyspace.backend.config.options import Config
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -276,9 +276,9 @@ def _add_store(found: dict[Hashable, str], alias: str, location: str, database: 
 
 def _reattach_caches() -> None:
     """Move existing cache objects, such as a module's ``records = caches["records"]``, to the stores that apply now."""
-    if "django_keyspace.backend.alias" not in sys.modules or site_settings() is None:
+    if "django_keyspace.backend.alias_state" not in sys.modules or site_settings() is None:
         return
-    from django_keyspace.backend.alias import alias_state_for, forget_alias_states
+    from django_keyspace.backend.alias_state import alias_state_for, forget_alias_states
 
     forget_alias_states()
     # Unlike values(), valuerefs() is safe while other threads create caches.

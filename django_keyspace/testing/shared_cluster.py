@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from django.conf import settings
 
-from django_keyspace.backend.conf import Config, read_config
+from django_keyspace.backend.config.options import Config, read_config
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.testing import rollback

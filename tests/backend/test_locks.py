@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, effects
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.sync_async import effects
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.exceptions import LockLost, LockNotAcquired, StorageError, UnknownOutcome
 from tests.multiprocess.fleet import Fleet

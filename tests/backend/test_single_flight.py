@@ -239,7 +239,7 @@ def test_a_waiter_computes_after_two_computations_that_stored_nothing(
     holders = iter(range(100))
     local.set("flight:k", "first")
     clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda pause_s: local.set("flight:k", next(holders)))
-    monkeypatch.setattr("django_keyspace.backend.effects.time", clock)
+    monkeypatch.setattr("django_keyspace.backend.sync_async.effects.time", clock)
     assert local.get_or_set("k", "made", lock=600) == "made"
     assert next(holders) == 3 and not local.has_key("k")
 

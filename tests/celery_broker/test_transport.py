@@ -13,7 +13,7 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.backend.batch import Atomic
-from django_keyspace.celery_writes import DirectAtomic
+from django_keyspace.backend.celery_writes import DirectAtomic
 from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, UnknownOutcome, ValueTooLarge
 from tests.celery_broker.connections import Connect, bodies, kombu, listen, send
 from tests.celery_broker.project import jobs_alias

@@ -14,7 +14,7 @@ import pytest
 
 from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.alias import forget_alias_states
+from django_keyspace.backend.alias_state import forget_alias_states
 from django_keyspace.client.sync_pool import BlockingPool
 from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import running_cluster

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.alias import forget_alias_states
+from django_keyspace.backend.alias_state import forget_alias_states
 from django_keyspace.client import local_replica as module
 from django_keyspace.client.local_replica import LocalCopy, Replica
 from django_keyspace.client.remote import ask_node

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.alias import forget_alias_states
+from django_keyspace.backend.alias_state import forget_alias_states
 from django_keyspace.client.consistency import session
 from django_keyspace.client.local_replica import Replica
 from django_keyspace.store.retention.access_frequency import USAGE_FILE, Usage

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from django_keyspace import __version__
-from django_keyspace.backend import KeyspaceCache, planner
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.writes import planner
 from django_keyspace.node import process as node_process
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found

@@ -17,7 +17,7 @@ import pytest
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.alias import AliasState
+from django_keyspace.backend.alias_state import AliasState
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.keyspace import Client

@@ -17,7 +17,7 @@ from django_keyspace.exceptions import (
     NumberOverflow,
     ValueTooLarge,
 )
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.engines import VALUE_BYTES_MAX
 from tests.contract.faces import Face
 from tests.contract.records import about

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from django_keyspace.backend.batch import METHODS
-from django_keyspace.backend.collections.methods import METHOD_NAMES
+from django_keyspace.backend.methods.collections import METHOD_NAMES
 from django_keyspace.exceptions import (
     ConditionFailed,
     InvalidArgument,
@@ -16,7 +16,7 @@ from django_keyspace.exceptions import (
     NotANumber,
     NotSupported,
 )
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.faces import Face
 from tests.contract.records import about
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import InvalidArgument, InvalidKey
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract

@@ -9,7 +9,7 @@ import pytest
 from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, WrongType
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract

@@ -14,7 +14,7 @@ from django_keyspace._utils import rate_limited_log
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.outages import policy
 from django_keyspace.exceptions import MissingKey, NoConnection, NoSpace, StorageError, UnknownOutcome
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.faces import ITERATORS, AsyncFace, Face
 from tests.contract.public_api import NOT_OPERATIONS, public_names
 

@@ -9,7 +9,7 @@ import pytest
 from django_keyspace.client.consistency import LastRead
 from django_keyspace.exceptions import TooStale
 from django_keyspace.operations import INT64_MAX, LEVELS
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.engines import Place
 from tests.contract.faces import Face
 from tests.contract.records import DB, Do, payload, put

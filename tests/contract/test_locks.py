@@ -14,7 +14,7 @@ import pytest
 
 from django_keyspace.backend.locks import Lock
 from django_keyspace.exceptions import CannotSerialize, InvalidArgument, InvalidKey, LockLost, LockNotAcquired
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.engines import Place
 from tests.contract.faces import AsyncFace, Face
 from tests.contract.records import about

@@ -12,7 +12,7 @@ import pytest
 from django_keyspace import keyspace
 from django_keyspace.keyspace import Client, str_status
 from django_keyspace.keyspace.result import Result
-from django_keyspace.status_codes import Status
+from django_keyspace.operations.status_codes import Status
 from tests.contract.engines import Place
 from tests.keyspace.expectations import EXPECTATIONS, UNCHANGED, Row
 

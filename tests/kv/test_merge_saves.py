@@ -16,7 +16,7 @@ from django.views.generic import UpdateView
 from rest_framework.serializers import ModelSerializer
 
 from django_keyspace import kv
-from django_keyspace.backend.effects import Sleep
+from django_keyspace.backend.sync_async.effects import Sleep
 from tests.kv.drift import drift
 from tests.kv.other_client import between_calls
 from tests.kv.test_orm_classes import Define

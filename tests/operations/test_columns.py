@@ -10,9 +10,9 @@ import pytest
 
 from django_keyspace import operations
 from django_keyspace._utils.build_form import IS_COMPILED
-from django_keyspace.backend import planner
 from django_keyspace.backend.outages import fallbacks, outdated_keys
 from django_keyspace.backend.tagging import checking
+from django_keyspace.backend.writes import planner
 from django_keyspace.client import retries, retry_limits
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.operations import OPERATIONS, Bounds, collections
@@ -23,7 +23,7 @@ ADDED_BY_VERSION = {1: 38, 2: 77, 3: 10, 4: 0}
 """How many operations and commands each entry version added. A released version never gains one: its nodes would exit."""
 
 LISTS: dict[str, Collection[str]] = {
-    "backend/planner.py: must it be rewritten for tags or MAX_ENTRIES?": planner.PLANNED
+    "backend/writes/planner.py: must it be rewritten for tags or MAX_ENTRIES?": planner.PLANNED
     - {"delete_range", "invalidate"},
     "backend/tagging/checking.py: can its answer hold a tagged value?": checking.UNCHECKED_ON_NODE,
     "backend/outages/fallbacks.py: what does it answer during an outage?": fallbacks.MISS_ANSWERS.keys()
@@ -65,7 +65,7 @@ def test_keys_and_values_are_found_among_the_arguments(name: str) -> None:
 def test_every_write_that_creates_records_is_planned_for_max_entries() -> None:
     creating = {name for name, row in OPERATIONS.items() if row.grows and row.overlay != "set"}
     # With MAX_ENTRIES, the planner never makes a set_tagged.
-    assert creating - planner.PLANNED <= {"set_tagged"}, "Add it to PLANNED in backend/planner.py."
+    assert creating - planner.PLANNED <= {"set_tagged"}, "Add it to PLANNED in backend/writes/planner.py."
     for name in creating - operations.BLOCKS - operations._CREATED_KEYS.keys():
         assert operations.created_keys(sample(name, 1, 10)), f"Add {name} to operations.named_keys."
 

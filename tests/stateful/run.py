@@ -18,9 +18,10 @@ from typing import Any, NamedTuple
 import django
 from django.test import override_settings
 
-from django_keyspace.backend import DjangoRedisCache, KeyspaceCache, running_requests
-from django_keyspace.backend.alias import forget_alias_states
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend.alias_state import forget_alias_states
 from django_keyspace.backend.batch import METHODS as BLOCK_METHODS
+from django_keyspace.backend.per_request import running_requests
 from django_keyspace.backend.tagging import computations
 from django_keyspace.client.outages import outage_of
 from django_keyspace.exceptions import ConditionFailed, KeyspaceError, LocalError

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.collections.methods import CollectionMethods
+from django_keyspace.backend.methods.collections import CollectionMethods
 from django_keyspace.backend.outages import outdated_keys
-from django_keyspace.backend.planner import Planner
 from django_keyspace.backend.tagging import tag_store
+from django_keyspace.backend.writes.planner import Planner
 from tests.contract.public_api import public_names
 from tests.stateful.run import METHODS, run
 from tests.store.helpers import tiny_pieces

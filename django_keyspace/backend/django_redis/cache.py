@@ -16,21 +16,21 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.arguments import KeyMatcher
+from django_keyspace.backend.arguments.keys import utf8_key
+from django_keyspace.backend.arguments.patterns import KeyMatcher
+from django_keyspace.backend.arguments.timeouts import Timeout, duration_ms
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.collections.methods import METHOD_NAMES
+from django_keyspace.backend.config.entries import runs_checks
 from django_keyspace.backend.django_redis.client import Client, RedisCacheClient
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.django_redis.lock import DjangoRedisLock
 from django_keyspace.backend.django_redis.options import translate_options
 from django_keyspace.backend.django_redis.patterns import KeyPattern
-from django_keyspace.backend.keys import utf8_key
 from django_keyspace.backend.locks import Seconds
-from django_keyspace.backend.overridden_methods import show_async_calls
+from django_keyspace.backend.methods.collections import METHOD_NAMES
+from django_keyspace.backend.methods.overridden_methods import show_async_calls
 from django_keyspace.backend.responses import set_result
-from django_keyspace.backend.settings import runs_checks
-from django_keyspace.backend.timeouts import Timeout, duration_ms
-from django_keyspace.backend.twins import twins
+from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import (
     CommandError,
@@ -46,9 +46,9 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Expire, ops
 from django_keyspace.operations.range_scans import RangeScan, RecordScan
+from django_keyspace.operations.status_codes import Status
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import escape
-from django_keyspace.status_codes import Status
 from django_keyspace.store.record import unchanged
 from django_keyspace.store.tag_records import Current
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
-from django_keyspace.backend.collections.encoding import _MARKER, encode_item
+from django_keyspace.backend.values.collection_items import _MARKER, encode_item
 from django_keyspace.exceptions import NotSupported
 
 if TYPE_CHECKING:

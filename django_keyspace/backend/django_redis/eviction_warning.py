@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from django_keyspace._utils.quoting import without_passwords
-from django_keyspace.backend.conf import Config
+from django_keyspace.backend.config.options import Config
 from django_keyspace.operations import BLOCKS, CHANGES, Call
 
 logger = logging.getLogger("django_keyspace.backend")

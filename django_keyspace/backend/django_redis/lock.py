@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, Self
 
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.locks import BaseLock, Seconds, lease_ms
-from django_keyspace.backend.twins import twins
+from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.backend.waiting_steps import seconds
 from django_keyspace.exceptions import KeyspaceError, LockLost, NotSupported
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
-    from django_keyspace.backend.interface import CacheCore
+    from django_keyspace.backend.methods.cache_core import CacheCore
 
 
 class DjangoRedisLock(BaseLock):

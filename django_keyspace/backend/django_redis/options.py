@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from django.conf import settings
 
-from django_keyspace.backend.conf import OPTIONS
+from django_keyspace.backend.config.foreign_options import restore_case, translate
+from django_keyspace.backend.config.options import OPTIONS
 from django_keyspace.backend.django_redis.client import ENCODING_OPTIONS
-from django_keyspace.backend.foreign_options import restore_case, translate
 from django_keyspace.protocol.locations import parse_store_location
 
 logger = logging.getLogger("django_keyspace.conf")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from django_keyspace.backend.keys import utf8_key
+from django_keyspace.backend.arguments.keys import utf8_key
 from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import KeyTooLong
 from django_keyspace.operations import KEY_BYTES_MAX

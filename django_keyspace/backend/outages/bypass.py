@@ -20,11 +20,11 @@ from weakref import WeakValueDictionary, ref
 from django_keyspace._platform import steady_s
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
-from django_keyspace.backend import serving
-from django_keyspace.backend.conf import Config
-from django_keyspace.backend.effects import EffectRunner, Sleep
+from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.outages.policy import already_logged
 from django_keyspace.backend.outages.slow_streaks import SLOW_ANSWER_S, LagMonitor, Streak
+from django_keyspace.backend.per_request import serving
+from django_keyspace.backend.sync_async.effects import EffectRunner, Sleep
 from django_keyspace.backend.waiting_steps import pauses_s
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.client.work_time import work_s

@@ -23,14 +23,14 @@ from weakref import WeakSet, ref
 from django_keyspace._platform.process_id import process_id
 from django_keyspace._platform.threads import DaemonThread
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace.backend.conf import Config
-from django_keyspace.backend.effects import EffectRunner
+from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.outages.backlog_sender import PATIENCE_S, BacklogSender
 from django_keyspace.backend.outages.bypass import BypassEngine, as_repair, never_bypassed
 from django_keyspace.backend.outages.delete_backlog import Backlog, Failure
 from django_keyspace.backend.outages.outdated_keys import outdated_by
 from django_keyspace.backend.outages.policy import already_logged
-from django_keyspace.backend.serving import in_request
+from django_keyspace.backend.per_request.serving import in_request
+from django_keyspace.backend.sync_async.effects import EffectRunner
 from django_keyspace.client.embedded import Engine
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoConnection, StorageError, UnknownOutcome
 from django_keyspace.operations import (

@@ -10,7 +10,7 @@ from itertools import count
 from typing import Any, Final
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace.backend.conf import Config
+from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.outages.fallbacks import MISS_ANSWERS, OUTAGES
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Call

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any, Final
 
-from django_keyspace.backend.conf import REQUEST
+from django_keyspace.backend.config.options import REQUEST
 from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations
 from django_keyspace.operations import WRITES, Call, ops

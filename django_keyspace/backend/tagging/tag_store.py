@@ -18,7 +18,7 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
-from django_keyspace.backend.conf import REQUEST
+from django_keyspace.backend.config.options import REQUEST
 from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Dependencies
 from django_keyspace.exceptions import NoSpace

@@ -36,7 +36,7 @@ from django.core.signals import setting_changed
 from django_keyspace._utils.checksum import crc32
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
-from django_keyspace.backend.conf import COMPRESS_MIN_BYTES_DEFAULT, Config
+from django_keyspace.backend.config.options import COMPRESS_MIN_BYTES_DEFAULT, Config
 from django_keyspace.backend.tagging.computations import accept_hit
 from django_keyspace.backend.values.codec_errors import CannotPickle
 from django_keyspace.backend.values.codec_errors import Unreadable as Unreadable

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._platform import steady_s
 from django_keyspace._utils.checksum import crc32
-from django_keyspace.backend.effects import Sleep
+from django_keyspace.backend.sync_async.effects import Sleep
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.errors import Conflict, ModelChanged
 from django_keyspace.kv.persistence.key_layout import Index

@@ -17,10 +17,10 @@ from django.core.cache import InvalidCacheBackendError, caches
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.alias import AliasState
+from django_keyspace.backend.alias_state import AliasState
+from django_keyspace.backend.arguments.timeouts import make_expire
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.effects import CallMethod, EffectRunner
-from django_keyspace.backend.timeouts import make_expire
+from django_keyspace.backend.sync_async.effects import CallMethod, EffectRunner
 from django_keyspace.backend.values.codec import _dump_pickle
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, InvalidArgument, NoSpace
 from django_keyspace.kv import signals

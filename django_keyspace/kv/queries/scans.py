@@ -8,7 +8,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
-from django_keyspace.backend.effects import CallBlocking
+from django_keyspace.backend.sync_async.effects import CallBlocking
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.kv.queries.paged_reader import Answer, PagedReader
 from django_keyspace.kv.queries.planner import QueryPlan

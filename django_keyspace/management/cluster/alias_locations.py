@@ -11,8 +11,8 @@ from typing import Any
 from django.conf import settings
 
 from django_keyspace.backend.aliases import entry_config, keyspace_aliases
-from django_keyspace.backend.conf import Config
-from django_keyspace.backend.settings import native_options
+from django_keyspace.backend.config.entries import native_options
+from django_keyspace.backend.config.options import Config
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.protocol.security import is_loopback
 

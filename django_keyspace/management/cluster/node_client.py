@@ -13,7 +13,7 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from django_keyspace.backend.aliases import alias_config, keyspace_aliases
-from django_keyspace.backend.conf import Config
+from django_keyspace.backend.config.options import Config
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import (
     ConfigurationError,

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgpack
 
-from django_keyspace.backend.conf import Config
+from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.management.importers.base import Row

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.collections.encoding import decode_item, encode_item, encode_member, item_of
 from django_keyspace.backend.values.codec import Unreadable
+from django_keyspace.backend.values.collection_items import decode_item, encode_item, encode_member, item_of
 from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoSpace, ValueTooLarge
 from django_keyspace.management.importers.base import Page, Row

@@ -10,8 +10,8 @@ import pytest
 from django.core.checks import run_checks
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
-from django_keyspace.backend.conf import make_config
-from django_keyspace.backend.settings import native_options
+from django_keyspace.backend.config.entries import native_options
+from django_keyspace.backend.config.options import make_config
 from django_keyspace.cache import cache, get_cache
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.process import PACKAGE_ROOT

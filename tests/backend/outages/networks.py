@@ -51,7 +51,7 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
     monkeypatch.setattr(RemoteEngine, "execute", lambda engine, *call: found.carry(call) or execute(engine, *call))
     monkeypatch.setattr(RemoteEngine, "aexecute", lambda engine, *call: found.carry(call) or aexecute(engine, *call))
     monkeypatch.setattr(remote, "_engines", {})
-    monkeypatch.setattr("django_keyspace.backend.alias._states", {})
+    monkeypatch.setattr("django_keyspace.backend.alias_state._states", {})
     monkeypatch.setattr(bypass, "_SLOW_S", 0)
     monkeypatch.setattr(bypass, "GRACE_S", 0)
     yield found

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, running_requests, serving
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.outages import bypass, pending_deletes
 from django_keyspace.backend.outages.slow_streaks import LagMonitor
+from django_keyspace.backend.per_request import running_requests, serving
 from django_keyspace.exceptions import LockTimeout, MissingKey, NotANumber, UnknownOutcome
 from tests.backend.outages.folders import before_writes, failing_writes, folder_cache, time_out
 from tests.waiting import await_condition

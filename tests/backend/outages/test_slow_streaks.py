@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache, running_requests, serving
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.outages import bypass
 from django_keyspace.backend.outages.slow_streaks import LagMonitor, Streak
+from django_keyspace.backend.per_request import running_requests, serving
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.operations import CHANGES, Call
 from django_keyspace.testing import RunningNode

@@ -23,8 +23,9 @@ from django.test import RequestFactory
 from django.views.decorators.cache import cache_page
 
 from django_keyspace import tags
+from django_keyspace.backend.methods import tagger
 from django_keyspace.backend.outages import pending_deletes
-from django_keyspace.backend.tagging import computations, tagger
+from django_keyspace.backend.tagging import computations
 from django_keyspace.exceptions import ConfigurationError, NoConnection
 from tests.waiting import await_condition
 

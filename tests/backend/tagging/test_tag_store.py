@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from django_keyspace._platform import steady_s
-from django_keyspace.backend import KeyspaceCache, planner
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.tagging import tag_store
+from django_keyspace.backend.writes import planner
 from django_keyspace.client import old_nodes
 from django_keyspace.exceptions import NotSupported, UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call

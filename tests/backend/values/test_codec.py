@@ -22,7 +22,7 @@ from django.utils.safestring import SafeString, mark_safe
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_keyspace.backend.conf import make_config
+from django_keyspace.backend.config.options import make_config
 from django_keyspace.backend.values import codec as codec_module
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, ValueTooLarge

@@ -166,7 +166,7 @@ def configure(orders: Orders) -> Any:
     from django.conf import settings
 
     import django_keyspace.client.remote as transport
-    from django_keyspace.backend import request_reads
+    from django_keyspace.backend.per_request import request_reads
     from django_keyspace.protocol.security import make_security
 
     from .recorder import RecordingEngine, RecordingRequestEngine

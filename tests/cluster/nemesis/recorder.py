@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from django_keyspace.backend import running_requests
-from django_keyspace.backend.request_reads import RequestEngine
+from django_keyspace.backend.per_request import running_requests
+from django_keyspace.backend.per_request.request_reads import RequestEngine
 from django_keyspace.client.remote import RemoteEngine
 from tests.sim.history import History, now_us
 

@@ -1,0 +1,186 @@
+"""The state that all cache objects of an alias share in a process: engine, codec, counters.
+
+Django makes one backend object per thread and per task, and a site may make one per call. So the objects are thin, and
+everything expensive is here, once per ``LOCATION`` and ``OPTIONS``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from django_keyspace.backend.config.options import REQUEST, Config, make_config
+from django_keyspace.backend.outages.bypass import bypass_of
+from django_keyspace.backend.outages.pending_deletes import InvalidatingEngine
+from django_keyspace.backend.outages.policy import OutagePolicy
+from django_keyspace.backend.values.codec import Codec
+from django_keyspace.backend.values.compression_when_full import Fullness
+from django_keyspace.backend.values.read_cache import shared_read_cache
+from django_keyspace.backend.writes.add_hints import AddHints
+from django_keyspace.client.consistency import LeveledEngine, ReadNote
+from django_keyspace.client.embedded import EmbeddedEngine, Engine
+from django_keyspace.operations.status_codes import Status
+from django_keyspace.store import Counters, open_store
+
+if TYPE_CHECKING:
+    from django_keyspace.client.local_replica import Replica
+    from django_keyspace.client.remote import RemoteEngine
+    from django_keyspace.client.replica_engine import LocalReplicaEngine
+
+_REMEMBERED_MAX: Final = 256
+
+
+class AliasState:
+    """The shared part of an alias.
+
+    Attributes:
+        config: the alias's checked settings.
+        engine: runs the operations.
+        codec: encodes and decodes values.
+        counters: hits and misses of this process.
+        outages: decides what a failed call means, and counts the errors that it hides.
+        store_id: the location and the database.
+        pending: repeats failed invalidations of tags and releases of leases. With ``on_error="miss"`` it is also the
+            engine, and remembers the keys of failed writes.
+        last_status: status of the last call, per thread and task.
+        last_read: where the last read with a level was answered, per thread and task.
+        safe_engine: the engine with safe reads, whatever the ``consistency`` option says. It is never bypassed.
+        replica: the node on this host whose store the alias reads: see the option of this name.
+        scripts: the Lua sources from ``load_script``, by name.
+        add_hints: which ``add`` calls should read first; None for a folder, where a refusal costs little.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        self.last_status: ContextVar[Status | None] = ContextVar("django_keyspace_last_status", default=None)
+        self.last_read: ContextVar[ReadNote | None] = ContextVar("django_keyspace_last_read", default=None)
+        self.scripts: dict[str, str] = {}
+        self.store_id = (config.location, config.database)
+        base, self.replica, self.safe_engine, self.pending, self.engine = build_engine(config, self.last_read.set)
+        self.outages = OutagePolicy(config, self.pending.remember)
+        self.add_hints = None if isinstance(base, EmbeddedEngine) else AddHints(base.has_exact_expiry)
+        if self.replica is not None:
+            self.replica.read_cache = shared_read_cache(config.read_cache_bytes)
+        if isinstance(base, EmbeddedEngine):
+            base.store.use_read_cache(shared_read_cache(config.read_cache_bytes))
+            self.counters = base.store.counters
+            self.codec = Codec(config, lacks_room=base.store.is_filling)
+        else:
+            self.counters = Counters()
+            self.codec = Codec(config, lacks_room=Fullness(base))
+
+
+class Stack(NamedTuple):
+    """The layers of an alias's engine, from the store upwards. docs/internals/backend.md has a diagram."""
+
+    base: EmbeddedEngine | RemoteEngine
+    replica: Replica | None
+    safe: Engine
+    pending: InvalidatingEngine
+    top: Engine
+
+
+def build_engine(config: Config, note: Callable[[ReadNote], Any]) -> Stack:
+    """Stack the engines that an alias's options ask for. ``note`` learns where each read with a level was answered."""
+    base = _remote(config) if config.is_remote else _embedded(config)
+    remote = None if isinstance(base, EmbeddedEngine) else base
+    replica_engine = _replica_engine(remote, config) if remote else None
+    safe = replica_engine or base
+    bypass = bypass_of(base, config)
+    if replica_engine and bypass:
+        replica_engine = replica_engine.over(bypass)
+    lower = replica_engine or bypass or base
+    leveled = _with_level(lower, replica_engine, config, note) if remote else lower
+    pending = InvalidatingEngine(leveled, config, remote, bypass)
+    top = pending if config.on_error == "miss" else leveled
+    replica = replica_engine.replica if replica_engine else None
+    return Stack(base, replica, safe, pending, top)
+
+
+def _embedded(config: Config) -> EmbeddedEngine:
+    return EmbeddedEngine(open_store(config.location, config.store), config.timeout_ms)
+
+
+# A site with a folder does not pay for importing the following layers.
+def _remote(config: Config) -> RemoteEngine:
+    from django_keyspace.client.remote import remote_engine
+
+    security = config.security
+    if security.tls and config.on_error == "miss":
+        security = replace(security, expiry_is_outage=True)
+    return remote_engine(
+        config.location,
+        timeout_ms=config.timeout_ms,
+        leader_timeout_ms=config.leader_timeout_ms,
+        security=security,
+        waits_for_restart=config.on_error != "miss",
+    )
+
+
+def _replica_engine(remote: RemoteEngine, config: Config) -> LocalReplicaEngine | None:
+    if config.replica is None:
+        return None
+    from django_keyspace.client.local_replica import replica_of
+    from django_keyspace.client.replica_engine import LocalReplicaEngine
+
+    return LocalReplicaEngine(remote, replica_of(remote, config.replica, config.security, config.replica_by_default))
+
+
+def _with_level(
+    safe: Engine, replica_engine: LocalReplicaEngine | None, config: Config, note: Callable[[ReadNote], Any]
+) -> Engine:
+    if config.consistency == "safe":
+        return safe
+    if config.consistency == REQUEST:
+        from django_keyspace.backend.per_request.request_reads import RequestEngine
+
+        return RequestEngine(safe, config, note)
+    if replica_engine is not None:
+        from django_keyspace.client.replica_engine import leveled
+
+        return leveled(replica_engine, config.consistency, config.max_staleness_ms, note)
+    return LeveledEngine(safe, config.consistency, config.max_staleness_ms, note)
+
+
+_states: dict[Config, AliasState] = {}
+_by_identity: dict[tuple[Any, int], tuple[Any, AliasState]] = {}
+
+
+def get_alias_state(location: Any, options: Mapping[str, Any]) -> AliasState:
+    """Return the shared state of an alias.
+
+    Arguments:
+        location: the alias's ``LOCATION``.
+        options: the alias's ``OPTIONS``; the same object means the same options, as in Django's settings.
+    Raises:
+        ConfigurationError: see :func:`django_keyspace.backend.config.options.make_config`.
+    """
+    identity = (str(location), id(options))
+    remembered = _by_identity.get(identity)
+    if remembered is not None and remembered[0] is options:
+        return remembered[1]
+    alias_state = alias_state_for(make_config(location, options))
+    if len(_by_identity) >= _REMEMBERED_MAX:
+        _by_identity.clear()
+    _by_identity[identity] = (options, alias_state)
+    return alias_state
+
+
+def alias_state_for(config: Config) -> AliasState:
+    """Return the shared state of the aliases with a configuration."""
+    # No lock: a signal handler may reenter this function. A duplicate state is harmless, since stores and connections
+    # are shared anyway.
+    return _states.get(config) or _states.setdefault(config, AliasState(config))
+
+
+def states_at_level_request() -> list[AliasState]:
+    """Return the states of the aliases that may answer a request's reads from memory."""
+    return [state for state in list(_states.values()) if state.config.is_remote and state.config.consistency == REQUEST]
+
+
+def forget_alias_states() -> None:
+    """Forget every alias, so that the next backend object creates new state. For tests and for changed settings."""
+    _by_identity.clear()
+    _states.clear()

@@ -1,0 +1,1 @@
+"""Checks what callers pass to the cache, and converts it: keys, timeouts and patterns."""

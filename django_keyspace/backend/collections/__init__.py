@@ -1,1 +1,0 @@
-"""The cache's methods for hashes, sets, sorted sets and lists."""

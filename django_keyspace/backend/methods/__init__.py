@@ -1,0 +1,1 @@
+"""The groups of methods from which ``KeyspaceCache`` is assembled, and the support for its subclasses."""

@@ -1,0 +1,1003 @@
+"""``CollectionMethods``: the part of the cache for hashes, sets, sorted sets and lists.
+
+Each method turns its arguments into one of Redis' commands (``operations/collections.py``). Names, arguments and results are
+django-redis', or redis-py's where django-redis has none. With ``on_error="miss"``, a command answers None during an outage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
+from numbers import Real
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from django_keyspace.backend.arguments.keys import KeyMethods
+from django_keyspace.backend.sync_async.twins import twins
+from django_keyspace.backend.values.codec import Unreadable
+from django_keyspace.backend.values.collection_items import (
+    decode_field,
+    decode_item,
+    decode_member,
+    encode_field,
+    encode_item,
+    encode_member,
+)
+from django_keyspace.backend.writes.destructive_reads import cannot_load
+from django_keyspace.exceptions import InvalidArgument, error_from_code
+from django_keyspace.operations import Call
+from django_keyspace.operations.collections import check_command, collection_call
+from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.protocol.redis_patterns import Pattern
+
+if TYPE_CHECKING:
+    from django_keyspace.backend.alias_state import AliasState
+
+Version = int | str | None
+Score = float | Decimal | str
+"""A number, or in a range also Redis' ``"(5"`` (exclusive), ``"-inf"`` and ``"+inf"``."""
+Cast = Callable[[float], Any]
+End = Literal["LEFT", "RIGHT", "left", "right"]
+
+_SCAN_MEMBERS: Final = b"1000"
+_FLOAT_EXPONENT_MAX: Final = 1024
+"""Scores are floats, and an integer with this many bits may not fit in one."""
+_MISSING: Final = object()
+
+
+class CollectionMethods(KeyMethods, Steppable):
+    """A missing key is an empty collection. A key of another type raises ``WrongType``."""
+
+    _alias_state: AliasState
+    _database: int
+
+    def _command(self, name: str, key: object, version: Version, *words: bytes) -> Call:
+        return self._checked_call(name, [self._key(key, version), *words])
+
+    def _checked_call(self, name: str, words: list[bytes]) -> Call:
+        call = collection_call(self._database, name, words, self._alias_state.codec.flags)
+        check_command(call)  # a store in this process trusts its callers
+        return call
+
+    def _item(self, data: bytes | None, default: object = None) -> Any:
+        if data is not None:
+            with contextlib.suppress(Unreadable):
+                return decode_item(self._alias_state.codec, data)
+        return default
+
+    def _items(self, rows: Iterable[bytes] | None) -> list[Any]:
+        """Decode items, and leave out the unreadable ones."""
+        values = [self._item(data, _MISSING) for data in rows or ()]
+        return [value for value in values if value is not _MISSING]
+
+    def _taken_item(self, key: object, data: bytes | None) -> Any:
+        """Decode what a pop has answered. An unreadable item was kept, and must not look like the end of the list."""
+        try:
+            return None if data is None else decode_item(self._alias_state.codec, data)
+        except Unreadable as error:
+            raise cannot_load(key, is_item=True) from error.__cause__
+
+    def _encoded_items(self, values: Iterable[object]) -> list[bytes]:
+        return [encode_item(self._alias_state.codec, value) for value in values]
+
+    # ------------------------------------------------------------------------------------------- hashes
+
+    def _hset(
+        self,
+        key: object,
+        field: object = None,
+        value: object = None,
+        mapping: Mapping[Any, object] | None = None,
+        version: Version = None,
+    ) -> Steps[int]:
+        """Set a field, or those of a mapping. Returns how many were new.
+
+        Example:
+            cache.hset("cart", "tea", 2)  # -> 1
+            cache.hset("cart", mapping={"tea": 3, "jam": 1})  # -> 1
+        """
+        if field is None and mapping is None:
+            raise InvalidArgument("hset needs a field and a value, or mapping=. Nothing was changed.")
+        pairs = [] if field is None else [(field, value)]
+        pairs += _pairs(mapping or {})
+        if not pairs:
+            return 0
+        words = []
+        for name, item in pairs:
+            words.append(encode_field(name))
+            words.append(encode_item(self._alias_state.codec, item))
+        added = yield self._command("hset", key, version, *words)
+        return added or 0
+
+    hset, ahset = twins(_hset)
+
+    def _hsetnx(self, key: object, field: object, value: object, version: Version = None) -> Steps[bool]:
+        """Set a field if it is missing. Returns True if it was.
+
+        Example:
+            cache.hsetnx("cart", "tea", 2)  # -> True
+            cache.hsetnx("cart", "tea", 5)  # -> False
+        """
+        name = encode_field(field)
+        item = encode_item(self._alias_state.codec, value)
+        was_set = yield self._command("hsetnx", key, version, name, item)
+        return bool(was_set)
+
+    hsetnx, ahsetnx = twins(_hsetnx)
+
+    def _hget(self, key: object, field: object, default: Any = None, version: Version = None) -> Steps[Any]:
+        """Return a field's value, or ``default``.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hget("cart", "tea")  # -> 2
+        """
+        data = yield self._command("hget", key, version, encode_field(field))
+        return self._item(data, default)
+
+    hget, ahget = twins(_hget)
+
+    def _hmget(self, key: object, fields: Iterable[object], version: Version = None) -> Steps[list[Any]]:
+        """Return the values of some fields, with None for each missing one.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hmget("cart", ["tea", "milk"])  # -> [2, None]
+        """
+        if isinstance(fields, str | bytes):  # one name, and not a sequence of its characters
+            fields = [fields]
+        names = [encode_field(field) for field in fields]
+        if not names:
+            return []
+        found = yield self._command("hmget", key, version, *names)
+        if not found:  # an ignored outage
+            return [None] * len(names)
+        return [self._item(data) for data in found]
+
+    hmget, ahmget = twins(_hmget)
+
+    def _hgetall(self, key: object, version: Version = None) -> Steps[dict[str, Any]]:
+        """Return a hash as a dict.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hgetall("cart")  # -> {'jam': 1, 'tea': 2}
+        """
+        pairs = yield self._command("hgetall", key, version)
+        values = {}
+        for name, data in pairs or ():
+            value = self._item(data, _MISSING)
+            if value is not _MISSING:  # an unreadable value counts as missing
+                values[decode_field(name)] = value
+        return values
+
+    hgetall, ahgetall = twins(_hgetall)
+
+    def _hkeys(self, key: object, version: Version = None) -> Steps[list[str]]:
+        """Return the field names of a hash.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hkeys("cart")  # -> ['jam', 'tea']
+        """
+        names = yield self._command("hkeys", key, version)
+        return [decode_field(name) for name in names or ()]
+
+    hkeys, ahkeys = twins(_hkeys)
+
+    def _hvals(self, key: object, version: Version = None) -> Steps[list[Any]]:
+        """Return the values of a hash.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hvals("cart")  # -> [1, 2]
+        """
+        return self._items((yield self._command("hvals", key, version)))
+
+    hvals, ahvals = twins(_hvals)
+
+    def _hlen(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the number of fields.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hlen("cart")  # -> 2
+        """
+        return (yield self._command("hlen", key, version)) or 0
+
+    hlen, ahlen = twins(_hlen)
+
+    def _hexists(self, key: object, field: object, version: Version = None) -> Steps[bool]:
+        """Return True if a hash has the field.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hexists("cart", "tea")  # -> True
+        """
+        return bool((yield self._command("hexists", key, version, encode_field(field))))
+
+    hexists, ahexists = twins(_hexists)
+
+    def _hdel(self, key: object, field: object, *fields: object, version: Version = None) -> Steps[int]:
+        """Delete fields. Returns how many existed.
+
+        Example:
+            cache.hset("cart", mapping={"tea": 2, "jam": 1})
+            cache.hdel("cart", "tea", "milk")  # -> 1
+        """
+        names = [encode_field(name) for name in (field, *fields)]
+        deleted = yield self._command("hdel", key, version, *names)
+        return deleted or 0
+
+    hdel, ahdel = twins(_hdel)
+
+    def _hincrby(self, key: object, field: object, amount: int = 1, version: Version = None) -> Steps[int | None]:
+        """Add to the integer in a field, which starts at 0. Returns the sum, or None during an ignored outage.
+
+        Example:
+            cache.hincrby("cart", "tea", 2)  # -> 2
+        """
+        total: int | None = yield self._command("hincrby", key, version, encode_field(field), _number(amount))
+        return total
+
+    hincrby, ahincrby = twins(_hincrby)
+
+    # ------------------------------------------------------------------------------------------- sets
+
+    def _sadd(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Add members to a set. Returns how many were new.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")  # -> 2
+        """
+        if not values:
+            return 0
+        added = yield self._command("sadd", key, version, *map(encode_member, values))
+        return added or 0
+
+    sadd, asadd = twins(_sadd)
+
+    def _srem(self, key: object, *members: object, version: Version = None) -> Steps[int]:
+        """Remove members from a set. Returns how many it had.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.srem("fans", "bob", "cleo")  # -> 1
+        """
+        if not members:
+            return 0
+        removed = yield self._command("srem", key, version, *map(encode_member, members))
+        return removed or 0
+
+    srem, asrem = twins(_srem)
+
+    def _scard(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the number of members of a set.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.scard("fans")  # -> 2
+        """
+        return (yield self._command("scard", key, version)) or 0
+
+    scard, ascard = twins(_scard)
+
+    def _smembers(self, key: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members of a set.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            sorted(cache.smembers("fans"))  # -> ['ada', 'bob']
+        """
+        return set(_members((yield self._command("smembers", key, version))))
+
+    smembers, asmembers = twins(_smembers)
+
+    def _sismember(self, key: object, member: object, version: Version = None) -> Steps[bool]:
+        """Return True if a set has the member.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sismember("fans", "ada")  # -> True
+        """
+        return bool((yield self._command("sismember", key, version, encode_member(member))))
+
+    sismember, asismember = twins(_sismember)
+
+    def _smismember(self, key: object, *members: object, version: Version = None) -> Steps[list[bool]]:
+        """Return for each member whether a set has it.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.smismember("fans", "ada", "cleo")  # -> [True, False]
+        """
+        if not members:
+            return []
+        answers = yield self._command("smismember", key, version, *map(encode_member, members))
+        if not answers:  # an ignored outage
+            return [False] * len(members)
+        return [bool(answer) for answer in answers]
+
+    smismember, asmismember = twins(_smismember)
+
+    def _smove(self, source: object, destination: object, member: object, version: Version = None) -> Steps[bool]:
+        """Move a member to another set atomically. Returns True if the source had it.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.smove("fans", "buyers", "ada")  # -> True
+        """
+        destination_key = self._key(destination, version)
+        was_moved = yield self._command("smove", source, version, destination_key, encode_member(member))
+        return bool(was_moved)
+
+    smove, asmove = twins(_smove)
+
+    def _spop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Remove and return a random member, or None. With ``count``, return a set of up to that many.
+
+        Example:
+            cache.sadd("fans", "ada")
+            cache.spop("fans")  # -> 'ada'
+        """
+        found = yield self._command("spop", key, version, *_optional(count))
+        if count is not None:
+            return set(_members(found))
+        return None if found is None else decode_member(found)
+
+    spop, aspop = twins(_spop)
+
+    def _srandmember(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Return a random member, or None. With ``count``, return a list; a negative one allows repeats.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.srandmember("fans") in {"ada", "bob"}  # -> True
+        """
+        found = yield self._command("srandmember", key, version, *_optional(count))
+        if count is not None:
+            return _members(found)
+        return None if found is None else decode_member(found)
+
+    srandmember, asrandmember = twins(_srandmember)
+
+    def _on_sets(self, name: str, keys: Iterable[object], version: Version, *destination: bytes) -> Call:
+        return self._checked_call(name, [*destination, *(self._key(key, version) for key in keys)])
+
+    def _sdiff(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members of the first set that are in none of the others.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sdiff("fans", "buyers")  # -> {'ada'}
+        """
+        return set(_members((yield self._on_sets("sdiff", keys, version))))
+
+    sdiff, asdiff = twins(_sdiff)
+
+    def _sinter(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members that are in all of the sets.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sinter("fans", "buyers")  # -> {'bob'}
+        """
+        return set(_members((yield self._on_sets("sinter", keys, version))))
+
+    sinter, asinter = twins(_sinter)
+
+    def _sunion(self, *keys: object, version: Version = None) -> Steps[set[Any]]:
+        """Return the members that are in any of the sets.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            sorted(cache.sunion("fans", "buyers"))  # -> ['ada', 'bob', 'cleo']
+        """
+        return set(_members((yield self._on_sets("sunion", keys, version))))
+
+    sunion, asunion = twins(_sunion)
+
+    def _sdiffstore(
+        self, dest: object, *keys: object, version_dest: Version = None, version_keys: Version = None
+    ) -> Steps[int]:
+        """Replace ``dest`` with the result of :meth:`sdiff`, and return its size.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sdiffstore("prospects", "fans", "buyers")  # -> 1
+        """
+        return (yield self._on_sets("sdiffstore", keys, version_keys, self._key(dest, version_dest))) or 0
+
+    sdiffstore, asdiffstore = twins(_sdiffstore)
+
+    def _sinterstore(self, dest: object, *keys: object, version: Version = None) -> Steps[int]:
+        """Replace ``dest`` with the result of :meth:`sinter`, and return its size.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sinterstore("loyal", "fans", "buyers")  # -> 1
+        """
+        return (yield self._on_sets("sinterstore", keys, version, self._key(dest, version))) or 0
+
+    sinterstore, asinterstore = twins(_sinterstore)
+
+    def _sunionstore(self, destination: object, *keys: object, version: Version = None) -> Steps[int]:
+        """Replace ``destination`` with the result of :meth:`sunion`, and return its size.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sadd("buyers", "bob", "cleo")
+            cache.sunionstore("everyone", "fans", "buyers")  # -> 3
+        """
+        return (yield self._on_sets("sunionstore", keys, version, self._key(destination, version))) or 0
+
+    sunionstore, asunionstore = twins(_sunionstore)
+
+    def _scan_page(
+        self, key: object, cursor: bytes, match: str | None, version: Version
+    ) -> Steps[tuple[bytes, list[Any]]]:
+        """Return the next cursor, which is empty at the end, and the members of one page."""
+        answer = yield self._command("sscan", key, version, cursor, b"COUNT", _SCAN_MEMBERS)
+        cursor, page = answer or (b"0", ())  # an ignored outage ends the scan
+        members = _members(page)
+        if match:
+            pattern = Pattern(encode_field(match))
+            texts = [member for member in members if type(member) is str]
+            members = [text for text in texts if pattern.matches(text.encode(errors="surrogatepass"))]
+        next_cursor = b"" if cursor == b"0" else cursor  # in Redis, a scan both starts and ends at 0
+        return next_cursor, members
+
+    def _sscan(
+        self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
+    ) -> Steps[set[Any]]:
+        """Return the members of a set of any size, or the text members that match a Redis pattern. ``count`` has no effect.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            cache.sscan("fans", match="a*")  # -> {'ada'}
+        """
+        cursor = b"0"
+        found: set[Any] = set()
+        while cursor:
+            cursor, members = yield from self._scan_page(key, cursor, match, version)
+            found.update(members)
+        return found
+
+    sscan, asscan = twins(_sscan)
+
+    def sscan_iter(
+        self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
+    ) -> Iterator[Any]:
+        """Yield what :meth:`sscan` returns, reading a page at a time.
+
+        Example:
+            cache.sadd("fans", "ada", "bob")
+            list(cache.sscan_iter("fans"))  # -> ['ada', 'bob']
+        """
+        cursor = b"0"
+        while cursor:
+            cursor, members = self._run(self._scan_page(key, cursor, match, version))
+            yield from members
+
+    async def asscan_iter(
+        self, key: object, match: str | None = None, count: int | None = 10, version: Version = None
+    ) -> AsyncIterator[Any]:
+        """Async version of :meth:`sscan_iter`."""
+        cursor = b"0"
+        while cursor:
+            cursor, members = await self._arun(self._scan_page(key, cursor, match, version))
+            for member in members:
+                yield member
+
+    # ------------------------------------------------------------------------------------------- sorted sets
+
+    def _zadd(
+        self,
+        key: object,
+        mapping: Mapping[Any, Score],
+        nx: bool = False,
+        xx: bool = False,
+        ch: bool = False,
+        incr: bool = False,
+        gt: bool = False,
+        lt: bool = False,
+        version: Version = None,
+    ) -> Steps[Any]:
+        """Set the scores of members, and return how many members were new.
+
+        Arguments:
+            nx, xx: only add new members; only update existing ones.
+            gt, lt: only raise scores; only lower them.
+            ch: count changed scores too.
+            incr: add to the score of one member, and return the sum, or None if an option prevents that.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40})  # -> 2
+        """
+        flags = {b"NX": nx, b"XX": xx, b"CH": ch, b"INCR": incr, b"GT": gt, b"LT": lt}
+        options = [option for option, is_on in flags.items() if is_on]
+        words = []
+        for member, score in _pairs(mapping):
+            words.append(_number(score))
+            words.append(encode_member(member))
+        answer = None
+        if words:
+            answer = yield self._command("zadd", key, version, *options, *words)
+        if incr:
+            return answer  # a score or None, and not a count
+        return answer or 0
+
+    zadd, azadd = twins(_zadd)
+
+    def _zincrby(self, key: object, amount: Score, value: object, version: Version = None) -> Steps[float | None]:
+        """Add to the score of the member ``value``, which starts at 0. Returns the sum, or None during an ignored outage.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zincrby("scores", 5, "bob")  # -> 45.0
+        """
+        score: float | None = yield self._command("zincrby", key, version, _number(amount), encode_member(value))
+        return score
+
+    zincrby, azincrby = twins(_zincrby)
+
+    def _zrem(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Remove members from a sorted set. Returns how many it had.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrem("scores", "bob")  # -> 1
+        """
+        if not values:
+            return 0
+        removed = yield self._command("zrem", key, version, *map(encode_member, values))
+        return removed or 0
+
+    zrem, azrem = twins(_zrem)
+
+    def _zremrangebyscore(self, key: object, min: Score, max: Score, version: Version = None) -> Steps[int]:
+        """Remove the members with scores in a range. Returns their number.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zremrangebyscore("scores", "-inf", 70)  # -> 2
+        """
+        return (yield self._command("zremrangebyscore", key, version, _number(min), _number(max))) or 0
+
+    zremrangebyscore, azremrangebyscore = twins(_zremrangebyscore)
+
+    def _zremrangebyrank(self, key: object, min: int, max: int, version: Version = None) -> Steps[int]:
+        """Remove the members with ranks in an inclusive range. Returns their number.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zremrangebyrank("scores", 0, 1)  # -> 2
+        """
+        return (yield self._command("zremrangebyrank", key, version, _number(min), _number(max))) or 0
+
+    zremrangebyrank, azremrangebyrank = twins(_zremrangebyrank)
+
+    def _zcard(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the number of members of a sorted set.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zcard("scores")  # -> 3
+        """
+        return (yield self._command("zcard", key, version)) or 0
+
+    zcard, azcard = twins(_zcard)
+
+    def _zcount(self, key: object, min: Score, max: Score, version: Version = None) -> Steps[int]:
+        """Return the number of members with scores in a range.
+
+        Bounds are inclusive, unless they are text that begins with ``(``. ``"-inf"`` and ``"+inf"`` leave an end open.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zcount("scores", 70, "+inf")  # -> 2
+            cache.zcount("scores", "(70", "+inf")  # -> 1
+        """
+        return (yield self._command("zcount", key, version, _number(min), _number(max))) or 0
+
+    zcount, azcount = twins(_zcount)
+
+    def _zscore(self, key: object, value: object, version: Version = None) -> Steps[float | None]:
+        """Return a member's score, or None.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zscore("scores", "ada")  # -> 70.0
+        """
+        score: float | None = yield self._command("zscore", key, version, encode_member(value))
+        return score
+
+    zscore, azscore = twins(_zscore)
+
+    def _rank(self, name: str, key: object, value: object, withscore: bool, version: Version) -> Steps[Any]:
+        member = encode_member(value)
+        if not withscore:
+            return (yield self._command(name, key, version, member))
+        answers = yield "batch", [self._command(command, key, version, member) for command in (name, "zscore")]
+        for word, answer in answers:
+            if word != "ok":
+                error = error_from_code(word, answer)
+                if self._alias_state.outages.is_miss(error):
+                    return None
+                raise error
+        (_, rank), (_, score) = answers
+        return None if rank is None else [rank, score]
+
+    def _zrank(self, key: object, value: object, withscore: bool = False, version: Version = None) -> Steps[Any]:
+        """Return a member's rank from 0 for the lowest score, or ``[rank, score]``. Returns None if it is missing.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrank("scores", "bob")  # -> 0
+        """
+        return (yield from self._rank("zrank", key, value, withscore, version))
+
+    zrank, azrank = twins(_zrank)
+
+    def _zrevrank(self, key: object, value: object, withscore: bool = False, version: Version = None) -> Steps[Any]:
+        """Like :meth:`zrank`, from 0 for the highest score.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrevrank("scores", "bob")  # -> 2
+        """
+        return (yield from self._rank("zrevrank", key, value, withscore, version))
+
+    zrevrank, azrevrank = twins(_zrevrank)
+
+    def _ranked(
+        self, name: str, key: object, version: Version, words: list[bytes], cast: Cast | None
+    ) -> Steps[list[Any]]:
+        """Return the members of a range; with ``cast``, as pairs with their scores."""
+        if cast is None:
+            return _members((yield self._command(name, key, version, *words)))
+        pairs = yield self._command(name, key, version, *words, b"WITHSCORES")
+        return [(decode_member(member), cast(score)) for member, score in pairs or ()]
+
+    def _zrange(
+        self,
+        key: object,
+        start: int,
+        end: int,
+        desc: bool = False,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Return the members, or ``(member, score)`` pairs, with ranks in an inclusive range. -1 is the last rank.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrange("scores", 0, -1)  # -> ['bob', 'ada', 'cleo']
+        """
+        name = "zrevrange" if desc else "zrange"
+        cast = score_cast_func if withscores else None
+        return (yield from self._ranked(name, key, version, [_number(start), _number(end)], cast))
+
+    zrange, azrange = twins(_zrange)
+
+    def _zrevrange(
+        self,
+        key: object,
+        start: int,
+        end: int,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Like :meth:`zrange`, from the highest score.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrevrange("scores", 0, 0, withscores=True)  # -> [('cleo', 90.0)]
+        """
+        return (yield from self._zrange(key, start, end, True, withscores, score_cast_func, version))
+
+    zrevrange, azrevrange = twins(_zrevrange)
+
+    def _zrangebyscore(
+        self,
+        key: object,
+        min: Score,
+        max: Score,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Return the members, or pairs, with scores in a range: all of them, or ``num`` after skipping ``start``.
+
+        The bounds are written as for :meth:`zcount`.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrangebyscore("scores", 50, 100)  # -> ['ada', 'cleo']
+        """
+        words = [_number(min), _number(max), *_limit(start, num)]
+        cast = score_cast_func if withscores else None
+        return (yield from self._ranked("zrangebyscore", key, version, words, cast))
+
+    zrangebyscore, azrangebyscore = twins(_zrangebyscore)
+
+    def _zrevrangebyscore(
+        self,
+        key: object,
+        max: Score,
+        min: Score,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        score_cast_func: Cast = float,
+        version: Version = None,
+    ) -> Steps[list[Any]]:
+        """Like :meth:`zrangebyscore`, from the highest score.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zrevrangebyscore("scores", 100, 50)  # -> ['cleo', 'ada']
+        """
+        words = [_number(max), _number(min), *_limit(start, num)]
+        cast = score_cast_func if withscores else None
+        return (yield from self._ranked("zrevrangebyscore", key, version, words, cast))
+
+    zrevrangebyscore, azrevrangebyscore = twins(_zrevrangebyscore)
+
+    def _pop_scored(self, name: str, key: object, count: int | None, version: Version) -> Steps[Any]:
+        found = yield self._command(name, key, version, _number(1 if count is None else count))
+        pairs = [(decode_member(member), score) for member, score in found or ()]
+        if count is not None:
+            return pairs
+        return pairs[0] if pairs else None
+
+    def _zpopmin(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Remove and return the lowest ``(member, score)``, or None.
+
+        With ``count``, return a list of up to that many.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zpopmin("scores")  # -> ('bob', 40.0)
+        """
+        return (yield from self._pop_scored("zpopmin", key, count, version))
+
+    zpopmin, azpopmin = twins(_zpopmin)
+
+    def _zpopmax(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Like :meth:`zpopmin`, for the highest scores.
+
+        Example:
+            cache.zadd("scores", {"ada": 70, "bob": 40, "cleo": 90})
+            cache.zpopmax("scores")  # -> ('cleo', 90.0)
+        """
+        return (yield from self._pop_scored("zpopmax", key, count, version))
+
+    zpopmax, azpopmax = twins(_zpopmax)
+
+    # ------------------------------------------------------------------------------------------- lists
+
+    def _push_items(self, name: str, key: object, values: Sequence[object], version: Version) -> Steps[int]:
+        """Run ``lpush`` or ``rpush``, and return the list's length."""
+        if values:
+            length = yield self._command(name, key, version, *self._encoded_items(values))
+        else:  # Redis refuses a push without items
+            length = yield self._command("llen", key, version)
+        return length or 0
+
+    def _lpush(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Insert items at the head of a list, one after the other. Returns its length.
+
+        Example:
+            cache.lpush("jobs", "a", "b")  # -> 2
+            cache.lrange("jobs", 0, -1)  # -> ['b', 'a']
+        """
+        return (yield from self._push_items("lpush", key, values, version))
+
+    lpush, alpush = twins(_lpush)
+
+    def _rpush(self, key: object, *values: object, version: Version = None) -> Steps[int]:
+        """Append items to a list. Returns its length.
+
+        Example:
+            cache.rpush("jobs", "a", "b")  # -> 2
+            cache.lrange("jobs", 0, -1)  # -> ['a', 'b']
+        """
+        return (yield from self._push_items("rpush", key, values, version))
+
+    rpush, arpush = twins(_rpush)
+
+    def _pop_items(self, name: str, key: object, count: int | None, version: Version) -> Steps[Any]:
+        found = yield self._command(name, key, version, *_optional(count))
+        if count is None or found is None:
+            return self._taken_item(key, found)
+        return [self._taken_item(key, data) for data in found]
+
+    def _lpop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Remove and return the first item, or a list of up to ``count``. Returns None if the key is missing.
+
+        Raises:
+            WrongType: one of these items cannot be loaded. They all stay in the list.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lpop("jobs")  # -> 'a'
+            cache.lpop("jobs", 5)  # -> ['b', 'c']
+        """
+        return (yield from self._pop_items("lpop", key, count, version))
+
+    lpop, alpop = twins(_lpop)
+
+    def _rpop(self, key: object, count: int | None = None, version: Version = None) -> Steps[Any]:
+        """Like :meth:`lpop`, from the tail.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.rpop("jobs")  # -> 'c'
+        """
+        return (yield from self._pop_items("rpop", key, count, version))
+
+    rpop, arpop = twins(_rpop)
+
+    def _llen(self, key: object, version: Version = None) -> Steps[int]:
+        """Return the length of a list.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.llen("jobs")  # -> 3
+        """
+        return (yield self._command("llen", key, version)) or 0
+
+    llen, allen = twins(_llen)
+
+    def _lindex(self, key: object, index: int, version: Version = None) -> Steps[Any]:
+        """Return the item at an index, or None.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lindex("jobs", -1)  # -> 'c'
+        """
+        return self._item((yield self._command("lindex", key, version, _number(index))))
+
+    lindex, alindex = twins(_lindex)
+
+    def _lrange(self, key: object, start: int, end: int, version: Version = None) -> Steps[list[Any]]:
+        """Return the items in an inclusive range of indexes. -1 is the last index.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lrange("jobs", 0, 1)  # -> ['a', 'b']
+        """
+        return self._items((yield self._command("lrange", key, version, _number(start), _number(end))))
+
+    lrange, alrange = twins(_lrange)
+
+    def _lset(self, key: object, index: int, value: object, version: Version = None) -> Steps[bool]:
+        """Replace the item at an index, and return True. Raises ``CommandError`` if there is none.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lset("jobs", 0, "z")  # -> True
+        """
+        position = _number(index)
+        item = encode_item(self._alias_state.codec, value)
+        was_set = yield self._command("lset", key, version, position, item)
+        return bool(was_set)
+
+    lset, alset = twins(_lset)
+
+    def _ltrim(self, key: object, start: int, end: int, version: Version = None) -> Steps[bool]:
+        """Keep only the items in an inclusive range of indexes, and return True.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.ltrim("jobs", 0, 1)
+            cache.lrange("jobs", 0, -1)  # -> ['a', 'b']
+        """
+        return bool((yield self._command("ltrim", key, version, _number(start), _number(end))))
+
+    ltrim, altrim = twins(_ltrim)
+
+    def _lrem(self, key: object, count: int, value: object, version: Version = None) -> Steps[int]:
+        """Remove the first ``count`` occurrences of a value: all for 0, the last ones if negative. Returns their number.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "a")
+            cache.lrem("jobs", 0, "a")  # -> 2
+        """
+        return (yield self._command("lrem", key, version, _number(count), encode_member(value, is_exact=True))) or 0
+
+    lrem, alrem = twins(_lrem)
+
+    def _lpos(self, key: object, value: object, version: Version = None) -> Steps[int | None]:
+        """Return the index of a value's first occurrence, or None.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lpos("jobs", "b")  # -> 1
+        """
+        index: int | None = yield self._command("lpos", key, version, encode_member(value, is_exact=True))
+        return index
+
+    lpos, alpos = twins(_lpos)
+
+    def _linsert(
+        self,
+        key: object,
+        where: Literal["BEFORE", "AFTER", "before", "after"],
+        refvalue: object,
+        value: object,
+        version: Version = None,
+    ) -> Steps[int]:
+        """Insert an item beside ``refvalue``, and return the list's new length.
+
+        Returns -1 if the list does not contain ``refvalue``, and 0 if the key is missing.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.linsert("jobs", "BEFORE", "b", "z")  # -> 4
+        """
+        words = [encode_field(where), encode_member(refvalue, is_exact=True), *self._encoded_items([value])]
+        return (yield self._command("linsert", key, version, *words)) or 0
+
+    linsert, alinsert = twins(_linsert)
+
+    def _lmove(
+        self, first_list: object, second_list: object, src: End = "LEFT", dest: End = "RIGHT", version: Version = None
+    ) -> Steps[Any]:
+        """Move an item from one end of a list to an end of another, atomically. Returns the item, or None.
+
+        Example:
+            cache.rpush("jobs", "a", "b", "c")
+            cache.lmove("jobs", "running")  # -> 'a'
+        """
+        words = [self._key(second_list, version), encode_field(src), encode_field(dest)]
+        moved = yield self._command("lmove", first_list, version, *words)
+        return self._taken_item(first_list, moved)
+
+    lmove, almove = twins(_lmove)
+
+
+METHOD_NAMES: Final = frozenset(name for name in vars(CollectionMethods) if f"_{name}" in vars(CollectionMethods))
+"""The sync methods that are made from steps."""
+
+
+def _number(number: object) -> bytes:
+    """Return the argument bytes for a score, a bound or an index. The store parses them."""
+    if isinstance(number, int):
+        if not isinstance(number, bool) and number.bit_length() < _FLOAT_EXPONENT_MAX:
+            return b"%d" % number
+    elif isinstance(number, str | Decimal):
+        return str(number).encode(errors="replace")
+    elif isinstance(number, Real):
+        return repr(float(number)).encode()
+    raise InvalidArgument(f"Expected a number, not a {type(number).__name__}. For a datetime, pass its timestamp().")
+
+
+def _pairs(mapping: object) -> Iterable[tuple[Any, Any]]:
+    if not isinstance(mapping, Mapping):
+        raise InvalidArgument(f"mapping must be a dict, not a {type(mapping).__name__}. Nothing was changed.")
+    return mapping.items()
+
+
+def _optional(count: int | None) -> list[bytes]:
+    return [] if count is None else [_number(count)]
+
+
+def _limit(start: int | None, num: int | None) -> list[bytes]:
+    if start is None and num is None:
+        return []
+    return [b"LIMIT", _number(start or 0), _number(-1 if num is None else num)]
+
+
+def _members(rows: Iterable[bytes] | None) -> list[Any]:
+    return [decode_member(data) for data in rows or ()]

@@ -1,0 +1,164 @@
+"""What an alias does with tags: it notes where computations start, tags the values that it stores, and invalidates."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from django_keyspace._utils.quoting import shown
+from django_keyspace.backend.alias_state import states_at_level_request
+from django_keyspace.backend.outages.fallbacks import OUTAGES
+from django_keyspace.backend.outages.pending_deletes import EVERY_TAG
+from django_keyspace.backend.per_request import running_requests
+from django_keyspace.backend.tagging import computations, tag_store, transactions
+from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, Dependencies
+from django_keyspace.backend.tagging.names import dependency_names, names_of
+from django_keyspace.backend.tagging.tables import tracked_tags
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotSupported
+from django_keyspace.operations import Call
+from django_keyspace.operations.range_scans import delete_range
+from django_keyspace.operations.steps import Steps, run_steps
+from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGS_MAX, tag_key
+
+if TYPE_CHECKING:
+    from django_keyspace.backend.methods.cache_core import CacheCore
+
+logger = logging.getLogger("django_keyspace.backend")
+
+_NESTING_MAX = 3
+"""The longest chain of aliases that an invalidation follows: a page, its fragment, and a value in that fragment."""
+_TOO_MANY = f"A value can have at most {TAGS_MAX:,} tags, so it was not cached. Tag it with a model class instead of its objects."
+
+
+@dataclass(slots=True)
+class Tagger:
+    """The tags of one cache object. It has no state of its own, so callers make one when they need it."""
+
+    cache: CacheCore
+
+    def declared(self, tags: object) -> Collection[str]:
+        """Return the names of a call's ``tags`` argument. Raises InvalidArgument or NotSupported."""
+        if tags is None:
+            return ()
+        computations.note_use()
+        names = dependency_names(tags)
+        if len(names) > TAGS_MAX:
+            raise InvalidArgument(_TOO_MANY)
+        if names:
+            self._require_evictable()
+        return names
+
+    def read_start(self, computation: Computation) -> Steps[None]:
+        """Note the store's invalidation log, unless an enclosing computation has done so. Run it with ``Waiting``."""
+        state = self.cache._alias_state
+        store = state.store_id
+        config = state.config
+        if computation.start_in(store) is not None:
+            return
+        computation.starts[store] = UNKNOWN_START
+        if computations.is_in_use() and config.evictable:
+            with contextlib.suppress(KeyspaceError):  # then no tagged value is stored
+                computation.starts[store] = yield from tag_store.read_start(config.database, config.consistency)
+            # Records that another alias holds for this request may be older than this start.
+            if running_requests.current() and any(other is not state for other in states_at_level_request()):
+                running_requests.require_fresh_reads()
+
+    def open_fragment(self, key: str) -> None:
+        """Begin the computation of a template fragment that was not found."""
+        run_steps(self.read_start(computations.open_fragment(key)), self.cache._send_step)
+
+    def dependencies(self, key: object, tags: object = None) -> Dependencies | None:
+        """Return the declared and the inherited tags of a value that is stored now, or None."""
+        state = self.cache._alias_state
+        key_prefix = self.cache.key_prefix
+        names = self.declared(tags)
+        found = computations.dependencies(key, names, key_prefix, state.store_id)
+        if found is None or (state.config.evictable and len(found.names) <= TAGS_MAX):
+            return found
+        reason = _TOO_MANY
+        if not state.config.evictable:
+            if tracked_tags.issuperset(found.names):
+                return None  # tracking must not keep such an alias from storing a value that ran a query
+            reason = "It has inherited tags, so it was not cached. Use an evictable alias."
+        logger.error("Key %s: %s", shown(key), reason)
+        return Dependencies((), key_prefix, UNKNOWN_START)
+
+    def invalidate(self, tags: object) -> Steps[bool]:
+        """Invalidate tags now, and again when this thread's transactions commit."""
+        names = names_of(tags)
+        self._require_evictable()
+        computations.defer_until_commit(names, transactions.open_transactions(), Aliases([self.cache]))
+        if not names:
+            return True
+        is_done = yield self.invalidation(names)
+        return bool(is_done)
+
+    def invalidation(self, names: Collection[str]) -> Call:
+        """Return the planner's call that invalidates tags."""
+        return "invalidate", self.cache._database, [tag_key(self.cache.key_prefix, name) for name in names]
+
+    def _require_evictable(self) -> None:
+        if not self.cache._alias_state.config.evictable:
+            raise NotSupported("Tags need an evictable alias, since an invalidation drops values. Use another alias.")
+
+
+def with_dependencies(cache: CacheCore, call: Call, key: object, tags: object) -> Call:
+    """Return a ``set`` or ``set_many`` with the ``Dependencies`` of its values, if they have any."""
+    if tags is None and computations.current() is None:
+        return call
+    dependencies = Tagger(cache).dependencies(key, tags)
+    return call if dependencies is None else (*call, dependencies)
+
+
+class Aliases:
+    """Invalidates tags in aliases whose values may be computed from each other's. Equal for the same aliases."""
+
+    def __init__(self, caches: Iterable[CacheCore]) -> None:
+        self._caches = {(cache._alias_state.store_id, cache.key_prefix): cache for cache in caches}
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Aliases) and self._caches.keys() == other._caches.keys()
+
+    def __hash__(self) -> int:
+        return hash(frozenset(self._caches))
+
+    def __call__(self, names: Collection[str]) -> bool:
+        """Invalidate tags. ``EVERY_TAG`` among them stands for all.
+
+        Returns:
+            False if ``on_error="miss"`` has postponed it in an alias.
+        Raises:
+            KeyspaceError: an alias has failed. The others were invalidated.
+        """
+        caches = list(self._caches.values()) if names else []
+        postponed: list[CacheCore] = []
+        errors: dict[CacheCore, KeyspaceError] = {}
+        # Until the last alias is done, a page in an earlier one can pick up its old fragments. Further rounds remove those.
+        depth = min(len(caches), _NESTING_MAX)
+        turns = (
+            depth * (len(caches) - 1) + 1
+        )  # the first alias, then one pass over the others for each level of nesting
+        for cache in (caches * depth)[:turns]:
+            try:
+                if cache not in postponed and cache not in errors and not _invalidate(cache, names):
+                    postponed.append(cache)
+            except KeyspaceError as error:
+                errors[cache] = error
+                if isinstance(error, OUTAGES):
+                    postponed.append(cache)
+        if len(caches) > 1:  # the same can happen between an alias's return and its retry
+            for cache in postponed:
+                cache._alias_state.pending.repeat_later(self, names)
+        for failure in errors.values():
+            raise failure
+        return not postponed
+
+
+def _invalidate(cache: CacheCore, names: Collection[str]) -> bool:
+    if EVERY_TAG in names:
+        run_steps(delete_range(cache._database, RESERVED_PREFIX, None, None), cache._send_step)
+        return True
+    return bool(cache._execute(Tagger(cache).invalidation(names)))

@@ -1,0 +1,1 @@
+"""Follows Django's requests, and provides the consistency level ``request``."""

@@ -1,0 +1,74 @@
+"""Notices when this process serves requests or tasks. It then waits for a node that restarts, and a request avoids a slow one."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from importlib import import_module
+from traceback import walk_stack
+
+from asgiref.sync import SyncToAsync
+from django.core.signals import request_finished, request_started
+
+from django_keyspace._utils.redirects import sandboxes
+from django_keyspace.backend.per_request import running_requests
+from django_keyspace.client.outages import Outage
+
+_unfollowed_request: running_requests.RunningRequest | None = None
+"""A request that began before :func:`follow_requests`. Django creates a cache at its first use, usually in a request."""
+
+
+def watch() -> None:
+    """Notice the first request. Without the app in ``INSTALLED_APPS``, it may be the one that imports the backend."""
+    request_started.connect(_note_request)
+    if hasattr(sys.modules.get("celery"), "__path__"):  # the package, not a site's own celery.py
+        import_module("celery.signals").task_prerun.connect(_note_work)
+    if _is_request_running("BaseHandler.get_response"):
+        _note_request()
+    elif _is_request_running("build_tracer.<locals>.trace_task"):
+        _note_work()
+
+
+@functools.cache
+def follow_requests() -> None:
+    """Start following requests, for :func:`current_request`."""
+    running_requests.watch()
+    request_finished.connect(_note_end)
+
+
+def current_request() -> running_requests.RunningRequest | None:
+    """Return the request that the caller works for, or None."""
+    return running_requests.current() or _unfollowed_request
+
+
+def in_request() -> bool:
+    """Return whether the caller works for a request."""
+    return current_request() is not None
+
+
+def _note_request(**details: object) -> None:
+    global _unfollowed_request
+    _note_work()
+    if not sandboxes and not follow_requests.cache_info().currsize:
+        _unfollowed_request = running_requests.RunningRequest()
+
+
+def _note_end(**details: object) -> None:
+    global _unfollowed_request
+    _unfollowed_request = None
+
+
+def _note_work(**details: object) -> None:
+    if not sandboxes:  # or one test's request would slow down the outages of all later tests
+        Outage.serves_requests = True
+
+
+def _is_request_running(handler: str) -> bool:
+    if "django.core.handlers.asgi" in sys.modules and SyncToAsync.thread_sensitive_context.get(None) is not None:
+        return True
+    # Under WSGI, an async view runs in another thread than its handler.
+    return any(
+        frame.f_code.co_qualname == handler
+        for innermost in sys._current_frames().values()
+        for frame, _ in walk_stack(innermost)
+    )

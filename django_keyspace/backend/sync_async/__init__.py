@@ -1,0 +1,1 @@
+"""Lets one generator of steps serve both threads and event loops."""

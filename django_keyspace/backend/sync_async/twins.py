@@ -1,0 +1,77 @@
+"""Makes a synchronous and an asynchronous method from one generator.
+
+::
+
+    def _touch(self, key, timeout=DEFAULT_TIMEOUT, version=None):
+        return (yield from ops.touch(self._database, self._key(key, version), self._expire(timeout)))
+
+    touch, atouch = twins(_touch)
+
+The sync method runs the operations in the calling thread, the async one on the running loop. See
+``operations/steps.py``.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+
+from asgiref.sync import sync_to_async
+
+from django_keyspace.backend.sync_async.effects import needs_thread
+from django_keyspace.exceptions import CannotSerialize
+from django_keyspace.operations.steps import Steppable, Steps
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Self_ = TypeVar("Self_", bound="Steppable")
+
+_PUBLIC_NAMES: Final = {"expire_key": "expire"}
+"""Methods whose steps are named differently, because the cache uses ``_name`` for something else."""
+
+
+def twins(
+    steps: Callable[Concatenate[Self_, P], Steps[R]], name: str = ""
+) -> tuple[Callable[Concatenate[Self_, P], R], Callable[Concatenate[Self_, P], Coroutine[Any, Any, R]]]:
+    """Return the sync and the async method for a steps method.
+
+    Arguments:
+        steps: a method that is a generator of operations; its name begins with an underscore.
+        name: the sync method's name, if a batch uses different steps, which are named ``_name``.
+    Returns:
+        ``(method, amethod)`` with the names, arguments and docstring of ``steps``.
+    """
+
+    def method(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._run(steps(self, *args, **kwargs))
+
+    async def amethod(self: Self_, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return await self._arun(steps(self, *args, **kwargs))
+        except CannotSerialize as error:
+            if not needs_thread(error):
+                raise
+        # Pickling the value queried the database (a lazy queryset), which is not allowed on an event loop's thread.
+        # Values are encoded before the first operation, so nothing was sent yet: run that part again in a thread.
+        again = steps(self, *args, **kwargs)
+        return await self._arun_from(await sync_to_async(next)(again), again)
+
+    describe_twins(steps, name or steps.__name__.removeprefix("_"), method, amethod)
+    return method, amethod
+
+
+def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: Any) -> None:
+    """Give two methods their names, and the arguments, docstring and result of their steps, as ``help()`` shows them."""
+    signature = inspect.signature(steps)
+    result = str(signature.return_annotation).removeprefix("Steps[").removesuffix("]")
+    written = inspect.unwrap(steps)
+    owner, _, _ = written.__code__.co_qualname.rpartition(".")
+    written.__qualname__ = _PUBLIC_NAMES.get(name, name)  # Python puts this in the TypeError for a wrong argument
+    for twin, twin_name in ((method, name), (amethod, f"a{name}")):
+        functools.update_wrapper(twin, steps)
+        twin.__name__ = twin_name
+        twin.__qualname__ = f"{owner}.{twin_name}"
+        twin.__annotations__ = {**steps.__annotations__, "return": result}
+        twin.__signature__ = signature.replace(return_annotation=result)

@@ -1,0 +1,1 @@
+"""Expands a write into several operations where the store cannot decide alone."""

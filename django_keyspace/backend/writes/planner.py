@@ -1,0 +1,378 @@
+"""Expands the one call of a cache method into the operations that the store needs.
+
+Only the client knows which records it can load and what ``MAX_ENTRIES`` is, and the store compares bytes without decompressing
+them. The planner accounts for all three, the same way in direct calls, batches and atomic blocks.
+
+Besides the store's operations it accepts ``("delete_range", ...)`` with the arguments of
+:func:`~django_keyspace.operations.range_scans.delete_range`, and a ``cas`` whose condition is ``("equal", key, python_object)``.
+For tags it accepts ``("invalidate", database, tag_keys)``, and ``Dependencies`` as a last argument of ``set`` or ``set_many``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from operator import itemgetter
+from typing import Any, Final
+
+from django_keyspace.backend.tagging import computations, tag_store
+from django_keyspace.backend.tagging.checking import checked
+from django_keyspace.backend.tagging.computations import Dependencies
+from django_keyspace.backend.values.codec import Codec, Unreadable
+from django_keyspace.backend.writes.add_hints import AddHints
+from django_keyspace.client import own_writes
+from django_keyspace.client.old_nodes import OldNodes
+from django_keyspace.exceptions import NotANumber, NotSupported, UnknownOperation, WrongType, error_from_code
+from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, Value, created_keys, ops, presence_of
+from django_keyspace.operations.range_scans import delete_range
+from django_keyspace.operations.steps import Steps
+from django_keyspace.protocol.frames import OK
+from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, pack_header, unchanged
+from django_keyspace.store.tag_records import TAGGED, UNCOUNTED_KEY, Current, inner_record, is_tagged
+
+_GROWING: Final = {name: row for name, row in OPERATIONS.items() if name in BY_KEY and row.grows}
+_UPDATES: Final = frozenset(name for name, row in _GROWING.items() if row.record_deadline == "keep")
+"""Writes that change a value in place, or create it."""
+PLANNED: Final = (
+    _UPDATES
+    | BLOCKS
+    | {"set", "set_many", "cas", "touch", "rename", "ttl", "script", "delete_range", "invalidate", "collection_write"}
+)
+"""All other operations go to the store as they are."""
+_CAS_ATTEMPTS_MAX: Final = 100
+_UNUSED_KEY: Final = b"\xff"
+"""Not UTF-8, so no cache has this key."""
+_old_nodes: Final = OldNodes(retry_s=60)
+"""The refusals of ``set_tagged``, by the alias's codec."""
+
+_Merge = Callable[[list[Any]], Any]
+_Expansion = tuple[list[Call], _Merge]
+"""The operations for one call of a block, and the function that makes the call's answer from theirs."""
+_Forms = dict[object, set[tuple[Any, ...]]]
+_LAST: Final = itemgetter(-1)
+_key_of: Final[Callable[[Call], bytes]] = itemgetter(2)
+"""Returns the key of an operation on one key."""
+_condition_of: Final[Callable[[Call], Sequence[Any]]] = itemgetter(2)
+"""Returns the condition of a ``cas``."""
+
+
+def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Steps[list[bytes | None]]:
+    """Read the records that a write depends on. The read is always safe, and does not count in the hit ratio."""
+    if not keys:
+        return []
+    call = ("at", level, 0, None, ("get_many", database, [*keys, UNCOUNTED_KEY]))
+    answer = yield call
+    found, _, _, _ = yield from checked(database, call, answer)
+    records: list[bytes | None] = found[:-1]  # without UNCOUNTED_KEY
+    return records
+
+
+class Planner:
+    """Plans the calls of one cache.
+
+    Arguments:
+        codec, database: the alias's codec and database.
+        entry_limit: ``(MAX_ENTRIES, CULL_FREQUENCY)``, or None for no limit.
+        level: the alias's ``consistency``.
+        add_hints: the alias's hints, or None if every ``add`` should write first.
+    """
+
+    def __init__(
+        self,
+        codec: Codec,
+        database: int,
+        entry_limit: tuple[int, int] | None,
+        level: str = "safe",
+        add_hints: AddHints | None = None,
+    ) -> None:
+        self._add_hints = add_hints
+        self._level = level
+        self._codec = codec
+        self._database = database
+        self._entry_limit = entry_limit
+
+    def steps(self, call: Call) -> Steps[Any]:
+        """Return the steps that run a call and return its result."""
+        name = call[0]
+        last_argument = call[-1]
+        if type(last_argument) is Dependencies:
+            return self._tagged_write(call)
+        if name == "invalidate":
+            return tag_store.invalidate(*call[1:])
+        if name in BLOCKS:
+            return self._block(call)
+        if name == "delete_range":
+            return delete_range(*call[1:])
+        if name == "ttl":
+            return self._ttl(call)
+        if name == "cas":
+            return self._cas(call)
+        if name == "script":
+            return self._script(call)
+        if name in _UPDATES:
+            return self._write_or_discard(call)
+        if presence_of(call) == "absent":
+            return self._add(call, self._add_hints) if self._add_hints else self._write_or_discard(call)
+        return self._discard_and_write(call) if _depends_on_record(call) else self._write(call)
+
+    # ------------------------------------------------------------------------------------------- single calls
+
+    def _cull(self, keys: list[bytes]) -> Call | None:
+        """Return the operation that makes room for new keys, if there are any and the alias has a limit."""
+        return ("cull", self._database, keys, *self._entry_limit) if keys and self._entry_limit else None
+
+    def _write(self, call: Call) -> Steps[Any]:
+        cull = self._cull(created_keys(call)) if self._entry_limit else None
+        if cull is None:
+            return (yield call)
+        answers = yield from ops.batch([cull, call])
+        return _last_result(answers)
+
+    def _tagged_write(self, call: Call) -> Steps[Any]:
+        """Write values with tags: in one operation if possible, otherwise after reading the tag records."""
+        codec = self._codec
+        operation = None
+        # With MAX_ENTRIES, new tag records must exist before the cull counts.
+        fits_one_operation = call[0] == "set" and not self._entry_limit
+        if fits_one_operation and not _old_nodes.has_refused(codec):
+            operation = tag_store.as_one_operation(call, codec.limit_bytes)
+        if operation:
+            try:
+                if presence_of(operation) == "always":  # Fast path: there is nothing more to plan.
+                    return (yield operation)
+                return (yield from self.steps(operation))
+            except (UnknownOperation, NotSupported):  # a node or a member of an earlier release
+                _old_nodes.note_refusal(codec)
+        plain_write = yield from self._with_tags(call)
+        return (yield from self.steps(plain_write))
+
+    def _with_tags(self, call: Call) -> Steps[Call]:
+        """Return a write whose values carry its ``Dependencies``."""
+        dependencies = call[-1]
+        if type(dependencies) is not Dependencies:
+            return call
+        limit_bytes = self._codec.limit_bytes
+        if call[0] == "set":
+            _, database, key, value, expire, presence, _ = call
+            (value,) = yield from tag_store.with_tags(database, [value], dependencies, limit_bytes)
+            return "set", database, key, value, expire, presence
+        _, database, pairs, expire, _ = call
+        keys, values = zip(*pairs, strict=True)
+        tagged = yield from tag_store.with_tags(database, values, dependencies, limit_bytes)
+        return "set_many", database, list(zip(keys, tagged, strict=True)), expire
+
+    def _script(self, call: Call) -> Steps[Any]:
+        if cull := self._cull([_UNUSED_KEY]):  # the script's keys are not known beforehand
+            yield from ops.batch([cull])
+        return (yield call)
+
+    def _discard_unreadable(self, keys: list[bytes]) -> Steps[dict[bytes, bytes]]:
+        """Delete the records that count as missing, unless they change meanwhile. Returns the other records."""
+        records = yield from latest_records(self._database, keys)
+        kept = {}
+        deletes = []
+        for key, record in zip(keys, records, strict=True):
+            if record is None:
+                continue
+            if self._codec.counts_as_missing(record):
+                deletes.append(("cas", self._database, unchanged(key, record), None, None))
+            else:
+                kept[key] = record
+        if deletes:
+            yield from ops.batch(deletes)
+        return kept
+
+    def _discard_and_write(self, call: Call) -> Steps[Any]:
+        yield from self._discard_unreadable([_key_of(call)])
+        return (yield from self._write(call))
+
+    def _write_or_discard(self, call: Call) -> Steps[Any]:
+        """Run a write that an unreadable record would make fail. Only a failure costs a read."""
+        try:
+            answer = yield from self._write(call)
+        except (NotANumber, WrongType):
+            return (yield from self._discard_and_write(call))
+        if answer is not False:
+            return answer
+        # An add was refused. The refusal stands only if the key's record does not count as missing.
+        kept = yield from self._discard_unreadable([_key_of(call)])
+        if kept:
+            return False
+        return (yield from self._write(call))
+
+    def _add(self, call: Call, hints: AddHints) -> Steps[Any]:
+        """Read first if a refusal is likely. A safe read that finds the key is the call's linearization point."""
+        _, _, key, _, expire, *_ = call
+        computation = computations.current()
+        if computation is not None and computation.is_storing:  # get_or_set has just missed the key
+            return (yield from self._write_or_discard(call))
+        if hints.expects_refusal(key, expire) and (yield from self._discard_unreadable([key])):
+            own_writes.note()  # later reads, in any alias, must see what was written before the key
+            is_stored = False
+        else:
+            is_stored = yield from self._write_or_discard(call)
+        hints.note(key, expire, not is_stored)
+        return is_stored
+
+    def _ttl(self, call: Call) -> Steps[int | None]:
+        _, database, key = call
+        (record,) = yield from latest_records(database, [key], self._level)
+        if record is not None and self._codec.counts_as_missing(record):
+            return None
+        left_ms: int | None = yield call
+        return left_ms
+
+    def _cas(self, call: Call) -> Steps[tuple[bool, bytes | None]]:
+        """Compare in the store if possible. Otherwise compare here, and swap if the record is unchanged."""
+        _, database, condition, value, expire = call
+        kind, key = condition[:2]
+        swapped = False
+        if kind == "equal":
+            (record,) = yield from latest_records(database, [key])
+        else:
+            swapped, record = yield from self._write(call)
+            if not swapped:
+                record = yield from checked(database, ("get",), record)
+        for _ in range(_CAS_ATTEMPTS_MAX):
+            if swapped or not self._holds(condition, record):
+                break
+            swapped, record = yield from self._write(("cas", database, unchanged(key, record), value, expire))
+        return swapped, record
+
+    def _holds(self, condition: Sequence[Any], record: bytes | None) -> bool:
+        match condition:
+            case "absent", _:
+                return self._codec.counts_as_missing(record)
+            case "value", _, value_type, payload if record is not None:
+                value = _value_of(inner_record(record) if type(record) is Current else record)
+                return self._codec.content(value) == (value_type, payload)
+            case "equal", _, expected if record is not None:
+                with contextlib.suppress(Unreadable):
+                    return bool(self._codec.decode(record) == expected)
+        return False
+
+    # ------------------------------------------------------------------------------------------- blocks
+
+    def _block(self, block: Call) -> Steps[Any]:
+        """A block cannot react to an answer, so the records on which it depends are read first."""
+        is_atomic = block[0] == "atomic"
+        given = block[-1]
+        calls = []
+        for call in given:
+            calls.append((yield from self._with_tags(call)))
+        conditions = _conditions_of(block) if is_atomic else []
+        swaps = [_condition_of(call) for call in calls if call[0] == "cas"]
+        keys = {key for kind, key, *_ in conditions + swaps if kind != "revision"}
+        keys.update(_key_of(call) for call in calls if _depends_on_record(call))
+        records = yield from self._discard_unreadable(list(keys))
+        forms = self._stored_forms(swaps, records, calls)
+        expansions = [self._expand(call, forms) for call in calls]
+        operations = [operation for parts, _ in expansions for operation in parts]
+        if not is_atomic:
+            replies = yield from self._checked(("batch", operations))
+            return [_merged(merge, own) for merge, own in _by_call(expansions, replies)]
+        stored = [(self._database, self._as_stored(condition, records)) for condition in conditions]
+        done, results = yield from self._checked(("atomic", stored, operations))
+        if not done:
+            return done, results
+        return done, [merge(own) for merge, own in _by_call(expansions, results)]
+
+    def _stored_forms(self, swaps: list[Sequence[Any]], records: dict[bytes, bytes], calls: list[Call]) -> _Forms:
+        """Return the types and payloads that each compared value has now, or may get within the block.
+
+        The store compares bytes, but a value may be stored compressed or with tags.
+        """
+        compared = [tuple(content) for kind, _, *content in swaps if kind == "value"]
+        forms: _Forms = {content: {content} for content in compared}
+        if not forms:
+            return forms
+        for value in (*map(_value_of, records.values()), *_written_values(calls)):
+            content = self._content(value)
+            if content in forms:
+                value_type, _, payload = value
+                forms[content].add((value_type, payload))
+        return forms
+
+    def _checked(self, block: Call) -> Steps[Any]:
+        answer = yield block
+        return (yield from checked(self._database, block, answer, self._level))
+
+    def _content(self, value: Value) -> tuple[int, bytes] | None:
+        """Return the form in which a native value is compared, even if it has tags."""
+        value_type, flags, payload = value
+        if value_type == TAGGED:
+            record = pack_header(value_type, flags, 0, 0, 0, 0) + payload
+            if is_tagged(record):  # a placeholder has the same type, but no inner record
+                value = _value_of(inner_record(record))
+        return self._codec.content(value)
+
+    def _as_stored(self, condition: Sequence[Any], records: dict[bytes, bytes]) -> Sequence[Any]:
+        kind, key = condition[:2]
+        if kind == "value" and key in records and self._holds(condition, records[key]):
+            value_type, _, payload = _value_of(records[key])
+            return "value", key, value_type, payload
+        return condition
+
+    def _expand(self, call: Call, forms: _Forms) -> _Expansion:
+        match call:
+            case "ttl", database, key:
+                is_missing = self._codec.counts_as_missing
+                return [("get", database, key), call], lambda answers: None if is_missing(answers[0]) else answers[1]
+            case "cas", database, ("value", key, value_type, payload), value, expire:
+                # A second swap can only succeed if the new value equals the old one.
+                swaps = [("cas", database, ("value", key, *form), value, expire) for form in forms[value_type, payload]]
+                return swaps, lambda answers: max(answers, key=itemgetter(0))
+        cull = self._cull(created_keys(call)) if self._entry_limit else None
+        if cull is None:
+            return [call], _LAST
+        if call[0] in _UPDATES:  # inside the inner batch, their errors would not abort an atomic block
+            return [("batch", [cull]), call], _LAST
+        return [("batch", [cull, call])], lambda answers: _last_result(answers[0])
+
+
+def _depends_on_record(call: Call) -> bool:
+    """Return whether a write other than ``cas`` acts differently if its key exists."""
+    if presence_of(call) in ("absent", "present"):
+        return True
+    name = call[0]
+    return name in _UPDATES or name in ("touch", "rename")
+
+
+def _by_call(expansions: list[_Expansion], answers: list[Any]) -> Iterator[tuple[_Merge, list[Any]]]:
+    """Split a block's answers among its calls. Yields each call's merging function with the answers to its operations."""
+    remaining = iter(answers)
+    for operations, merge in expansions:
+        yield merge, list(islice(remaining, len(operations)))
+
+
+def _conditions_of(atomic: Call) -> list[Sequence[Any]]:
+    _, conditions, _ = atomic
+    return [condition for _, condition in conditions]
+
+
+def _value_of(record: bytes) -> Value:
+    return record[TYPE_AT], record[FLAGS_AT], record[HEADER_BYTES:]
+
+
+def _written_values(calls: Sequence[Call]) -> Iterator[Value]:
+    for call in calls:
+        match call:
+            case "set_many", _, pairs, _:
+                yield from (value for _, value in pairs)
+            case "set" | "cas", _, _, value, *_ if value is not None:
+                yield value
+
+
+def _last_result(answers: Sequence[tuple[str, Any]]) -> Any:
+    status, result = answers[-1]
+    if status != OK:
+        raise error_from_code(status, result)
+    return result
+
+
+def _merged(merge: _Merge, answers: list[tuple[str, Any]]) -> tuple[str, Any]:
+    for status, result in answers:
+        if status != OK:
+            return status, result
+    return OK, merge([result for _, result in answers])

@@ -1,0 +1,1 @@
+"""Tests of the pairs of sync and async methods."""

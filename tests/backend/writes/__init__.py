@@ -1,0 +1,1 @@
+"""Tests of the writes that take several operations."""
