@@ -16,7 +16,7 @@ Each class has a ``code`` that identifies it in the wire protocol; see :data:`ER
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 
 class KeyspaceError(Exception):
@@ -342,6 +342,10 @@ class UnknownOutcome(KeyspaceError):
     code = "unknown-outcome"
     _began_ms: int | None = None
     """When the write began, by the host's steady clock, if the cache has noted that."""
+
+
+OUTAGES: Final = (StorageError, TransportError, UnknownOutcome)
+"""Errors that mean that the store, not the caller, is at fault."""
 
 
 def _subclasses(cls: type[KeyspaceError]) -> list[type[KeyspaceError]]:

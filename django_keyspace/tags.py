@@ -14,15 +14,14 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import keyspace_aliases, keyspace_cache
 from django_keyspace.backend.config.options import REQUEST
+from django_keyspace.backend.locks import Waiting
 from django_keyspace.backend.methods.tagger import Aliases, Tagger
-from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations, transactions
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, StoreId, Usage, depends_on
 from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.backend.tagging.registry import Registry, connect_first, is_key_value_model
 from django_keyspace.backend.tagging.tracking import Tracker
-from django_keyspace.backend.waiting_steps import Waiting
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import OUTAGES, KeyspaceError
 from django_keyspace.store.tag_records import TAGS_MAX
 
 __all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register", "track"]

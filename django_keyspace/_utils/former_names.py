@@ -107,7 +107,7 @@ MODULES: Final = {
     "backend.sessions": "client.deduplication",
     "backend.slow_streaks": "backend.outages.slow_streaks",
     "backend.transport": "client.remote",
-    "backend.waiting": "backend.waiting_steps",
+    "backend.waiting": "backend.locks",
     "check_settings": "checks.settings",
     "checksum": "_utils.checksum",
     "client.process_name": "protocol.process_name",

@@ -105,3 +105,16 @@ def meant_duration(value: object) -> str:
         return ""
     unit = (match[2] or "s").lower()
     return f": write {float(match[1]) * _SECONDS['ms' if unit == 'ms' else unit[0]]:.12g}"
+
+
+def checked_float(name: str, number: object) -> float:
+    """Return a finite number as a float."""
+    if isinstance(number, bool) or not isinstance(number, int | float):
+        raise InvalidArgument(f"{name} must be a number, not {shown(number, 80)}. Nothing was changed.")
+    try:
+        result = float(number)
+    except OverflowError:
+        result = math.inf
+    if not math.isfinite(result):
+        raise InvalidArgument(f"{name} must be finite, not {shown(number, 80)}. Nothing was changed.")
+    return result

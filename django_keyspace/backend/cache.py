@@ -13,46 +13,50 @@ import contextlib
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, cast
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.exceptions import ImproperlyConfigured
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.redirects import live_caches
-from django_keyspace._utils.units import checked_int64, checked_integer
+from django_keyspace._utils.units import checked_float, checked_int64, checked_integer
 from django_keyspace.backend.alias_state import AliasState, get_alias_state
-from django_keyspace.backend.arguments.patterns import KeyMatcher, checked_float, parse_glob
-from django_keyspace.backend.arguments.timeouts import Timeout, expire_of_backend_timeout, make_deadline, make_expire
+from django_keyspace.backend.arguments.patterns import KeyMatcher, parse_glob
+from django_keyspace.backend.arguments.timeouts import (
+    Timeout,
+    checked_seconds,
+    expire_of_backend_timeout,
+    make_deadline,
+    make_expire,
+)
 from django_keyspace.backend.batch import Atomic, Batch
 from django_keyspace.backend.config.entries import list_addresses, runs_checks
 from django_keyspace.backend.config.options import REQUEST, default_timeout
-from django_keyspace.backend.django_redis.unsupported import REPLACED
-from django_keyspace.backend.locks import WAIT_S_DEFAULT, Lock
+from django_keyspace.backend.locks import LEASE_S_DEFAULT, WAIT_S_DEFAULT, Lock, Waiting
 from django_keyspace.backend.memoize import Memoize
-from django_keyspace.backend.methods.borrowed_names import BorrowedNames
+from django_keyspace.backend.methods.borrowed_names import REPLACED, BorrowedNames
 from django_keyspace.backend.methods.collections import CollectionMethods
 from django_keyspace.backend.methods.former_bases import FormerBases
 from django_keyspace.backend.methods.overridden_methods import adapt, needs_location, show_async_calls
 from django_keyspace.backend.methods.tagger import Tagger, with_dependencies
-from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.per_request.running_requests import note_key, require_fresh_reads
-from django_keyspace.backend.responses import set_result
 from django_keyspace.backend.single_flight import Flight
 from django_keyspace.backend.sync_async.twin_signatures import TwinSignatures
 from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.backend.tagging import checking, computations
+from django_keyspace.backend.tagging.checking import latest_records
 from django_keyspace.backend.tagging.computations import FRAGMENT_PREFIX, Computation
 from django_keyspace.backend.tagging.computations import current as current_computation
 from django_keyspace.backend.values.codec import Unreadable
-from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, seconds
 from django_keyspace.backend.writes.destructive_reads import DestructiveReads, cannot_load, has_pops, is_durable_value
-from django_keyspace.backend.writes.planner import PLANNED, Planner, latest_records
+from django_keyspace.backend.writes.planner import PLANNED, Planner
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import LastRead
 from django_keyspace.client.errors import not_an_integer
 from django_keyspace.client.old_nodes import OldNodes
 from django_keyspace.exceptions import (
+    OUTAGES,
     ConfigurationError,
     InvalidArgument,
     KeyspaceError,
@@ -782,8 +786,8 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             raise InvalidArgument(
                 "stale_timeout cannot be combined with lock=False: every caller would compute the new value."
             )
-        lease_s = LEASE_S_DEFAULT if lock is None or lock is True else seconds("lock", lock, 0.001)
-        stale = 0 if stale_timeout is None else make_expire(seconds("stale_timeout", stale_timeout, 0))
+        lease_s = LEASE_S_DEFAULT if lock is None or lock is True else checked_seconds("lock", lock, 0.001)
+        stale = 0 if stale_timeout is None else make_expire(checked_seconds("stale_timeout", stale_timeout, 0))
         expire = self._expire(timeout)
         return Flight(self, key, version, default, expire, lease_s, stale if isinstance(stale, int) else 0)
 
@@ -1483,6 +1487,16 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     incr_double, aincr_double = incr_float, aincr_float
     list_keyvalues, alist_keyvalues = list_key_values, alist_key_values
     seize, aseize = remove, aremove
+
+
+def set_result(stored: bool, value: object, is_conditional: bool = False) -> bool:
+    """Return whether a value was stored, or None for a ``TemplateResponse`` that was set unconditionally.
+
+    Django's ``CacheMiddleware`` stores one with ``add_post_render_callback(lambda response: cache.set(...))``. Any result of
+    such a callback but None replaces the response.
+    """
+    is_page = not is_conditional and hasattr(type(value), "add_post_render_callback")
+    return cast("bool", None) if is_page else stored
 
 
 def _checked_delta(delta: object) -> int:

@@ -17,14 +17,14 @@ from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from django_keyspace.backend.arguments.timeouts import checked_seconds
 from django_keyspace.backend.outages.bypass import never_bypassed
-from django_keyspace.backend.sync_async.effects import Sleep
+from django_keyspace.backend.sync_async.effects import EffectRunner, Sleep, pauses_s
 from django_keyspace.backend.sync_async.twins import twins
-from django_keyspace.backend.waiting_steps import LEASE_S_DEFAULT, Waiting, pauses_s, seconds
-from django_keyspace.backend.writes.planner import latest_records
+from django_keyspace.backend.tagging.checking import latest_records
 from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired, UnknownOutcome
 from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value, ops
-from django_keyspace.operations.status_codes import Status
+from django_keyspace.operations.status_codes import Status, status_of_error
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import Flag, ValueType, payload_of, revision_of
 from django_keyspace.store.tag_records import UNCOUNTED_KEY
@@ -38,10 +38,50 @@ LOCK_STEM: Final = "lock:"
 """A lock's key is this stem followed by its name, with the alias's prefix and the version."""
 TOKEN_COUNTER: Final = (MODELS_BASE, b"tfencing tokens")
 """Database and key of a counter that a copy or restore leaves, so that tokens continue above those of the previous store."""
+LEASE_S_DEFAULT: Final = 30.0
+"""How long a lease lasts, for locks and single flight, if the caller does not say."""
 WAIT_S_DEFAULT: Final = 10.0
 _LEAST_S: Final = 0.001
 _LEASE: Final = int(Flag.LEASE)
 _LONGEST_MS: Final = DEADLINE_MS_MAX // 2
+
+
+class Waiting(EffectRunner):
+    """Runs steps with effects, and sets the cache's ``last_status``.
+
+    Arguments:
+        cache: the cache whose engine runs the operations.
+
+    Outages always raise, whatever ``on_error`` says: a fallback answer must not acquire a lock.
+
+    Every exception is raised at the ``yield``, not only those of operations. So steps release their lease when the user's
+    function fails, at Ctrl-C, and when their task is cancelled.
+    """
+
+    _thrown = (BaseException,)
+
+    def __init__(self, cache: CacheCore) -> None:
+        self._cache = cache
+
+    def _send_operation(self, *call: Any) -> Any:
+        try:
+            return self._noted(self._cache._send_operation(*call))
+        except KeyspaceError as error:
+            self._cache._set_last_status(status_of_error(error))
+            raise
+
+    async def _asend_operation(self, *call: Any) -> Any:
+        try:
+            return self._noted(await self._cache._asend_operation(*call))
+        except KeyspaceError as error:
+            self._cache._set_last_status(status_of_error(error))
+            raise
+
+    def _noted(self, answer: Any) -> Any:
+        """Set the cache's ``last_status`` from an answer, and return the answer."""
+        verdict = answer[0] if isinstance(answer, list | tuple) and answer else answer
+        self._cache._set_last_status(Status.FAILED if verdict is None or verdict is False else Status.SUCCESS)
+        return answer
 
 
 class Lease(Waiting):
@@ -262,10 +302,10 @@ class Lock(BaseLock):
     ) -> None:
         cache._key(name, version)  # refuses invalid names before they become part of a key
         key = cache._key(f"{LOCK_STEM}{name}", version)
-        super().__init__(cache, name, key, seconds("timeout", timeout, _LEAST_S), thread_local)
-        self._blocking_wait_s = seconds("wait", wait, 0)
+        super().__init__(cache, name, key, checked_seconds("timeout", timeout, _LEAST_S), thread_local)
+        self._blocking_wait_s = checked_seconds("wait", wait, 0)
         self._wait_s = self._blocking_wait_s if blocking else 0
-        self._sleep_s = None if sleep is None else seconds("sleep", sleep, 0)
+        self._sleep_s = None if sleep is None else checked_seconds("sleep", sleep, 0)
 
     def _acquire(
         self, wait: Seconds | None = None, *, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -288,7 +328,7 @@ class Lock(BaseLock):
             wait = 0
         elif wait is None or wait is True:
             wait = self._blocking_wait_s if blocking else self._wait_s
-        return (yield from self._wait_for(seconds("wait", wait, 0), self._sleep_s))
+        return (yield from self._wait_for(checked_seconds("wait", wait, 0), self._sleep_s))
 
     acquire, aacquire = twins(_acquire)
 
@@ -298,7 +338,7 @@ class Lock(BaseLock):
         Raises:
             LockLost: the lease has already expired.
         """
-        timeout_ms = self._timeout_ms if timeout is None else lease_ms(seconds("timeout", timeout, _LEAST_S))
+        timeout_ms = self._timeout_ms if timeout is None else lease_ms(checked_seconds("timeout", timeout, _LEAST_S))
         yield from self._if_owned("touch", timeout_ms)
 
     extend, aextend = twins(_extend)

@@ -39,7 +39,7 @@ from django.utils.safestring import SafeString
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.real_dates import REAL, real_value
 from django_keyspace._utils.signatures import signature_of
-from django_keyspace.backend.arguments.key_parts import loaded_key
+from django_keyspace.backend.arguments.key_parts import legible_key, loaded_key
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong, NotSupported
 
 if TYPE_CHECKING:
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
-_LEGIBLE_CHARACTERS_MAX: Final = 150
 _PLAIN: Final = frozenset(
     {type(None), bool, int, float, str, bytes, Decimal, UUID, REAL.date, timedelta, range, timezone, ZoneInfo}
 )
@@ -476,10 +475,3 @@ def _model_identity(instance: Any, name: str) -> object:
         entry: dict[str, Any] = settings.DATABASES.get(database, {})
         database = entry.get("TEST", {}).get("MIRROR") or database
     return pk if database in (None, "default") else {database: pk}
-
-
-def legible_key(stem: str, text: str) -> str:
-    """Append a text to a stem: as it is if it is short and printable, otherwise as ``#`` and a digest."""
-    if len(text) <= _LEGIBLE_CHARACTERS_MAX and text.isprintable() and " " not in text:
-        return f"{stem}{text}"
-    return f"{stem}#{blake2b(text.encode(errors='surrogatepass'), digest_size=16).hexdigest()}"

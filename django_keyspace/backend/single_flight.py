@@ -18,18 +18,16 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from django_keyspace.backend.arguments.key_parts import legible_key
 from django_keyspace.backend.locks import Lease, lease_ms, owned_by
-from django_keyspace.backend.memoize import legible_key
 from django_keyspace.backend.methods.former_bases import FlightMethods as FlightMethods
 from django_keyspace.backend.methods.tagger import Tagger
-from django_keyspace.backend.outages.fallbacks import OUTAGES
-from django_keyspace.backend.sync_async.effects import Compute, Encode, Sleep
+from django_keyspace.backend.sync_async.effects import Compute, Encode, Sleep, pauses_s
 from django_keyspace.backend.tagging import tag_store
+from django_keyspace.backend.tagging.checking import latest_records
 from django_keyspace.backend.tagging.computations import Computation
 from django_keyspace.backend.values.codec import Unreadable
-from django_keyspace.backend.waiting_steps import pauses_s
-from django_keyspace.backend.writes.planner import latest_records
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import OUTAGES, KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType, unchanged

@@ -14,11 +14,10 @@ from kombu.transport import virtual
 from django_keyspace._platform import steady_s
 from django_keyspace.backend.aliases import alias_config
 from django_keyspace.backend.celery_writes import RECOVERABLE
-from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.celery_broker.channel import Channel
 from django_keyspace.celery_broker.keys import HELD, INBOX, READY, quoted
 from django_keyspace.celery_broker.session import Message, Outcome, Session
-from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.exceptions import OUTAGES, ConfigurationError
 
 if TYPE_CHECKING:
     from django_keyspace.celery_broker.worker_loop import WorkerLoop

@@ -16,7 +16,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.sync_async import effects
-from django_keyspace.backend.waiting_steps import pauses_s
+from django_keyspace.backend.sync_async.effects import pauses_s
 from django_keyspace.exceptions import LockLost, LockNotAcquired, StorageError, UnknownOutcome
 from tests.multiprocess.fleet import Fleet
 

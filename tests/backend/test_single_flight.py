@@ -22,7 +22,8 @@ import pytest
 from django.utils.asyncio import async_unsafe
 
 from django_keyspace.backend import KeyspaceCache
-from django_keyspace.backend.memoize import argument_text, legible_key
+from django_keyspace.backend.arguments.key_parts import legible_key
+from django_keyspace.backend.memoize import argument_text
 from django_keyspace.exceptions import InvalidArgument, NoConnection, NoSpace, UnknownOutcome
 from tests.multiprocess.fleet import Fleet
 from tests.waiting import await_condition

@@ -40,7 +40,7 @@ def test_the_page_lists_exactly_the_patches_of_a_process(tmp_path: Path) -> None
 def test_only_the_listed_functions_depend_on_their_caller() -> None:
     functions = [codes(row[0])[0] for row in table_rows(read("docs/internals/clients.md"), "Function")]
     homes = {module for name in functions for module in modules_with(f"def {name}(")}
-    for_warnings = {"backend/django_redis/pattern_warning.py", "kv/errors.py"}  # they only find the line to blame
+    for_warnings = {"backend/arguments/patterns.py", "kv/errors.py"}  # they only find the line to blame
     walkers = modules_with("_getframe", "_current_frames", "inspect.stack", "currentframe", "walk_stack")
     assert walkers - for_warnings == homes
 

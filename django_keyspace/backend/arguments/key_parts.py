@@ -1,4 +1,7 @@
-"""Gives a primary key the form in which a query returns it, so that one row has one tag and one memoized result."""
+"""Makes the parts of keys and tags that stand for something else: a long text, or a model's primary key.
+
+A primary key gets the form in which a query returns it, so that one row has one tag and one memoized result.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,21 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Any
+from hashlib import blake2b
+from typing import Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.utils import timezone
+
+_LEGIBLE_CHARACTERS_MAX: Final = 150
+
+
+def legible_key(stem: str, text: str) -> str:
+    """Append a text to a stem: as it is if it is short and printable, otherwise as ``#`` and a digest."""
+    if len(text) <= _LEGIBLE_CHARACTERS_MAX and text.isprintable() and " " not in text:
+        return f"{stem}{text}"
+    return f"{stem}#{blake2b(text.encode(errors='surrogatepass'), digest_size=16).hexdigest()}"
 
 
 def loaded_key(field: Any, value: Any) -> object:

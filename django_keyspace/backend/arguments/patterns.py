@@ -1,45 +1,49 @@
-"""Checks and converts the arguments of the cache's methods: numbers, patterns and search terms."""
+"""Checks and converts the arguments of searches: glob patterns, search terms and limits."""
 
 from __future__ import annotations
 
 import fnmatch
-import math
 import re
+import sys
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_integer
-from django_keyspace.backend.django_redis.pattern_warning import warn_of_redis_syntax
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import KEY_BYTES_MAX
 
 _GLOB: Final = re.compile(r"[*?\[]")
 
 
-def checked_float(name: str, number: object) -> float:
-    """Return a finite number as a float."""
-    if isinstance(number, bool) or not isinstance(number, int | float):
-        raise InvalidArgument(f"{name} must be a number, not {shown(number, 80)}. Nothing was changed.")
-    try:
-        result = float(number)
-    except OverflowError:
-        result = math.inf
-    if not math.isfinite(result):
-        raise InvalidArgument(f"{name} must be finite, not {shown(number, 80)}. Nothing was changed.")
-    return result
-
-
 def parse_glob(pattern: str) -> tuple[str, Callable[[str], bool]]:
     """Return the literal prefix of a glob pattern, and a test for whole keys."""
     if not isinstance(pattern, str):
         raise InvalidArgument(f"The pattern must be a str such as 'news:*', not {shown(pattern, 80)}.")
-    warn_of_redis_syntax(pattern)
+    _warn_of_redis_syntax(pattern)
     special = _GLOB.search(pattern)
     prefix = pattern[: special.start()] if special else pattern
     compiled = re.compile(fnmatch.translate(pattern))
     return prefix, lambda key: compiled.match(key) is not None
+
+
+def _warn_of_redis_syntax(pattern: str) -> None:
+    """Issue a ``RuntimeWarning``, attributed to the site's code, if a pattern uses Redis' negation or escapes."""
+    if "[^" not in pattern and "\\" not in pattern.replace("[\\]", ""):
+        return
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("django_keyspace."):
+        frame = frame.f_back
+        level += 1
+    warnings.warn(
+        f"The pattern {shown(pattern, 80)} looks like one for Redis, but KeyspaceCache reads ^ and \\ literally. Write [!x] "
+        "for [^x], [?] for \\? and [\\] for a backslash, or use django_keyspace.backend.DjangoRedisCache.",
+        RuntimeWarning,
+        stacklevel=level,
+    )
 
 
 @dataclass(frozen=True)

@@ -115,3 +115,24 @@ def make_deadline(moment: datetime | float) -> Expire:
         )
     # The log clock does not follow a change of the wall clock, so send a duration, which depends on neither.
     return max(math.ceil(seconds * 1000) - time.time_ns() // 1_000_000, 0)
+
+
+def checked_seconds(name: str, length: Any, least_s: float) -> float:
+    """Validate a duration and return it in seconds.
+
+    Arguments:
+        name: the argument's name, for the error message.
+        length: int, float or timedelta.
+        least_s: anything shorter is refused.
+    Raises:
+        InvalidArgument: it is too short, infinite or of another type.
+    """
+    if isinstance(length, timedelta):
+        length = length.total_seconds()
+    is_number = isinstance(length, int | float) and not isinstance(length, bool)
+    if not is_number or not math.isfinite(length) or length < least_s:
+        raise InvalidArgument(
+            f"{name} must be a finite number of seconds or a timedelta, at least {least_s:g} s, not {shown(length, 80)}. "
+            "Nothing was changed."
+        )
+    return float(length)

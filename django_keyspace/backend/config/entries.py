@@ -1,10 +1,9 @@
-"""Integrates the cache backend with Django's settings, system checks and tests."""
+"""Reads the entries of ``CACHES`` as their backends do, and adapts them to system checks and monitoring tools."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from importlib import import_module
 from types import FrameType
 from typing import Any, Final
 
@@ -13,7 +12,6 @@ from django.utils.module_loading import import_string
 
 from django_keyspace.backend.config.foreign_options import restore_case
 from django_keyspace.backend.config.options import OPTIONS
-from django_keyspace.backend.per_request import serving
 from django_keyspace.protocol.addresses import is_remote, parse_location, tidy_url
 
 _CHECK_REGISTRY: Final = "django.core.checks.registry"
@@ -66,8 +64,3 @@ def list_addresses(location: str) -> None:
         first, *others = hosts.split(",")
         for entry in entries:
             entry["LOCATION"] = [f"{scheme}{mark}{first}{slash}{database}", *others]
-
-
-# The package's only import of a higher layer: a site that uses the backend without the app has its tests isolated too.
-import_module("django_keyspace.testing.hooks").install()
-serving.watch()

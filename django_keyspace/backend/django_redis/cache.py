@@ -19,7 +19,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.arguments.keys import utf8_key
 from django_keyspace.backend.arguments.patterns import KeyMatcher
 from django_keyspace.backend.arguments.timeouts import Timeout, duration_ms
-from django_keyspace.backend.cache import KeyspaceCache
+from django_keyspace.backend.cache import KeyspaceCache, set_result
 from django_keyspace.backend.config.entries import runs_checks
 from django_keyspace.backend.django_redis.client import Client, RedisCacheClient
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
@@ -29,7 +29,6 @@ from django_keyspace.backend.django_redis.patterns import KeyPattern
 from django_keyspace.backend.locks import Seconds
 from django_keyspace.backend.methods.collections import METHOD_NAMES
 from django_keyspace.backend.methods.overridden_methods import show_async_calls
-from django_keyspace.backend.responses import set_result
 from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import (

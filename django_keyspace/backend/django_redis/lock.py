@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, Self
 
+from django_keyspace.backend.arguments.timeouts import checked_seconds
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.locks import BaseLock, Seconds, lease_ms
 from django_keyspace.backend.sync_async.twins import twins
-from django_keyspace.backend.waiting_steps import seconds
 from django_keyspace.exceptions import KeyspaceError, LockLost, NotSupported
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
@@ -53,8 +53,8 @@ class DjangoRedisLock(BaseLock):
             sleep, blocking, blocking_timeout: override the lock's own values.
             token: the owner to store, instead of a random one. It is not the fencing token.
         """
-        self._timeout_ms = lease_ms(seconds("timeout", self.timeout, 0)) if self.timeout else None
-        sleep_s = seconds("sleep", self.sleep if sleep is None else sleep, 0)
+        self._timeout_ms = lease_ms(checked_seconds("timeout", self.timeout, 0)) if self.timeout else None
+        sleep_s = checked_seconds("sleep", self.sleep if sleep is None else sleep, 0)
         owner = None if token is None else _encoded(token)
         return (yield from self._wait_for(self._wait_s(blocking, blocking_timeout), sleep_s, owner))
 
@@ -69,7 +69,7 @@ class DjangoRedisLock(BaseLock):
 
     def _extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Steps[bool]:
         """Add seconds to the time that the lock has left, or replace that time. Returns True."""
-        wanted_s = seconds("additional_time", additional_time, -math.inf)
+        wanted_s = checked_seconds("additional_time", additional_time, -math.inf)
         self._require_timeout()
         left_ms = yield from self._if_owned("ttl")
         if left_ms < 0:
@@ -86,7 +86,7 @@ class DjangoRedisLock(BaseLock):
         """Reset the time that the lock has left to its ``timeout``. Returns True."""
         self._require_timeout()
         if self.timeout:
-            yield from self._if_owned("touch", lease_ms(seconds("timeout", self.timeout, 0)))
+            yield from self._if_owned("touch", lease_ms(checked_seconds("timeout", self.timeout, 0)))
         else:
             yield from self._if_owned("exists")
         return True
@@ -114,7 +114,7 @@ class DjangoRedisLock(BaseLock):
         if not (self.blocking if blocking is None else blocking):
             return 0
         limit = self.blocking_timeout if blocking_timeout is None else blocking_timeout
-        return math.inf if limit in (None, math.inf) else seconds("blocking_timeout", limit, -math.inf)
+        return math.inf if limit in (None, math.inf) else checked_seconds("blocking_timeout", limit, -math.inf)
 
     def _require_timeout(self) -> None:
         self._owner()

@@ -1,7 +1,7 @@
 """The base classes that ``KeyspaceCache`` had in 0.1.0. They are empty, and remain for ``isinstance`` and imports."""
 
-from django_keyspace.backend.django_redis.unsupported import REPLACED as REPLACED
-from django_keyspace.backend.django_redis.unsupported import Replaced as Replaced
+from django_keyspace.backend.methods.borrowed_names import REPLACED as REPLACED
+from django_keyspace.backend.methods.borrowed_names import Replaced as Replaced
 from django_keyspace.operations.steps import Steppable
 
 

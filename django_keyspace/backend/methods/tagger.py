@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.alias_state import states_at_level_request
-from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.outages.pending_deletes import EVERY_TAG
 from django_keyspace.backend.per_request import running_requests
 from django_keyspace.backend.tagging import computations, tag_store, transactions
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Computation, Dependencies
 from django_keyspace.backend.tagging.names import dependency_names, names_of
 from django_keyspace.backend.tagging.tables import tracked_tags
-from django_keyspace.exceptions import InvalidArgument, KeyspaceError, NotSupported
+from django_keyspace.exceptions import OUTAGES, InvalidArgument, KeyspaceError, NotSupported
 from django_keyspace.operations import Call
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps, run_steps

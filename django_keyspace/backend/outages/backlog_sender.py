@@ -17,8 +17,7 @@ from django_keyspace._platform import steady_s
 from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.outages.delete_backlog import Backlog
 from django_keyspace.backend.outages.late_deletes import CALLS_PER_SLICE_MAX, LateDeletes
-from django_keyspace.backend.sync_async.effects import Sleep
-from django_keyspace.backend.waiting_steps import pauses_s
+from django_keyspace.backend.sync_async.effects import Sleep, pauses_s
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations.range_scans import SLICE_KEYS
 from django_keyspace.operations.steps import Steps

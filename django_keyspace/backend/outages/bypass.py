@@ -24,8 +24,7 @@ from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.outages.policy import already_logged
 from django_keyspace.backend.outages.slow_streaks import SLOW_ANSWER_S, LagMonitor, Streak
 from django_keyspace.backend.per_request import serving
-from django_keyspace.backend.sync_async.effects import EffectRunner, Sleep
-from django_keyspace.backend.waiting_steps import pauses_s
+from django_keyspace.backend.sync_async.effects import EffectRunner, Sleep, pauses_s
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import (

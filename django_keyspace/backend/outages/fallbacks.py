@@ -10,10 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from django_keyspace.exceptions import KeyspaceError, MissingKey, StorageError, TransportError, UnknownOutcome
-
-OUTAGES: Final = (StorageError, TransportError, UnknownOutcome)
-"""Errors that mean that the store, not the caller, is at fault."""
+from django_keyspace.exceptions import KeyspaceError, MissingKey
 
 
 def _missing(arguments: tuple[Any, ...], error: KeyspaceError) -> Any:

@@ -10,7 +10,7 @@ from typing import Final
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.config.options import Config
 from django_keyspace.backend.outages.delete_backlog import Failure, Slice
-from django_keyspace.backend.writes.planner import latest_records
+from django_keyspace.backend.tagging.checking import latest_records
 from django_keyspace.exceptions import LocalError, NotSupported, UnknownOperation
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range

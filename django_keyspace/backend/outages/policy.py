@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.config.options import Config
-from django_keyspace.backend.outages.fallbacks import MISS_ANSWERS, OUTAGES
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.backend.outages.fallbacks import MISS_ANSWERS
+from django_keyspace.exceptions import OUTAGES, KeyspaceError
 from django_keyspace.operations import Call
 
 logger = logging.getLogger("django_keyspace.backend")

@@ -7,8 +7,10 @@ Only an :class:`EffectRunner` accepts effects. The steps of cache methods yield 
 from __future__ import annotations
 
 import inspect
+import math
+import random
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from asgiref.sync import sync_to_async
@@ -18,6 +20,10 @@ from django_keyspace.client.timers import asleep
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations import Value
 from django_keyspace.operations.steps import Steppable, Steps
+
+_PAUSE_S_MIN: Final = 0.001
+_PAUSE_S_MAX: Final = 0.1
+_PAUSE_FACTOR: Final = 1.6
 
 
 class Sleep(NamedTuple):
@@ -116,6 +122,20 @@ class EffectRunner(Steppable):
 
     async def _aexecute(self, call: Any) -> Any:
         return await (call.aperform() if type(call) in _EFFECTS else self._asend_operation(*call))
+
+
+def pauses_s(total_s: float = math.inf) -> Iterator[float]:
+    """Yield growing, randomized pauses until ``total_s`` has passed.
+
+    The pauses are also added up, so that waiting ends while a test has frozen the clock.
+    """
+    longest_s = _PAUSE_S_MIN
+    until_s = time.monotonic() + total_s
+    while (total_s := min(total_s, until_s - time.monotonic())) > 0:
+        pause_s = min(longest_s * (0.5 + random.random() / 2), total_s)
+        yield pause_s
+        total_s -= pause_s
+        longest_s = min(longest_s * _PAUSE_FACTOR, _PAUSE_S_MAX)
 
 
 def needs_thread(error: CannotSerialize) -> bool:

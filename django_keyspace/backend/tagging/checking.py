@@ -10,12 +10,12 @@ from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.backend.config.options import REQUEST
-from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging import computations
+from django_keyspace.exceptions import OUTAGES
 from django_keyspace.operations import WRITES, Call, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import TYPE_AT
-from django_keyspace.store.tag_records import TAGGED, Current, is_current, is_tagged, tag_keys
+from django_keyspace.store.tag_records import TAGGED, UNCOUNTED_KEY, Current, is_current, is_tagged, tag_keys
 
 UNCHECKED_IN_FOLDER: Final = frozenset({"remove", "list", "at"})
 UNCHECKED_ON_NODE: Final = UNCHECKED_IN_FOLDER | {"get", "get_many"}
@@ -76,6 +76,17 @@ def checked(database: int, call: Call, answer: Any, level: str = "safe") -> Step
         if call[0] not in WRITES:  # a write has happened, and must not be reported as failed
             raise
     return _replaced(call, answer, mark)
+
+
+def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Steps[list[bytes | None]]:
+    """Read the records that a write depends on. The read is always safe, and does not count in the hit ratio."""
+    if not keys:
+        return []
+    call = ("at", level, 0, None, ("get_many", database, [*keys, UNCOUNTED_KEY]))
+    answer = yield call
+    found, _, _, _ = yield from checked(database, call, answer)
+    records: list[bytes | None] = found[:-1]  # without UNCOUNTED_KEY
+    return records
 
 
 def _parts(keys: list[bytes]) -> Iterator[list[bytes]]:

@@ -10,8 +10,7 @@ from typing import Any, Final
 from django.utils.functional import Promise
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.arguments.key_parts import loaded_key
-from django_keyspace.backend.memoize import legible_key
+from django_keyspace.backend.arguments.key_parts import legible_key, loaded_key
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.exceptions import InvalidArgument
 

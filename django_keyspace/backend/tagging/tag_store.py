@@ -19,9 +19,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from django_keyspace.backend.config.options import REQUEST
-from django_keyspace.backend.outages.fallbacks import OUTAGES
 from django_keyspace.backend.tagging.computations import UNKNOWN_START, Dependencies
-from django_keyspace.exceptions import NoSpace
+from django_keyspace.exceptions import OUTAGES, NoSpace
 from django_keyspace.operations import Call, Value, ops, value_too_large
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unchanged

@@ -15,10 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from django_keyspace._utils.quoting import shown
-from django_keyspace.backend.tagging.checking import checked
+from django_keyspace.backend.tagging.checking import checked, latest_records
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.backend.values.collection_items import record_in
-from django_keyspace.backend.writes.planner import latest_records
 from django_keyspace.exceptions import KeyspaceError, WrongType
 from django_keyspace.operations import BLOCKS, Call, changes_data, named_keys, safe_read
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call

@@ -17,7 +17,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from django_keyspace.backend.tagging import computations, tag_store
-from django_keyspace.backend.tagging.checking import checked
+from django_keyspace.backend.tagging.checking import checked, latest_records
 from django_keyspace.backend.tagging.computations import Dependencies
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.backend.writes.add_hints import AddHints
@@ -29,7 +29,7 @@ from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
 from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, pack_header, unchanged
-from django_keyspace.store.tag_records import TAGGED, UNCOUNTED_KEY, Current, inner_record, is_tagged
+from django_keyspace.store.tag_records import TAGGED, Current, inner_record, is_tagged
 
 _GROWING: Final = {name: row for name, row in OPERATIONS.items() if name in BY_KEY and row.grows}
 _UPDATES: Final = frozenset(name for name, row in _GROWING.items() if row.record_deadline == "keep")
@@ -55,17 +55,6 @@ _key_of: Final[Callable[[Call], bytes]] = itemgetter(2)
 """Returns the key of an operation on one key."""
 _condition_of: Final[Callable[[Call], Sequence[Any]]] = itemgetter(2)
 """Returns the condition of a ``cas``."""
-
-
-def latest_records(database: int, keys: list[bytes], level: str = "safe") -> Steps[list[bytes | None]]:
-    """Read the records that a write depends on. The read is always safe, and does not count in the hit ratio."""
-    if not keys:
-        return []
-    call = ("at", level, 0, None, ("get_many", database, [*keys, UNCOUNTED_KEY]))
-    answer = yield call
-    found, _, _, _ = yield from checked(database, call, answer)
-    records: list[bytes | None] = found[:-1]  # without UNCOUNTED_KEY
-    return records
 
 
 class Planner:
