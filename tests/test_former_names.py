@@ -39,6 +39,7 @@ def test_both_names_give_the_same_module(name: str) -> None:
 @pytest.mark.parametrize(
     "path",
     [
+        "borrowed_names.BorrowedNames",
         "bulk_commands.BulkMethods",
         "commands.ExtraMethods",
         "dirty_reads.DirtyMethods",

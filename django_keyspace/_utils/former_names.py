@@ -23,6 +23,7 @@ MODULES: Final = {
     "backend.backlog_sender": "backend.outages.backlog_sender",
     "backend.beside": "client.replica_engine",
     "backend.blocking": "client.sync_pool",
+    "backend.borrowed_names": "backend.methods.former_bases",
     "backend.breaker": "client.circuit_breaker",
     "backend.bulk": "backend.methods.former_bases",
     "backend.bulk_commands": "backend.methods.former_bases",

@@ -3,26 +3,24 @@
 Methods are written once, as steps (``operations/steps.py``). ``get``, ``set`` and ``incr`` also have fast paths,
 because a page calls them often enough for the generator's overhead to matter.
 
-Django's methods come first, then the recommended additions. Collections are in ``collections/methods.py``, and the
-methods that are named after those of other libraries in ``borrowed_names.py``.
+This file has the path of a call, Django's methods, blocks, tags and locks. The other methods come from the base classes in
+``methods/``: ``keyspace.py``, ``kyoto.py``, ``django_redis.py`` and ``collections.py``.
 """
 
 from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Any, ClassVar, Final, cast
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.exceptions import ImproperlyConfigured
 
-from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.redirects import live_caches
-from django_keyspace._utils.units import checked_float, checked_int64, checked_integer
+from django_keyspace._utils.units import checked_float, checked_int64
 from django_keyspace.backend.alias_state import AliasState, get_alias_state
-from django_keyspace.backend.arguments.patterns import KeyMatcher, parse_glob
 from django_keyspace.backend.arguments.timeouts import (
     Timeout,
     checked_seconds,
@@ -35,12 +33,14 @@ from django_keyspace.backend.config.entries import list_addresses, runs_checks
 from django_keyspace.backend.config.options import REQUEST, default_timeout
 from django_keyspace.backend.locks import LEASE_S_DEFAULT, WAIT_S_DEFAULT, Lock, Waiting
 from django_keyspace.backend.memoize import Memoize
-from django_keyspace.backend.methods.borrowed_names import REPLACED, BorrowedNames
 from django_keyspace.backend.methods.collections import CollectionMethods
+from django_keyspace.backend.methods.django_redis import REPLACED, DjangoRedisMethods
 from django_keyspace.backend.methods.former_bases import FormerBases
+from django_keyspace.backend.methods.keyspace import KeyspaceMethods
+from django_keyspace.backend.methods.kyoto import KyotoMethods
 from django_keyspace.backend.methods.overridden_methods import adapt, needs_location, show_async_calls
 from django_keyspace.backend.methods.tagger import Tagger, with_dependencies
-from django_keyspace.backend.per_request.running_requests import note_key, require_fresh_reads
+from django_keyspace.backend.per_request.running_requests import note_key
 from django_keyspace.backend.single_flight import Flight
 from django_keyspace.backend.sync_async.twin_signatures import TwinSignatures
 from django_keyspace.backend.sync_async.twins import twins
@@ -49,7 +49,7 @@ from django_keyspace.backend.tagging.checking import latest_records
 from django_keyspace.backend.tagging.computations import FRAGMENT_PREFIX, Computation
 from django_keyspace.backend.tagging.computations import current as current_computation
 from django_keyspace.backend.values.codec import Unreadable
-from django_keyspace.backend.writes.destructive_reads import DestructiveReads, cannot_load, has_pops, is_durable_value
+from django_keyspace.backend.writes.destructive_reads import DestructiveReads, has_pops
 from django_keyspace.backend.writes.planner import PLANNED, Planner
 from django_keyspace.client import own_writes
 from django_keyspace.client.consistency import LastRead
@@ -62,14 +62,12 @@ from django_keyspace.exceptions import (
     KeyspaceError,
     MissingKey,
     NotANumber,
-    WrongType,
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Expire, ops
-from django_keyspace.operations.range_scans import RangeCount, RangeScan
 from django_keyspace.operations.results import Members
 from django_keyspace.operations.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
-from django_keyspace.store.record import FINGERPRINT_BYTES, TYPE_AT, ValueType, revision_of
+from django_keyspace.store.record import FINGERPRINT_BYTES, TYPE_AT, ValueType
 from django_keyspace.store.tag_records import CHECK_TAGS, TAGGED, Current, tag_names
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
@@ -81,7 +79,7 @@ _old_nodes: Final = OldNodes(retry_s=600)
 
 
 @show_async_calls
-class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignatures):
+class KeyspaceCache(FormerBases, KeyspaceMethods, KyotoMethods, DjangoRedisMethods, CollectionMethods, TwinSignatures):
     """A Django cache backend.
 
     Arguments:
@@ -636,6 +634,32 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
 
     decr, adecr = twins(_decr)
 
+    def _incr_float(
+        self,
+        key: Any,
+        delta: float = 1.0,
+        version: Any = None,
+        *,
+        default: float | None = None,
+        timeout: Timeout = DEFAULT_TIMEOUT,
+    ) -> Steps[float]:
+        """Add to a float or an integer atomically. The arguments are those of :meth:`incr`.
+
+        Example:
+            cache.incr_float("total", 0.5, default=1)  # -> 1.5
+        """
+        flags = self._alias_state.codec.flags
+        delta = checked_float("delta", delta)
+        if default is not None:
+            default = checked_float("default", default)
+        stored_key = self._key(key, version)
+        try:
+            return (yield from ops.incr_float(self._database, stored_key, delta, default, self._expire(timeout), flags))
+        except MissingKey as error:
+            raise _missing_counter(key, error) from error
+
+    incr_float, aincr_float = twins(_incr_float)
+
     def _clear(self, everything: bool = False) -> Steps[int]:
         """Delete the database's evictable records, whatever their prefix and version.
 
@@ -801,379 +825,6 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
     async def aclose(self, **kwargs: Any) -> None:
         """Do nothing. See :meth:`close`."""
 
-    # ------------------------------------------------------------------------------------------- additions: one key
-
-    def _ttl(self, key: Any, version: Any = None) -> Steps[float | None]:
-        """Return the seconds until a key expires: None if it never does, 0 if it is missing.
-
-        Example:
-            cache.set("city", "Rome", 3600)
-            round(cache.ttl("city") / 60)  # -> 60
-            cache.ttl("river")  # -> 0
-        """
-        left_ms = yield from ops.ttl(self._database, self._key(key, version))
-        if left_ms is None:  # the key is missing
-            return 0
-        return None if left_ms < 0 else left_ms / 1000
-
-    ttl, attl = twins(_ttl)
-
-    def _expire_at(self, key: Any, when: datetime | float, version: Any = None) -> Steps[bool]:
-        """Let a key expire at a datetime or a Unix time. Returns True if the key exists.
-
-        A naive datetime is taken to be in Django's current time zone.
-
-        Example:
-            cache.set("offer", "2 for 1")
-            cache.expire_at("offer", 4102444800)  # -> True
-        """
-        return (yield from ops.touch(self._database, self._key(key, version), self._deadline(when)))
-
-    expire_at, aexpire_at = twins(_expire_at)
-
-    def _incr_float(
-        self,
-        key: Any,
-        delta: float = 1.0,
-        version: Any = None,
-        *,
-        default: float | None = None,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-    ) -> Steps[float]:
-        """Add to a float or an integer atomically. The arguments are those of :meth:`incr`.
-
-        Example:
-            cache.incr_float("total", 0.5, default=1)  # -> 1.5
-        """
-        flags = self._alias_state.codec.flags
-        delta = checked_float("delta", delta)
-        if default is not None:
-            default = checked_float("default", default)
-        stored_key = self._key(key, version)
-        try:
-            return (yield from ops.incr_float(self._database, stored_key, delta, default, self._expire(timeout), flags))
-        except MissingKey as error:
-            raise _missing_counter(key, error) from error
-
-    incr_float, aincr_float = twins(_incr_float)
-
-    def _append(
-        self, key: Any, value: str | bytes, timeout: Timeout = DEFAULT_TIMEOUT, version: Any = None
-    ) -> Steps[int]:
-        """Append text to text or bytes to bytes, atomically; the timeout stays as it is.
-
-        A missing key is created with ``timeout``.
-
-        Returns:
-            The new length in bytes.
-        Raises:
-            WrongType: the value under the key is something else.
-
-        Example:
-            cache.append("log", "one ")  # -> 4
-            cache.append("log", "two")  # -> 7
-        """
-        if type(value) not in (str, bytes):
-            raise WrongType(f"Only str and bytes can be appended, not {type(value).__name__}. Nothing was changed.")
-        encoded = self._alias_state.codec.encode_uncompressed(value)
-        return (yield from ops.append(self._database, self._key(key, version), encoded, self._expire(timeout)))
-
-    append, aappend = twins(_append)
-
-    def _cas(
-        self,
-        key: Any,
-        old: Any,
-        new: Any,
-        timeout: Timeout = DEFAULT_TIMEOUT,
-        version: Any = None,
-        *,
-        revision: int | None = None,
-    ) -> Steps[bool]:
-        """Compare and swap: store ``new`` only if the key still holds ``old``. The comparison and the write are atomic.
-
-        Arguments:
-            old: the expected value; None if the key must be missing.
-            new: the value to store; None deletes the key.
-            revision: the expected revision, from :meth:`get_with_revision`. If it is given, ``old`` is ignored.
-        Returns:
-            True if it was swapped.
-
-        The store compares ``str``, ``bytes``, ``int``, ``float`` and ``bool`` by type and value. Other objects are compared
-        in Python, with up to 100 attempts. A revision works for any stored value, including None.
-
-        Example:
-            cache.set("state", "new")
-            cache.cas("state", "new", "paid")  # -> True
-            cache.cas("state", "new", "cancelled")  # -> False
-        """
-        stored_key = self._key(key, version)
-        expire = self._expire(timeout)
-        value = None if new is None else self._encode(new)
-        if revision is not None:
-            condition: tuple[Any, ...] = ("revision", stored_key, revision) if revision else ("absent", stored_key)
-        elif old is None:
-            condition = ("absent", stored_key)
-        else:
-            content = self._alias_state.codec.content(self._encode(old))
-            condition = ("equal", stored_key, old) if content is None else ("value", stored_key, *content)
-        swapped, _ = yield from ops.cas(self._database, condition, value, expire)
-        return swapped
-
-    cas, acas = twins(_cas)
-
-    def _get_with_revision(self, key: Any, default: Any = None, version: Any = None) -> Steps[tuple[Any, int]]:
-        """Return ``(value, revision)``. The revision changes with each write, and is 0 for a missing key.
-
-        Example:
-            cache.set("basket", {"apples": 1})
-            basket, revision = cache.get_with_revision("basket")
-            cache.cas("basket", None, {**basket, "pears": 2}, revision=revision)  # -> True
-        """
-        if self._is_per_request:
-            require_fresh_reads()
-        record = yield from ops.get(self._database, self._key(key, version))
-        value = self._value(record, _MISSING)
-        if record is None or value is _MISSING:
-            return default, 0
-        (revision,) = revision_of(record)
-        return value, revision
-
-    get_with_revision, aget_with_revision = twins(_get_with_revision)
-
-    def _rename(self, key: Any, new_key: Any, version: Any = None) -> Steps[bool]:
-        """Move a value with its timeout to another key, and replace the value there. Returns False if the key is missing.
-
-        Example:
-            cache.set("draft", "Hello")
-            cache.rename("draft", "page")  # -> True
-        """
-        return (yield from ops.rename(self._database, self._key(key, version), self._key(new_key, version)))
-
-    rename, arename = twins(_rename)
-
-    def _remove(self, key: Any, default: Any = None, version: Any = None) -> Steps[Any]:
-        """Atomically delete a key and return its value, or ``default``. A value that cannot be loaded is kept.
-
-        Raises:
-            WrongType: the value cannot be loaded, and is not evictable.
-
-        Example:
-            cache.set("message", "Saved")
-            cache.pop("message")  # -> 'Saved'
-            cache.pop("message")  # -> None
-        """
-        record = yield from ops.remove(self._database, self._key(key, version))
-        value = self._value(record, _MISSING)
-        if value is _MISSING and record is not None and is_durable_value(record):
-            raise cannot_load(key, is_item=False)
-        return default if value is _MISSING else value
-
-    remove, aremove = twins(_remove)
-    pop, apop = remove, aremove
-
-    def _length(self, key: Any, version: Any = None) -> Steps[int | None]:
-        """Return the size of an encoded value in bytes, or None if the key is missing.
-
-        With the compressor ``"zlib"``, this is the compressed size. Automatic compression does not change it.
-
-        Example:
-            cache.set("page", "hello")
-            cache.length("page")  # -> 5
-        """
-        if self._is_per_request:
-            require_fresh_reads()
-        record = yield from ops.get(self._database, self._key(key, version))
-        codec = self._alias_state.codec
-        return None if record is None or codec.counts_as_missing(record) else codec.length(record)
-
-    length, alength = twins(_length)
-
-    # ------------------------------------------------------------------------------------------- additions: many keys
-
-    def _list_keys(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[list[str]]:
-        """Return the keys with a prefix, in byte order.
-
-        Arguments:
-            start_key: a whole key to start at, inclusive; it need not exist.
-            count: the most keys to return; 0 for all.
-            skip: leave out the first key. With the last key of a page as ``start_key``, this returns the next page.
-            forward: False lists in descending order, from the end of the prefix or from ``start_key``.
-
-        Keys are ordered by their UTF-8 bytes, so ``B`` comes before ``a``, and ``10`` before ``2``. A listing is read in
-        pages of about 1,000 rows or 1 MiB, and may miss changes that are made meanwhile.
-
-        ``skip`` leaves out the first key even if ``start_key`` has been deleted, so you would miss a key. Use
-        :meth:`iter_keys` if keys may be deleted while you page.
-
-        An alias with a ``KEY_FUNCTION`` needs the ``reverse_key_function`` option to list keys.
-
-        Example:
-            cache.set_many({"n:1": 1, "n:2": 2, "n:3": 3})
-            cache.list_keys("n:", count=2)  # -> ['n:1', 'n:2']
-            cache.list_keys("n:", start_key="n:2", skip=True)  # -> ['n:3']
-        """
-        keys = yield from self._rows(prefix, start_key, count, skip, forward, False, version)
-        return list(map(self._key_reverser(version), keys))
-
-    list_keys, alist_keys = twins(_list_keys)
-
-    def _list_key_values(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[dict[str, Any]]:
-        """Return the keys with a prefix and their values, as a dict in byte order. See :meth:`list_keys`.
-
-        Example:
-            cache.set_many({"n:1": 1, "n:2": 2, "other": 3})
-            cache.list_key_values("n:")  # -> {'n:1': 1, 'n:2': 2}
-        """
-        reverse = self._key_reverser(version)
-        rows = yield from self._rows(prefix, start_key, count, skip, forward, True, version)
-        return dict(self._readable(rows, reverse))
-
-    list_key_values, alist_key_values = twins(_list_key_values)
-
-    def _readable(self, rows: list[tuple[bytes, bytes]], reverse: Callable[[bytes], str]) -> Iterator[tuple[str, Any]]:
-        """Yield the user's keys and values for a listing's rows, except those that count as missing."""
-        for key, record in rows:
-            try:
-                value = self._decode(record)
-            except Unreadable:
-                continue
-            yield reverse(key), value
-
-    def _count(
-        self,
-        prefix: str = "",
-        start_key: str = "",
-        count: int = 0,
-        skip: bool = False,
-        forward: bool = True,
-        version: Any = None,
-    ) -> Steps[int]:
-        """Return the number of keys that :meth:`list_keys` would list.
-
-        Example:
-            cache.set_many({"n:1": 1, "n:2": 2, "other": 3})
-            cache.count("n:")  # -> 2
-        """
-        checked_integer("count", count, 0, then=". Use 0 for no limit.")
-        stored_prefix = self._prefix_key(prefix, version)
-        start = self._start_key(start_key, version)
-        total = RangeCount(self._database, stored_prefix, start, skip, forward=forward, limit=count or None)
-        for call in total:
-            total.take((yield call))
-        return total.number
-
-    count, acount = twins(_count)
-
-    def _rows(
-        self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
-    ) -> Steps[list[Any]]:
-        """Return the stored keys of a listing, or its ``(key, record)`` pairs."""
-        checked_integer("count", count, 0, then=". Use 0 for no limit.")
-        stored_prefix = self._prefix_key(prefix, version)
-        start = self._start_key(start_key, version)
-        scan = RangeScan(
-            self._database, stored_prefix, start, skip, forward=forward, limit=count or None, with_values=with_values
-        )
-        rows: list[Any] = []
-        for call in scan:
-            rows += scan.take((yield call))
-        return rows
-
-    def _start_key(self, start_key: str, version: Any) -> bytes:
-        return self._prefix_key(start_key, version) if start_key else b""
-
-    def iter_keys(self, pattern: str = "*", version: Any = None, *, itersize: int | None = None) -> Iterator[str]:
-        """Yield the keys that match a glob pattern, in byte order, page by page.
-
-        A pattern may contain ``*``, ``?``, ``[...]`` and ``[!...]``. It is case-sensitive, and must match the whole key.
-        ``news:*`` reads only keys with the prefix ``news:``, but ``*:news`` has to read all keys.
-
-        Keys that are added or deleted meanwhile may or may not be seen. No transaction is held while the caller works.
-        ``itersize`` has no effect: pages have a fixed size.
-
-        Example:
-            cache.set_many({"news:de": 1, "news:en": 2, "shop:en": 3})
-            list(cache.iter_keys("*:en"))  # -> ['news:en', 'shop:en']
-        """
-        prefix, matches = parse_glob(pattern)
-        scan = RangeScan(self._database, self._prefix_key(prefix, version))
-        reverse = self._key_reverser(version)
-        for call in scan:
-            for key in scan.take(self._execute(call)):
-                if matches(user_key := reverse(key)):
-                    yield user_key
-
-    async def aiter_keys(
-        self, pattern: str = "*", version: Any = None, *, itersize: int | None = None
-    ) -> AsyncIterator[str]:
-        """Async version of :meth:`iter_keys`."""
-        prefix, matches = parse_glob(pattern)
-        scan = RangeScan(self._database, self._prefix_key(prefix, version))
-        reverse = self._key_reverser(version)
-        for call in scan:
-            for key in scan.take(await self._aexecute(call)):
-                if matches(user_key := reverse(key)):
-                    yield user_key
-
-    def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
-        """Delete the keys that match a pattern of :meth:`iter_keys`, up to 1,000 at a time. Returns their number.
-
-        A pattern such as ``news:*``, which only names a prefix, works like :meth:`prune`. ``itersize`` has no effect.
-
-        Example:
-            cache.set_many({"news:de": 1, "news:en": 2, "shop:en": 3})
-            cache.delete_pattern("*:en")  # -> 2
-        """
-        prefix, matches = parse_glob(pattern)
-        if pattern == f"{prefix}*":
-            return (yield from self._prune(prefix, version))
-        reverse = self._key_reverser(version)
-        matcher = KeyMatcher(pattern, lambda key: matches(reverse(key)))
-        return (yield from self._delete_matching(self._prefix_key(prefix, version), matcher))
-
-    delete_pattern, adelete_pattern = twins(_delete_pattern)
-
-    def _prune(self, prefix: str, version: Any = None, *, atomic: bool | None = None) -> Steps[int]:
-        """Delete every key that begins with a prefix. Returns their number.
-
-        Arguments:
-            atomic: True deletes them in one transaction, while other writers wait. False deletes 1,000 at a time, so readers
-                may see some of them. By default, up to 100,000 keys are deleted atomically, unless the disk is full.
-
-        Example:
-            cache.set_many({"news:de": 1, "news:en": 2, "shop:en": 3})
-            cache.prune("news:")  # -> 2
-        """
-        if atomic is not None and type(atomic) is not bool:
-            raise InvalidArgument(f"atomic must be True, False or None, not {shown(atomic, 80)}.")
-        return (yield from self._delete_matching(self._prefix_key(prefix, version), None, atomic))
-
-    prune, aprune = twins(_prune)
-
-    def _delete_matching(
-        self, prefix: bytes, matches: Callable[[bytes], bool] | None, atomic: bool | None = None
-    ) -> Steps[int]:
-        """Delete the stored keys with a prefix that match. After an outage, ``matches`` runs later in another thread."""
-        deleted: int = yield "delete_range", self._database, prefix, matches, atomic
-        return deleted
-
     # ------------------------------------------------------------------------------------------- additions: blocks
 
     def batch(self) -> Batch:
@@ -1204,7 +855,7 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         """
         return Atomic(self)
 
-    # ------------------------------------------------------------------------------------------- additions: tags, locks, scripts
+    # ------------------------------------------------------------------------------------------- additions: tags, locks, memoize
 
     def _tags_of(self, key: Any, version: Any = None) -> Steps[list[str]]:
         """Return the tags of a key's value, in order. A missing or invalidated value has none.
@@ -1340,80 +991,6 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
             tags = list(Tagger(self).declared(tags))
         return Memoize(self, timeout, prefix, version, lock, stale_timeout, key, tags)
 
-    def _load_script(self, source: str, name: str = "script.lua") -> Steps[list[str]]:
-        """Make the functions of a Lua source known to :meth:`script`, for this alias in this process.
-
-        Arguments:
-            source: Lua code. It is run once to check for errors, without changing any data.
-            name: its name in error messages. A source of the same name is replaced.
-        Returns:
-            The names of the functions that it defines.
-        Raises:
-            ScriptSyntaxError, ScriptFailed: the source has an error. Nothing was changed.
-
-        Example:
-            cache.load_script("function twice(key) return db:increment(key, 2) end")  # -> ['twice']
-        """
-        if not isinstance(source, str) or not isinstance(name, str):
-            raise InvalidArgument("A script's source and name must be str. Nothing was changed.")
-        # Load it alone first, to list only its own functions.
-        names = yield from self._run_script("", None, [(name, source)], None, None)
-        self._alias_state.scripts = {**self._alias_state.scripts, name: source}
-        return list(names)
-
-    load_script, aload_script = twins(_load_script)
-
-    def _script(
-        self,
-        function: str,
-        arguments: Mapping[str, Any] | Sequence[Any] | None = None,
-        version: Any = None,
-        *,
-        time_ms: int | None = None,
-    ) -> Steps[Any]:
-        """Run a Lua function on the store's host. Its writes through ``db`` are stored all or not at all.
-
-        Arguments:
-            function: its name, in the scripts that are loaded or in the library.
-            arguments: a mapping, which it gets as one table; or a sequence, which it gets one by one.
-            time_ms: how long it may take, in milliseconds; default: 2,000.
-        Returns:
-            The function's result: None, bool, int, float, str (bytes if not UTF-8), or lists and dicts of them.
-        Raises:
-            ScriptError: it failed, or was stopped. Nothing was changed.
-
-        Example:
-            cache.load_script("function twice(key) return db:increment(key, 2) end")
-            cache.script("twice", ["visits"])  # -> 2
-        """
-        if not isinstance(function, str) or not function:
-            raise InvalidArgument(
-                f"The name of a Lua function must be a str, not {function!r:.80}. Nothing was changed."
-            )
-        from django_keyspace.backend.config.scripts import configured_sources  # most sites run no scripts
-
-        sources = [*configured_sources(), *self._alias_state.scripts.items()]
-        return (yield from self._run_script(function, arguments, sources, version, time_ms))
-
-    script, ascript = twins(_script)
-
-    def _run_script(
-        self, function: str, arguments: Any, sources: Sequence[tuple[str, str]], version: Any, time_ms: int | None
-    ) -> Steps[Any]:
-        from django_keyspace.scripting import script_call, script_result
-
-        prefix = self._head(version)
-        call = script_call(
-            self._database,
-            function,
-            arguments,
-            prefix=prefix,
-            sources=sources,
-            flags=self._alias_state.codec.flags,
-            time_ms=0 if time_ms is None else time_ms,
-        )
-        return script_result((yield call))
-
     # ------------------------------------------------------------------------------------------- additions: status
 
     def _status(self) -> Steps[dict[str, Any]]:
@@ -1481,12 +1058,11 @@ class KeyspaceCache(FormerBases, CollectionMethods, BorrowedNames, TwinSignature
         note = self._alias_state.last_read.get()
         return None if note is None else LastRead(*note)
 
-    # Other names for methods, from Keyspace and Kyoto Tycoon.
+    # Kyoto Tycoon's names for some methods.
     exists, aexists = has_key, ahas_key
     get_bulk, aget_bulk = get_many, aget_many
     incr_double, aincr_double = incr_float, aincr_float
-    list_keyvalues, alist_keyvalues = list_key_values, alist_key_values
-    seize, aseize = remove, aremove
+    seize, aseize = KeyspaceMethods.remove, KeyspaceMethods.aremove
 
 
 def set_result(stored: bool, value: object, is_conditional: bool = False) -> bool:

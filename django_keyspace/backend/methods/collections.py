@@ -10,9 +10,9 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from numbers import Real
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
-from django_keyspace.backend.arguments.keys import KeyMethods
+from django_keyspace.backend.methods.base import CacheMethods
 from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.values.collection_items import (
@@ -27,11 +27,8 @@ from django_keyspace.backend.writes.destructive_reads import cannot_load
 from django_keyspace.exceptions import InvalidArgument, error_from_code
 from django_keyspace.operations import Call
 from django_keyspace.operations.collections import check_command, collection_call
-from django_keyspace.operations.steps import Steppable, Steps
+from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import Pattern
-
-if TYPE_CHECKING:
-    from django_keyspace.backend.alias_state import AliasState
 
 Version = int | str | None
 Score = float | Decimal | str
@@ -45,11 +42,8 @@ _FLOAT_EXPONENT_MAX: Final = 1024
 _MISSING: Final = object()
 
 
-class CollectionMethods(KeyMethods, Steppable):
+class CollectionMethods(CacheMethods):
     """A missing key is an empty collection. A key of another type raises ``WrongType``."""
-
-    _alias_state: AliasState
-    _database: int
 
     def _command(self, name: str, key: object, version: Version, *words: bytes) -> Call:
         return self._checked_call(name, [self._key(key, version), *words])

@@ -1,7 +1,7 @@
-"""The base classes that ``KeyspaceCache`` had in 0.1.0. They are empty, and remain for ``isinstance`` and imports."""
+"""The base classes that ``KeyspaceCache`` had in earlier releases. They are empty, and remain for ``isinstance`` and imports."""
 
-from django_keyspace.backend.methods.borrowed_names import REPLACED as REPLACED
-from django_keyspace.backend.methods.borrowed_names import Replaced as Replaced
+from django_keyspace.backend.methods.django_redis import REPLACED as REPLACED
+from django_keyspace.backend.methods.django_redis import Replaced as Replaced
 from django_keyspace.operations.steps import Steppable
 
 
@@ -32,4 +32,7 @@ class FlightMethods: ...
 class RedisNames(ListingMethods, FlightMethods): ...
 
 
-class FormerBases(RedisNames, ExtraMethods, SearchMethods, ScriptMethods, DirtyMethods, BulkMethods): ...
+class BorrowedNames(Steppable): ...
+
+
+class FormerBases(BorrowedNames, RedisNames, ExtraMethods, SearchMethods, ScriptMethods, DirtyMethods, BulkMethods): ...
