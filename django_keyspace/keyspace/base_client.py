@@ -171,7 +171,8 @@ class BaseClient:
         """Record an error in the result, and raise it if the client is set to raise."""
         statuses = statuses_of_error(error)
         if statuses.connectivity is not None and statuses.timeout is not None:
-            self._connectivity, self._timeout = statuses.connectivity, statuses.timeout
+            self._connectivity = statuses.connectivity
+            self._timeout = statuses.timeout
         self.result = Result(statuses, self._connectivity, self._timeout, error=error)
         if self._raises:
             raise error

@@ -26,11 +26,13 @@ from django_keyspace.store.tag_records import UNCOUNTED_KEY
 
 Text = str | bytes
 
-_TEXT, _BYTES = int(ValueType.TEXT), int(ValueType.BYTES)
+_TEXT = int(ValueType.TEXT)
+_BYTES = int(ValueType.BYTES)
 _PLAIN_TYPES: Final = frozenset(
     {*(int(value_type) for value_type in NATIVE_TYPES), int(ValueType.RAW), int(ValueType.JSON)}
 )
-_COMPRESSED, _SIGNED = int(Flag.COMPRESSED), int(Flag.SIGNED)
+_COMPRESSED = int(Flag.COMPRESSED)
+_SIGNED = int(Flag.SIGNED)
 FLAGS: Final = int(Flag.DECIMAL)
 """The flags of Keyspace's records: their text can be incremented, and they are never evicted."""
 

@@ -63,7 +63,8 @@ class Master:
                 known = ", ".join(sorted(_OF_NODES))
                 raise ConfigurationError(f"There is no option {min(unknown)!r} for nodes. Choose from: {known}.")
             self._endpoints = _endpoints(nodes)
-            secret, tls = options.pop("secret", None), options.pop("tls", None)
+            secret = options.pop("secret", None)
+            tls = options.pop("tls", None)
             self._security = make_security(uses_tls=tls is not None, secret=secret, tls=tls)
             self.limits = StoreOptions(**options).limits
         self._options = options

@@ -32,7 +32,8 @@ from django_keyspace.store.tag_records import PLACEHOLDER
 
 GET_KEYS_MAX = 10_000
 """Larger bulk reads are split."""
-_TEXT, _BYTES = int(ValueType.TEXT), int(ValueType.BYTES)
+_TEXT = int(ValueType.TEXT)
+_BYTES = int(ValueType.BYTES)
 _PICKLE = int(ValueType.PICKLE)
 
 
@@ -67,10 +68,12 @@ class Client(Steppable):
         options = {name: value for name, value in options.items() if name != "connection_pool"}
         self._target = resolve_target(host, port, timeout, options)
         self._engine = self._target.engine
-        self._read, self._write = self._engine.read, self._engine.execute
+        self._read = self._engine.read
+        self._write = self._engine.execute
         self._databases = self._target.databases
         self._serializer = make_serializer(serializer, self._target.value_bytes_max, pickle_secret)
-        self._encode, self._decode = self._serializer.encode, self._serializer.decode
+        self._encode = self._serializer.encode
+        self._decode = self._serializer.decode
         self._decode_keys = bool(decode_keys)
         self._default_db = 0 if default_db is None else check_database(default_db, self._databases)
         self._is_open = False

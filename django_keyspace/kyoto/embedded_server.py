@@ -240,6 +240,7 @@ class _Server(Generic[_Client]):
         except BaseException:
             node.close()
             raise
+        # One statement, so that no other thread sees a node without its port.
         self._node, self._port = node, port
         self._client = self._make_client(node, port)
         self._monitor = _Monitor(node, self._lock)
@@ -254,7 +255,8 @@ class _Server(Generic[_Client]):
         """Shut the server down, and return True. If it is not running, log a warning and return False."""
         self._forget_if_forked()
         with self._lock:
-            node, monitor = self._node, self._monitor
+            node = self._node
+            monitor = self._monitor
             if node is None or monitor is None:
                 logger.warning("stop(): the embedded server is not running")
                 return False
@@ -284,6 +286,7 @@ class _Server(Generic[_Client]):
     def _forget_if_forked(self) -> None:
         """Forget the server in a forked child, since it belongs to the parent."""
         if not self._is_ours():
+            # One statement, so that no other thread sees the new process id beside the old lock.
             self._pid, self._lock = process_id(), threading.Lock()  # a thread of the parent may hold the old lock
             self._node = self._monitor = self._client = self._temporary = None
 

@@ -96,5 +96,6 @@ def as_kt_error(error: KeyspaceError, family: type[KyotoTycoonError] | None = No
     if isinstance(error, family or KyotoTycoonError):
         return error
     made = _combined(type(error), family)(*error.args)
-    made.__cause__, made.__traceback__ = error.__cause__, error.__traceback__
+    made.__cause__ = error.__cause__
+    made.__traceback__ = error.__traceback__
     return made

@@ -110,7 +110,8 @@ class Queue:
         return self._answer(n, self._items(rows))
 
     def _take(self, n: int, forward: bool) -> Any:
-        left, taken = check_positive("n", n), list[Any]()
+        left = check_positive("n", n)
+        taken: list[Any] = []
         while left:
             rows = self._rows(min(left, _TAKEN_MAX), forward)
             items = self._items(rows)  # decode before deleting, so that an unreadable item stays

@@ -56,7 +56,8 @@ KT_PICKLE: Final = "pickle"
 
 Secret = str | bytes | Sequence[str | bytes] | None
 
-_COMPRESSED, _SIGNED = int(Flag.COMPRESSED), int(Flag.SIGNED)
+_COMPRESSED = int(Flag.COMPRESSED)
+_SIGNED = int(Flag.SIGNED)
 _BYTES, _TEXT, _INTEGER, _FLOAT, _BOOLEAN = (
     int(value_type)
     for value_type in (ValueType.BYTES, ValueType.TEXT, ValueType.INTEGER, ValueType.FLOAT, ValueType.BOOLEAN)

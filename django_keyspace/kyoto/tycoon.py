@@ -170,7 +170,9 @@ class KyotoTycoon(Client):
         """
         if old_val is None and new_val is None:
             raise InvalidArgument("old_val and new_val cannot both be None. Nothing was changed.")
-        database, full, expire = self._database(db), encode_key(key), expire_of_call(expire_time)
+        database = self._database(db)
+        full = encode_key(key)
+        expire = expire_of_call(expire_time)
         value = None if new_val is None else self._value(new_val, encode_value)
         if old_val is None:
             return bool(self._run_write("cas", database, ("absent", full), value, expire)[0])
@@ -203,7 +205,9 @@ class KyotoTycoon(Client):
         Raises:
             ProtocolError: the value is not an integer, or the sum exceeds 64 bits. Nothing was changed.
         """
-        number, database, full = integer("n", n), self._database(db), encode_key(key)
+        number = integer("n", n)
+        database = self._database(db)
+        full = encode_key(key)
         origin: int | str = orig if orig in (SET, TRY) else integer("orig", 0 if orig is None else orig)
         try:
             return self._steps(records.increment(database, full, number, origin, expire_of_call(expire_time)))
@@ -214,7 +218,9 @@ class KyotoTycoon(Client):
         self, key: Any, n: Any = 1.0, orig: Any = None, db: int | None = None, expire_time: int | None = None
     ) -> float:
         """Like :meth:`incr`, for floats."""
-        number, database, full = real("n", n), self._database(db), encode_key(key)
+        number = real("n", n)
+        database = self._database(db)
+        full = encode_key(key)
         origin: float | str = orig if orig in (SET, TRY) else real("orig", 0 if orig is None else orig)
         return self._steps(records.increment(database, full, number, origin, expire_of_call(expire_time)))
 

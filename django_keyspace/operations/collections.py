@@ -223,7 +223,8 @@ def is_brief(call: Sequence[Any]) -> bool:
 
 def created_keys(call: Sequence[Any]) -> list[bytes]:
     """Return the keys that a ``collection_write`` may create."""
-    command, words = command_of(call), call[3]
+    command = command_of(call)
+    words = call[3]
     is_move = command.keys == _TWO and command.stores == "words"
     return list(words[1:2] if is_move else words[:1]) if command.grows else []
 
@@ -244,7 +245,8 @@ def check_words(name: str, words: Any, limits: Limits) -> None:
 
 def check_command(call: Sequence[Any]) -> None:
     """Check that the arguments of a ``collection_read`` or ``collection_write`` fit its command."""
-    command, (operation, _, name, words) = command_of(call), call[:4]
+    command = command_of(call)
+    (operation, _, name, words) = call[:4]
     if command.writes != (operation == "collection_write"):
         raise InvalidArgument(f"The operation {operation} cannot carry {name}. Nothing was changed.")
     if len(words) + 1 != command.arity and not 0 < -command.arity <= len(words) + 1:

@@ -121,7 +121,9 @@ def _of_float(value: float) -> bytes:
 
 
 _DECIMAL_SIGNS: Final = {"-Infinity": b"\x00", "Infinity": b"\x04"}
-_NEGATIVE, _ZERO, _POSITIVE = b"\x01", b"\x02", b"\x03"
+_NEGATIVE = b"\x01"
+_ZERO = b"\x02"
+_POSITIVE = b"\x03"
 
 
 def _of_decimal(value: Decimal) -> bytes:
@@ -260,7 +262,8 @@ def short_entry(entry: bytes) -> bytes:
 def _to_int(data: bytes, position: int) -> tuple[int, int]:
     size = data[position] - _INTEGER
     position += 1
-    is_negative, size = size < 0, abs(size)
+    is_negative = size < 0
+    size = abs(size)
     if size > _INLINE_BYTES_MAX:
         length = data[position : position + _LENGTH_BYTES]
         size = int.from_bytes(length.translate(_INVERT) if is_negative else length, "big")
@@ -330,10 +333,12 @@ def _to_naive(data: bytes, position: int) -> tuple[datetime.datetime, int]:
 
 def _to_aware(data: bytes, position: int) -> tuple[datetime.datetime, int]:
     number = int.from_bytes(data[position + 1 : position + 9], "big") - _MOMENT_BIAS
-    zone, shift = datetime.UTC, 0
+    zone = datetime.UTC
+    shift = 0
     if not _FIRST_US <= number <= _LAST_US:  # before the year 1 or after 9999 in UTC: some other zone has a date for it
         offset = _EDGE if number < _FIRST_US else -_EDGE
-        zone, shift = datetime.timezone(offset), _microseconds(offset)
+        zone = datetime.timezone(offset)
+        shift = _microseconds(offset)
     return _moment(number + shift).replace(tzinfo=zone), position + 9
 
 

@@ -30,7 +30,8 @@ class PartialWrite:
     __slots__ = ("_items", "done")
 
     def __init__(self, items: str) -> None:
-        self._items, self.done = items, 0
+        self._items = items
+        self.done = 0
 
     def __enter__(self) -> Self:
         return self

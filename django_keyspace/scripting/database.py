@@ -178,7 +178,8 @@ class ScriptDatabase(Steppable):
         return _NATIVE.get(record[TYPE_AT], bytes)(self._payload(record))
 
     def _payload(self, record: bytes) -> bytes:
-        flags, payload = unpack_header(record)[1], payload_of(record)
+        flags = unpack_header(record)[1]
+        payload = payload_of(record)
         if flags & Flag.COMPRESSED and not flags & Flag.SIGNED:
             return inflate(payload, self._environment.limits.value_bytes_max)
         return payload
@@ -192,7 +193,8 @@ class ScriptDatabase(Steppable):
         txn = self._view
         if name == "count" and not self.calls:
             # Fast path: if nothing was written, count with LMDB's own cursor, and record the range once.
-            txn, prefix = self._view.base, arguments[0]
+            txn = self._view.base
+            prefix = arguments[0]
             self._view.note_span(prefix, end_of_prefix(prefix) or b"", self._environment.databases[self._number])
         return READS[name](txn, self._environment, self._now_ms, self._number, *arguments)
 
@@ -204,12 +206,16 @@ class ScriptDatabase(Steppable):
         """
         call = (name, self._number, *arguments)
         check_call(call, self._environment.limits)
-        context, view = self._context, self._view
-        context.changed, view.is_watching, view.check = False, not is_blind, self._check_changes
+        context = self._context
+        view = self._view
+        context.changed = False
+        view.is_watching = not is_blind
+        view.check = self._check_changes
         try:
             result = apply(context, call)
         finally:
-            view.is_watching, view.check = True, lambda: None  # no reference cycle may keep the script's writes
+            view.is_watching = True
+            view.check = lambda: None  # no reference cycle may keep the script's writes
         if context.changed or is_blind:
             # The commit has no use for the removed value.
             self.calls.append(("delete", *call[1:]) if name == "remove" else call)
@@ -301,7 +307,8 @@ class ScriptDatabase(Steppable):
 
         A missing key starts at ``default``, or is an error if that is false.
         """
-        by, base = integer_of(delta, 1), None if default is False else integer_of(default, 0)
+        by = integer_of(delta, 1)
+        base = None if default is False else integer_of(default, 0)
         try:
             return int(self._write("incr", self._key(key), by, base, _kept_expire(expire), self._flags))
         except MissingKey:
@@ -309,7 +316,8 @@ class ScriptDatabase(Steppable):
 
     def increment_double(self, key: Any, delta: Any = None, default: Any = None, expire: Any = None) -> float:
         """Like :meth:`increment`, for floats."""
-        by, base = float_of(delta, 1.0), None if default is False else float_of(default, 0.0)
+        by = float_of(delta, 1.0)
+        base = None if default is False else float_of(default, 0.0)
         try:
             return float(self._write("incr_float", self._key(key), by, base, _kept_expire(expire), self._flags))
         except MissingKey:

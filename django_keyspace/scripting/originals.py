@@ -131,7 +131,8 @@ class OriginalsDatabase(ScriptDatabase):
 
     def put(self, key: Any, data: bytes, expires_s: Any, presence: bytes) -> bool:
         """Store bytes always, or only if the key is absent or present. Returns whether they were stored."""
-        moment, is_blind = _moment(expires_s), presence == b"always" and expires_s != b"keep"
+        moment = _moment(expires_s)
+        is_blind = presence == b"always" and expires_s != b"keep"
         return bool(self._write("set", self._key(key), self._typed(data), moment, presence.decode(), is_blind=is_blind))
 
     def count_up(self, key: Any, by: Any, base: Any, expires_s: Any) -> int:

@@ -94,7 +94,8 @@ class Worker:
             raise ScriptError(f"The Lua worker failed to start: {error}. Nothing was changed.") from error
         self.pid = self._process.pid
         self.runs = 0
-        self._in, self._out = _descriptor(self._process.stdin), _descriptor(self._process.stdout)
+        self._in = _descriptor(self._process.stdin)
+        self._out = _descriptor(self._process.stdout)
         os.set_blocking(self._in, False)
         self._buffer = bytearray()
         self._await_ready()

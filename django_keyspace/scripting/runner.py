@@ -107,7 +107,8 @@ class ScriptRunner:
             KeyspaceError: the operation is invalid, or its writes could not be stored. Nothing was changed.
         """
         check_call(call, self._store.limits)
-        write_id, call = write_id_of(call), unwrap_once(call)
+        write_id = write_id_of(call)
+        call = unwrap_once(call)
         if write_id is not None:
             with self._store.snapshot() as snapshot:
                 kept = kept_answer(snapshot.txn, snapshot.environment, write_id[0], write_id[1])

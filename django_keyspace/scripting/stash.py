@@ -38,7 +38,8 @@ class Stash:
         """Apply a script's changes."""
         with self._lock:
             if view.is_cleared:
-                self.records, self.used_bytes = {}, 0
+                self.records = {}
+                self.used_bytes = 0
             for key, data in view.changes.items():
                 old = self.records.pop(key, None)
                 self.used_bytes -= 0 if old is None else size_of(key, old)
@@ -78,7 +79,8 @@ class StashView:
 
     @place.setter
     def place(self, key: bytes | None) -> None:
-        self._place, self.has_moved = key, True
+        self._place = key
+        self.has_moved = True
 
     def get(self, key: bytes) -> bytes | None:
         """Return the bytes under a key."""
@@ -97,7 +99,9 @@ class StashView:
 
     def clear(self) -> None:
         """Delete everything."""
-        self.changes, self.is_cleared, self._grown_bytes = {}, True, -self._stash.used_bytes
+        self.changes = {}
+        self.is_cleared = True
+        self._grown_bytes = -self._stash.used_bytes
 
     def rows(self, skipped: int) -> list[list[bytes]]:
         """Return a page of ``[key, bytes]``. The first page takes a new snapshot."""

@@ -19,7 +19,9 @@ from django_keyspace.store.replies import ReplyBudget
 from django_keyspace.store.search import compile_for_texts
 
 TEXT_BYTES_MAX: Final = 16 * 2**20
-_RAW, _ZLIB, _GZIP = -15, 15, 31
+_RAW = -15
+_ZLIB = 15
+_GZIP = 31
 """``zlib``'s ``wbits`` values for the three compressed formats."""
 
 

@@ -157,7 +157,8 @@ class ViewTransaction:
         self._changes.pop(id(db), None)
 
     def _restore(self, cleared: set[int], changes: dict[int, _Changes]) -> None:
-        self._cleared, self._changes = cleared, changes
+        self._cleared = cleared
+        self._changes = changes
 
     def begin_savepoint(self) -> None:
         """Start recording how to undo writes."""

@@ -120,11 +120,13 @@ class Interpreter:
     """
 
     def __init__(self, lua: Any, prelude: Sequence[str] = _PRELUDE, libraries: Sequence[str] | None = None) -> None:
-        here, runtime_class = os.path.dirname(os.path.abspath(__file__)), lua.LuaRuntime
+        here = os.path.dirname(os.path.abspath(__file__))
+        runtime_class = lua.LuaRuntime
         self._lua = lua
         self._prelude = compiled(b"".join(_source(here, "lua", name) for name in prelude), runtime_class)
         self._sources: dict[bytes, bytes] = {}
-        folder, lines = os.path.join(here, "library"), []
+        folder = os.path.join(here, "library")
+        lines = []
         for library in libraries or sorted(os.listdir(folder)):
             for name in sorted(os.listdir(os.path.join(folder, library))):
                 source = _source(folder, library, name)
@@ -140,7 +142,8 @@ class Interpreter:
 
     def run(self, request: bytes, memory_bytes: int) -> bytes:
         """Run one script in a Lua state of its own. Returns its final frame."""
-        lua, seed = self._lua, int.from_bytes(os.urandom(6), "little")
+        lua = self._lua
+        seed = int.from_bytes(os.urandom(6), "little")
         try:
             runtime = lua.LuaRuntime(
                 encoding=None,
@@ -258,7 +261,10 @@ def filter_system_calls(control: Any) -> None:
     prlimit = _PRLIMIT64[column]
     refused = [number for numbers in _REFUSED_CALLS.values() if (number := numbers[column]) is not None]
     # Classic BPF over struct seccomp_data: the number of the call is at 0, the architecture at 4, the second argument at 24.
-    load, equal, at_least, answer = 0x20, 0x15, 0x35, 0x06
+    load = 0x20
+    equal = 0x15
+    at_least = 0x35
+    answer = 0x06
     steps = [(load, 0, 0, 4), (equal, 0, len(refused) + 6, architecture), (load, 0, 0, 0)]
     # x32 system calls, which are the same calls under other numbers.
     steps.append((at_least, len(refused) + 4, 0, 0x40000000))

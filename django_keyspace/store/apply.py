@@ -132,7 +132,8 @@ def set_tagged(
     start: bytes,
     tag_record: bytes,
 ) -> bool:
-    keys, records = tag_records.keys_in(value), []
+    keys = tag_records.keys_in(value)
+    records = []
     for tag_key in keys:
         if (record := _unnoted(context, database, tag_key)) is None:
             if len(tag_key) <= key_limit.STORED_KEY_BYTES_MAX:
@@ -160,18 +161,24 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         for key, value in pairs:
             set_value(context, database, key, value, expire, "always")
         return len(pairs)
-    deadline_ms, revision = context.deadline(expire), context.revision
+    deadline_ms = context.deadline(expire)
+    revision = context.revision
     if deadline_ms and deadline_ms <= context.log_time_ms:
         delete_many(context, database, [key for key, _ in pairs])
         return len(pairs)
-    replace, handle = context.replace, context.databases[database]
+    replace = context.replace
+    handle = context.databases[database]
     latest = (deadline_ms >> BUCKET_SHIFT) + 1 if deadline_ms else 0
     values = dict(pairs)  # for a duplicate key, the later value wins
-    unpack, pack, checksum = flags_and_bucket, pack_header, crc32
+    unpack = flags_and_bucket
+    pack = pack_header
+    checksum = crc32
     cursor = context.txn.cursor(handle)  # the write reuses the read's position, which saves a tree search
-    read, put = cursor.get, cursor.put
+    read = cursor.get
+    put = cursor.put
     new_kept = payload_bytes = 0
-    all_evictable, whole_bytes_max = _EVICTABLE, pieces.WHOLE_BYTES_MAX
+    all_evictable = _EVICTABLE
+    whole_bytes_max = pieces.WHOLE_BYTES_MAX
     for key, (value_type, flags, payload) in values.items():
         stored = read(key)
         # Fast path: most records affect neither the deadline index nor the non-evictable count, so skip those calls.
@@ -304,11 +311,13 @@ def incr(
 ) -> int:
     if not context.has_overlay and database < MODELS_BASE and (expire is None or type(expire) is int):
         # Fast path: a live counter keeps its flags and its deadline, so no index or count changes.
-        txn, handle = context.txn, context.databases[database]
+        txn = context.txn
+        handle = context.databases[database]
         record = txn.get(key, None, handle)
         if record is not None:
             value_type, old_flags, checksum, _, deadline_ms, bucket = unpack_header(record)
-            payload, now_ms = record[HEADER_BYTES:], context.log_time_ms
+            payload = record[HEADER_BYTES:]
+            now_ms = context.log_time_ms
             if value_type == _INTEGER and not 0 < deadline_ms <= now_ms and crc32(payload) == checksum:
                 try:
                     total: int = int(payload) + delta
@@ -355,7 +364,8 @@ def append(context: WriteContext, database: int, key: bytes, value: Value, expir
         old_payload = payload_of(live)
         limit_bytes = context.environment.limits.value_bytes_max
         if flags & _COMPRESSED:
-            old_payload, flags = inflate(old_payload, limit_bytes), flags & ~_COMPRESSED
+            old_payload = inflate(old_payload, limit_bytes)
+            flags = flags & ~_COMPRESSED
         payload = old_payload + payload
         if len(payload) > limit_bytes:
             raise value_too_large(len(payload), limit_bytes)
@@ -365,7 +375,8 @@ def append(context: WriteContext, database: int, key: bytes, value: Value, expir
 
 def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tuple[bool, bytes | None, bytes | None]:
     """Return whether a condition holds, and the result of :meth:`WriteContext.find` for its key."""
-    kind, key = condition[0], condition[1]
+    kind = condition[0]
+    key = condition[1]
     if kind == "range":
         _, low, high, digest = condition
         found = range_digest(context.txn, context.environment, context.log_time_ms, database, low, high)
@@ -423,10 +434,13 @@ def rename(context: WriteContext, database: int, key: bytes, new_key: bytes) -> 
 def prune(context: WriteContext, database: int, prefix: bytes) -> int:
     cursor = context.txn.cursor(db=context.databases[database])
     end = end_of_prefix(prefix)
-    live, paged, changed = 0, [], list[bytes]()
+    live = 0
+    paged = []
+    changed: list[bytes] = []
     found = cursor.set_range(prefix) if prefix else cursor.first()
     while found and (end is None or cursor.key() < end):
-        key, record = cursor.key(), cursor.value()
+        key = cursor.key()
+        record = cursor.value()
         if len(changed) <= CHANGES_MAX:  # more count as a change of any key
             changed.append(key)
         (deadline_ms,) = deadline_of(record)
@@ -444,7 +458,8 @@ def prune(context: WriteContext, database: int, prefix: bytes) -> int:
 
 
 def clear(context: WriteContext, database: int, everything: bool) -> int:
-    store, txn = context.environment, context.txn
+    store = context.environment
+    txn = context.txn
     handle = store.databases[database]
     records: int = txn.stat(handle)["entries"]
     kept = store.kept_records(txn, database) + context.kept.get(database, 0)
@@ -467,7 +482,8 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
 
 def _clear_evictable(context: WriteContext, database: int) -> int:
     cursor = context.txn.cursor(db=context.databases[database])
-    records, changed = 0, list[bytes]()
+    records = 0
+    changed: list[bytes] = []
     found = cursor.first()
     while found:
         record = cursor.value()
@@ -503,15 +519,20 @@ def cull(context: WriteContext, database: int, keys: Sequence[bytes], records_ma
 
 
 def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
-    usage, footprint, txn = context.environment.usage, context.environment.footprint, context.txn
+    usage = context.environment.usage
+    footprint = context.environment.footprint
+    txn = context.txn
     scores: list[int] = []
-    freed_bytes, page_bytes = 0, context.environment.page_bytes
+    freed_bytes = 0
+    page_bytes = context.environment.page_bytes
     for database, group in groupby(sorted({(database, key) for database, key in addresses}), itemgetter(0)):
         keys: list[bytes] = []
         small: list[bytes] = []
         entries: list[tuple[int, bytes]] = []
         cursor = txn.cursor(context.databases[database])  # skips the tree search if the next key is on the same page
-        find, read, delete = cursor.set_key, cursor.value, cursor.delete
+        find = cursor.set_key
+        read = cursor.value
+        delete = cursor.delete
         for _, key in group:
             if not find(key):
                 continue
@@ -582,7 +603,9 @@ def atomic(
 
 
 def _apply_in_child(context: WriteContext, calls: Sequence[Call]) -> list[Any] | UnknownOutcome:
-    outer, kept, written_bytes = context.txn, dict(context.kept), context.written_bytes
+    outer = context.txn
+    kept = dict(context.kept)
+    written_bytes = context.written_bytes
     has_overlay = context.has_overlay
     context.txn = context.environment.child_transaction(outer)
     try:
@@ -590,7 +613,9 @@ def _apply_in_child(context: WriteContext, calls: Sequence[Call]) -> list[Any] |
         context.txn.commit()
     except BaseException as error:
         _abort_child(context, outer, error)
-        context.kept, context.written_bytes, context.has_overlay = kept, written_bytes, has_overlay
+        context.kept = kept
+        context.written_bytes = written_bytes
+        context.has_overlay = has_overlay
         raise
     finally:
         context.txn = outer

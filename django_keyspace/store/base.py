@@ -180,7 +180,8 @@ class BaseStore:
             if attempt == ATTEMPTS_MAX // 2:
                 self._close()  # a persistent error may mean damage, which reopening detects
             environment = self._opened()
-            outer, txn = self._active.get(get_ident()), None
+            outer = self._active.get(get_ident())
+            txn = None
             # A signal handler can raise at any line, so the cleanup is repeated in "except".
             try:
                 self.gate.enter(what)

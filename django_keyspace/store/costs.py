@@ -200,7 +200,8 @@ class Estimate:
                 self._work(min(bound_us, rehearsed.latest_us))
                 return None
             rehearsed.until_check = _SPOT_CHECK_INTERVAL
-        result, began_ns = None, thread_time_ns()
+        result = None
+        began_ns = thread_time_ns()
         with suppress(KeyspaceError):  # the call itself will report it
             result = run(max(store.read_meta(txn).log_ms, self.now_ms))
         time_us = (thread_time_ns() - began_ns) // 1000
@@ -216,7 +217,8 @@ class Estimate:
         if unwrap_once(call)[0] != "atomic":
             self.add(call, txn, store)
             return
-        before, after = self.written, dict[Any, _Size]()
+        before = self.written
+        after: dict[Any, _Size] = {}
         self.written = ChainMap(after, before)
         self.add(call, txn, store)
         self.written = before
@@ -226,7 +228,8 @@ class Estimate:
     def _add_block(self, call: Call, txn: Any, store: Environment) -> None:
         calls = call[-1]
         if call[0] == "atomic":
-            self._dirty, self._dirty_pages = {}, {}
+            self._dirty = {}
+            self._dirty_pages = {}
             for database, condition in self._until_refused(call[1]):
                 self._add_condition(database, condition, txn, store)
         elif is_culling_write(calls):
@@ -263,7 +266,8 @@ class Estimate:
     # --- records
 
     def _add_by_key(self, call: Call, txn: Any, store: Environment) -> None:
-        row, database = OPERATIONS[call[0]], call[1]
+        row = OPERATIONS[call[0]]
+        database = call[1]
         if row.bounds.reads == "records" and presence_of(call) != "always":
             for key in self._until_refused(named_keys(call) or ()):
                 record_bytes, _, _ = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")
@@ -304,7 +308,8 @@ class Estimate:
         # LMDB overwrites a record in place if this transaction wrote it, and it needs no more pages.
         if record_bytes // _PAGE_BYTES > self._dirty.get(address, 0) // _PAGE_BYTES:
             self.copied_bytes += record_bytes
-        self.written[address], self._dirty[address] = size, record_bytes
+        self.written[address] = size
+        self._dirty[address] = record_bytes
 
     def _size(self, address: Address, txn: Any, store: Environment, *, inflates: bool = False) -> _Size:
         """Return the size that a record has at this point of the call.
@@ -339,10 +344,12 @@ class Estimate:
     # --- collections
 
     def _add_command(self, call: Call, txn: Any, store: Environment) -> None:
-        command, words = commands.command_of(call), call[3]
+        command = commands.command_of(call)
+        words = call[3]
         added_bytes = added = 0
         if command.stores == "words":
-            added_bytes, added = sum(map(len, words[1:])), (len(words) - 1) // command.words_per_member
+            added_bytes = sum(map(len, words[1:]))
+            added = (len(words) - 1) // command.words_per_member
         if command.reads == "members" and command.returns == "summary":
             for key in words[: command.keys[1]]:
                 record_bytes, member_bytes, members = self._size(address := (call[1], key), txn, store)
@@ -372,7 +379,9 @@ class Estimate:
         self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment
     ) -> None:
         """Count a command that searches or returns members."""
-        command, rehearsed, total = commands.command_of(call), self._rehearsed[call[2]], _sum(sizes)
+        command = commands.command_of(call)
+        rehearsed = self._rehearsed[call[2]]
+        total = _sum(sizes)
         part = _part_of(sizes[0], 1) if _moves(command) else _part_read(call, total)
         removes = command.writes and command.span != "all"
         bound_us = 0 if removes else _time_us(part, compares=len(sizes) > 1)
@@ -392,7 +401,8 @@ class Estimate:
             reply_bytes = min(rehearsed.reply_bytes // rehearsed.count, total[1])
             written_bytes = min(rehearsed.written_bytes // rehearsed.count, total[1])
         else:
-            reply_bytes, written_bytes = part[1] if command.returns == "members" else 0, part[1]
+            reply_bytes = part[1] if command.returns == "members" else 0
+            written_bytes = part[1]
         if rehearsal is None:
             if bound_us > _OPERATION_US and rehearsed.checked_reply_bytes is not None:
                 reply_bytes = min(rehearsed.checked_reply_bytes, part[1])
@@ -412,13 +422,15 @@ class Estimate:
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
     ) -> None:
-        command, sizes = commands.command_of(call), [self._size(address, txn, store) for address in sources]
+        command = commands.command_of(call)
+        sizes = [self._size(address, txn, store) for address in sources]
         total = result = _sum(sizes)
         if command.stores == "range":
             total = result = _part_read(call, total)
         elif sizes and command.stores != "union":
             result = sizes[0] if command.stores == "difference" else min(sizes, key=lambda size: size[1])
-        member_bytes, members = min(result[1], commands.REPLY_BYTES_MAX), min(result[2], commands.MEMBERS_STORED_MAX)
+        member_bytes = min(result[1], commands.REPLY_BYTES_MAX)
+        members = min(result[2], commands.MEMBERS_STORED_MAX)
         copies = 2 if command.type == "zset" else 1
         written_bytes = copies * (member_bytes + _SCORE_BYTES * members * (copies - 1))
         bound_us = _time_us((0, total[1], min(total[2], result[2] * len(sizes))), compares=True)
@@ -430,7 +442,8 @@ class Estimate:
         if isinstance(rehearsal, collections.Rehearsal):
             if rehearsal.length is None:
                 return  # the target stays as it is
-            written_bytes, members = rehearsal.written_bytes, rehearsal.length
+            written_bytes = rehearsal.written_bytes
+            members = rehearsal.length
             member_bytes = written_bytes // copies
         self.written[target] = 0, member_bytes, members
         self._dirty_pages.pop(target, None)  # an earlier result frees its space, but not its memory
@@ -491,7 +504,9 @@ def _is_large(size: _Size) -> bool:
 def _sum(sizes: Sequence[_Size]) -> _Size:
     record_bytes = member_bytes = members = 0
     for size in sizes:
-        record_bytes, member_bytes, members = record_bytes + size[0], member_bytes + size[1], members + size[2]
+        record_bytes = record_bytes + size[0]
+        member_bytes = member_bytes + size[1]
+        members = members + size[2]
     return record_bytes, member_bytes, members
 
 
@@ -514,7 +529,8 @@ def _part_of(size: _Size, members: int) -> _Size:
 
 def _part_read(call: Call, size: _Size) -> _Size:
     """Return how much of its collections a command may read, as far as its words tell."""
-    command, words = commands.command_of(call), call[3]
+    command = commands.command_of(call)
+    words = call[3]
     if command.reads == "members":
         return _part_of(size, len(words) - 1)
     if command.span == "all":
@@ -548,7 +564,8 @@ def _scan_us(database: int, txn: Any, store: Environment) -> int:
 
 def is_short_read(call: Call, txn: Any, store: Environment, members_max: int = 200) -> bool:
     """Return whether a ``collection_read`` reads so little that an event loop may wait for it. A kilobyte counts as a member."""
-    keys, database = commands.command_of(call).keys_of(call[3]), store.databases[call[1]]
+    keys = commands.command_of(call).keys_of(call[3])
+    database = store.databases[call[1]]
     record_bytes, member_bytes, members = _part_read(
         call, _sum([_size_of(txn.get(key, b"", database)) for key in keys])
     )

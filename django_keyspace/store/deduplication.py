@@ -154,7 +154,8 @@ def once(
             )
         if sequence in session.small:
             return _kept_result(context, session_id, session, sequence)
-    changed, context.changed = context.changed, False
+    changed = context.changed
+    context.changed = False
     try:
         result = apply(context, call)
     except LocalError as error:
@@ -251,7 +252,8 @@ def _load(context: WriteContext, session_id: bytes) -> Session | None:
 
 def _find(context: WriteContext, session_id: bytes) -> Session | None:
     """Return the session, or None for a new one. Raises SessionExpired, or Overloaded if the table is full."""
-    session, now_ms = _load(context, session_id), context.log_time_ms
+    session = _load(context, session_id)
+    now_ms = context.log_time_ms
     if session is not None:
         if session.used_ms + EXPIRY_MS > now_ms:
             return session
@@ -290,7 +292,8 @@ def _keep(
     else:
         session.apart[sequence] = len(content)
         session.small[sequence] = _SMALL.pack(sequence, _APART) + _SEQUENCE.pack(len(content))
-        row, table = session_id + _SEQUENCE.pack(sequence), context.environment.sessions
+        row = session_id + _SEQUENCE.pack(sequence)
+        table = context.environment.sessions
         if is_split := context.uses_pieces and len(content) > pieces.WHOLE_BYTES_MAX:
             pieces.write_rows(context.txn.cursor(table), row, content)
         context.txn.put(row, _LOST if is_split else content, db=table)
@@ -344,7 +347,8 @@ def _kept_result(context: WriteContext, session_id: bytes, session: Session, seq
 def _read_result(txn: Any, environment: Any, session_id: bytes, session: Session, sequence: int) -> Any:
     content = session.small[sequence][_SMALL.size :]
     if sequence in session.apart:
-        row, table = session_id + _SEQUENCE.pack(sequence), environment.sessions
+        row = session_id + _SEQUENCE.pack(sequence)
+        table = environment.sessions
         content = pieces.read_rows(txn, table, row, session.apart[sequence]) or txn.get(row, db=table)
     if content == _LOST:
         raise UnknownOutcome(

@@ -73,7 +73,8 @@ _ANSWERS_KEY: Final = b"\0answers"
 """The total size of the saved results that have records of their own."""
 _COUNT = struct.Struct("<Q")
 _META = struct.Struct("<HHQQQ")
-pack_meta, unpack_meta = _META.pack, _META.unpack
+pack_meta = _META.pack
+unpack_meta = _META.unpack
 """Fast path: the fields of :class:`Meta` as a plain tuple, since every write needs them."""
 META_FORMAT: Final = 1
 META_FORMAT_RECOVERING: Final = 2
@@ -171,7 +172,8 @@ class Environment:
             self.lmdb.close()
             raise
         self.begin: Any = self.lmdb.begin
-        self.identity, self.identities = folder.identity(), folder.identities()
+        self.identity = folder.identity()
+        self.identities = folder.identities()
         self.may_be_replaced = False
         self.checkpoints = Checkpoints(self)
         self.semaphore: WriterSemaphore | None = None
@@ -385,6 +387,7 @@ class Environment:
 
     def expect_replacement(self) -> None:
         """Make each read check the files. The holder of the writer lock may replace them, believing that it is alone."""
+        # One statement, so that reading threads see both changes or neither.
         self.may_be_replaced, self.begin_unchecked = True, self.begin_read
 
     def confirm_files(self) -> None:
@@ -611,7 +614,8 @@ class Environment:
 
     def footprint(self, size_bytes: int) -> int:
         """Estimate the page space that a record and its key take, in bytes."""
-        whole, head = self.page_bytes, 16
+        whole = self.page_bytes
+        head = 16
         if size_bytes > whole // 2 - 24:  # LMDB gives it pages of its own
             return -(-(size_bytes + head) // whole) * whole
         return whole // ((whole - head) // (size_bytes + 10))

@@ -61,7 +61,10 @@ class StoreHandle:
         on_fork: Callable[[], None],
     ) -> None:
         self._path = path
-        self._open_files, self._on_open, self._on_close, self._on_fork = open_files, on_open, on_close, on_fork
+        self._open_files = open_files
+        self._on_open = on_open
+        self._on_close = on_close
+        self._on_fork = on_fork
         self.before_opening: Callable[[], None] = lambda: None
         self._refusal: str | None = None  # why this process can never open the store
         self._reset()
@@ -105,6 +108,7 @@ class StoreHandle:
                 self.gate.enter("open")  # a fork waits until opening has finished or failed
                 try:
                     environment, lock = self._open_files()
+                    # One statement: other threads read these attributes without a lock.
                     self.environment, self.lock, self.begin = environment, lock, environment.begin_unchecked
                     self._presence = None if lock is None else Presence(self._path)
                     self.pid = process_id()
@@ -128,7 +132,10 @@ class StoreHandle:
     def _close_environment(self, caller: int) -> WriterLock | None:
         self.gate.shut(_QUIET_WAIT_S, caller)
         try:
-            environment, lock, presence = self.environment, self.lock, self._presence
+            environment = self.environment
+            lock = self.lock
+            presence = self._presence
+            # One statement, so that neither a reading thread nor an interrupt finds the handle half closed.
             self.environment, self.lock, self._presence, self.begin, self.pid = None, None, None, None, 0
             if environment is not None:
                 environment.close()

@@ -66,7 +66,9 @@ def count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
 
     Fast path: no record is read, and C code skips over the keys in growing strides.
     """
-    number, last, keys = 0, cursor.key(), cursor.iternext(True, False)
+    number = 0
+    last = cursor.key()
+    keys = cursor.iternext(True, False)
     while number < most:
         stride = min(16 + 4 * number, 256, most - number)
         key = next(islice(keys, stride - 1, None), end)
@@ -74,7 +76,8 @@ def count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
             cursor.set_range(last)
             rest = takewhile(end.__gt__, islice(cursor.iternext(True, False), 1 if number else 0, None))
             return number + len(list(rest)), None
-        number, last = number + stride, key
+        number = number + stride
+        last = key
     return number, last
 
 

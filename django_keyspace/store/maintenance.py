@@ -133,7 +133,8 @@ class Maintenance(BaseMaintenance):
 
     def _continue_recovery(self) -> None:
         """Delete dropped records until the next tick, unless another process is doing that."""
-        store, ends_s = self._store, monotonic() + TICK_S
+        store = self._store
+        ends_s = monotonic() + TICK_S
         while not self.is_stopping and (began_s := monotonic()) < ends_s:
             seen, self._progress = self._progress, store.recovery_progress()
             if self._progress is None or seen not in (None, self._progress):
@@ -168,8 +169,10 @@ class Maintenance(BaseMaintenance):
             store.write_anew()
         if store.options.durability != "interval":
             return
-        commits, revision = store.counters.commits, store.last_revision()
-        has_written, self._seen_commits = commits != self._seen_commits, commits
+        commits = store.counters.commits
+        revision = store.last_revision()
+        has_written = commits != self._seen_commits
+        self._seen_commits = commits
         self._idle_ticks = self._idle_ticks + 1 if revision == self._seen_revision else 0
         self._seen_revision = revision
         self._is_clean &= not has_written

@@ -159,7 +159,8 @@ def write_rows(cursor: Any, prefix: bytes, data: bytes) -> None:
 
 def read_rows(txn: Any, table: Any, prefix: bytes, size_bytes: int, header: bytes = b"") -> bytes | None:
     """Return a header followed by the data of :func:`write_rows`, or None if the rows do not add up to its size."""
-    cursor, rows = txn.cursor(table), max(-(-size_bytes // PIECE_BYTES), 1)
+    cursor = txn.cursor(table)
+    rows = max(-(-size_bytes // PIECE_BYTES), 1)
     last = prefix + _pack_number(rows - 1)
     if not (cursor.set_range(last) and cursor.key() == last):  # a wrong size must not make this read the whole table
         return None

@@ -113,7 +113,8 @@ def get_many(
 ) -> list[bytes | None]:
     """Return the records of many keys, in order. Raises :class:`ValueTooLarge` at a node's reply limit."""
     records: list[bytes | None] = []
-    misses, room_bytes = 0, store.options.reply_bytes_max
+    misses = 0
+    room_bytes = store.options.reply_bytes_max
     is_limited = room_bytes != NO_LIMIT
     for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
         if record is not None:
@@ -238,7 +239,8 @@ def count(
     Returns:
         ``(number, last)``: the next slice starts at ``last`` with ``skip`` "after"; None at the end.
     """
-    cursor, end = txn.cursor(db=store.databases[database]), end_of_prefix(prefix)
+    cursor = txn.cursor(db=store.databases[database])
+    end = end_of_prefix(prefix)
     # The fast path reads past the end of the range, which would make a script conflict with writes there.
     if (
         forward
@@ -257,7 +259,8 @@ def count(
         keys, _ = list_page(
             txn, store, now_ms, database, prefix, start_key, skip, forward, slice_rows, False, with_reserved
         )
-        number, last = len(keys), keys[-1] if keys else None
+        number = len(keys)
+        last = keys[-1] if keys else None
     return number, last if number == slice_rows != limit else None
 
 
@@ -373,7 +376,8 @@ def changes(
     uses: tuple[int, int, Sequence[bytes]],
 ) -> Changes:
     """Return what has changed since a client's position, and the wanted records that the client lacks."""
-    usage, revision = store.usage, store.read_meta(txn).revision
+    usage = store.usage
+    revision = store.read_meta(txn).revision
     hits, misses, used_keys = uses
     usage.hits += hits
     usage.misses += misses

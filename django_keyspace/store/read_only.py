@@ -58,7 +58,8 @@ class ReadOnlyStore(BaseStore):
         """
         # Fast path: inlined like Store.read.
         ident = get_ident()
-        active, handle = self._active, self.handle
+        active = self._active
+        handle = self.handle
         active[ident] = name
         if self.gate.is_shut or handle.pid != process_id():
             active.pop(ident, None)

@@ -220,7 +220,8 @@ class ReplicatedStore(WritableStore):
                 f"Entry {entry.index} was to be applied to {self.path}, which has applied {context.revision}. Nothing was "
                 "changed. The node's journal and its store do not fit together: start the node again."
             )
-        context.revision, context.is_old_entry = entry.index, entry.version < LIMITS_SINCE
+        context.revision = entry.index
+        context.is_old_entry = entry.version < LIMITS_SINCE
         context.uses_pieces = entry.version >= pieces.PIECES_SINCE
         self._has_pieces |= context.uses_pieces and bool(entry.calls)
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)

@@ -95,7 +95,8 @@ def apply_block(apply: Callable[[Call], Any], calls: Sequence[Call], limit_bytes
     """Apply all operations of a batch or an atomic block. Returns their results, or a dropped reply."""
     if limit_bytes == NO_LIMIT:
         return list(map(apply, calls))
-    results, rest = [], iter(calls)
+    results = []
+    rest = iter(calls)
     for call in rest:
         results.append(apply(call))
         limit_bytes -= size_of(results[-1])

@@ -291,11 +291,14 @@ def _head(pattern: str) -> bytes:
     """Return the literal prefix with which every match of an anchored pattern begins."""
     if not pattern.startswith("^") or "|" in pattern:
         return b""
-    head, position = "", 1
+    head = ""
+    position = 1
     while position < len(pattern):
-        character, width = pattern[position], 1
+        character = pattern[position]
+        width = 1
         if character == "\\" and pattern[position + 1 : position + 2] in _ESCAPABLE:
-            character, width = pattern[position + 1], 2
+            character = pattern[position + 1]
+            width = 2
         elif not (character.isalnum() or character in _LITERAL):
             break
         position += width

@@ -87,7 +87,8 @@ def _single_bytes(name: str, arguments: Sequence[Any]) -> int:
         _, _, payload = value
         return len(payload)
     if name == "collection_write":
-        command, words = arguments[1], arguments[2]
+        command = arguments[1]
+        words = arguments[2]
         if command not in COMBINING:
             return collections.incoming_bytes(command, words)
     return 0 if name in _SINGLE_WRITES else 2**63
@@ -189,7 +190,8 @@ class Store(WritableStore):
 
     def _defragment(self, environment: Environment, lock: WriterLock) -> bool:
         """Free adjacent pages if the refused write may have had a large non-evictable value. Return whether to retry."""
-        (txn_id, size_bytes), self._kept_write = self._kept_write, (0, 0)
+        (txn_id, size_bytes) = self._kept_write
+        self._kept_write = (0, 0)
         if size_bytes <= WHOLE_BYTES_MAX or txn_id <= environment.lmdb.info()["last_txnid"]:
             return False
 
@@ -314,7 +316,10 @@ class Store(WritableStore):
             The operation's result or error; ``_NOT_DONE`` if nothing was changed and :meth:`_write_calls` has to do it.
         """
         handle = self.handle
-        context, lock, active, ident = self._plain_context, handle.lock, self._active, get_ident()
+        context = self._plain_context
+        lock = handle.lock
+        active = self._active
+        ident = get_ident()
         if context is None or lock is None or ident in active or handle.pid != process_id() or lock.is_mine():
             return _NOT_DONE
         write_name = name
@@ -325,7 +330,8 @@ class Store(WritableStore):
             return _NOT_DONE
         if self._reads is not READS or not self._maintenance.is_running:
             return _NOT_DONE
-        result, began_s = _NOT_DONE, monotonic()
+        result = _NOT_DONE
+        began_s = monotonic()
         try:
             if not lock.try_acquire():
                 return _NOT_DONE
@@ -354,14 +360,18 @@ class Store(WritableStore):
             txn_id = txn.id()
             expected_id, meta = self._last_commit
             if expected_id != txn_id:
-                meta, self._sessions = unpack_meta(txn.get(META_KEY)), {}
+                meta = unpack_meta(txn.get(META_KEY))
+                self._sessions = {}
             version, flags, revision, log_ms, boot_ms = meta
             log_ms, boot_ms, context.log_time_ms = clock.log_time(log_ms, boot_ms)
-            context.revision, context.sessions = revision + 1, self._sessions
-            context.changed, context.written_bytes = False, 0
+            context.revision = revision + 1
+            context.sessions = self._sessions
+            context.changed = False
+            context.written_bytes = 0
             if not ((flags and flags != META_CLEAN) or lock.overtaken or log_ms < self._floor_ms):
                 if flags:
-                    context.touched, context.needs_checkpoint = 1, False
+                    context.touched = 1
+                    context.needs_checkpoint = False
                     context.environment.checkpoints.pin(txn, txn_id, self._admission.limit_bytes)
                 if context.environment.changes.is_wanted:
                     context.environment.changes.note(context.revision, (name, *arguments))
@@ -539,7 +549,8 @@ class Store(WritableStore):
         if not self._floor_ms <= now_ms < self._next_refresh_ms:
             now_ms = self._refresh_clock()
         ident = get_ident()
-        active, handle = self._active, self.handle
+        active = self._active
+        handle = self.handle
         if ident in active:  # a reentrant call: the outer call stays registered
             return self._read_slowly(name, arguments)
         txn = None

@@ -100,7 +100,8 @@ def is_placeholder(record: bytes) -> bool:
 
 def tag_keys(record: bytes, payload_at: int = HEADER_BYTES) -> list[bytes]:
     """Return the keys of a tagged value's tag records. An ``OUTDATED`` or malformed value has none."""
-    start, length = payload_at + _HEAD.size, _HEAD.unpack_from(record, payload_at)[2]
+    start = payload_at + _HEAD.size
+    length = _HEAD.unpack_from(record, payload_at)[2]
     keys = record[start : start + length].split(_KEY_SEPARATOR, TAGS_MAX)
     # Any client can write such a record, and LMDB raises for an illegal key.
     return [] if b"" in keys or (length > KEY_BYTES_MAX and max(map(len, keys)) > KEY_BYTES_MAX) else keys
@@ -163,7 +164,9 @@ def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], star
     """Return whether one of the tags may have been invalidated after a :func:`position_of` the log. Empty means now."""
     if not start:
         return False
-    first, last, revision = start[:ENTRY_BYTES], start[ENTRY_BYTES:-8], int.from_bytes(start[-8:])
+    first = start[:ENTRY_BYTES]
+    last = start[ENTRY_BYTES:-8]
+    revision = int.from_bytes(start[-8:])
     if log is None or log[HEADER_BYTES:ENTRIES_FROM] != first:
         return True
     # A tag record from before the start has survived, so its tag was not invalidated, however many others were.

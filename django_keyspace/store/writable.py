@@ -86,14 +86,16 @@ class WritableStore(BaseStore):
             self.folder, self.options, self._open_environment, on_lost=lambda: self._close(close_lock=False)
         )
         meta = environment.opening_meta
-        self._floor_ms, self._seen_clock = meta.log_ms, (meta.log_ms, meta.boot_ms)
+        self._floor_ms = meta.log_ms
+        self._seen_clock = (meta.log_ms, meta.boot_ms)
         return environment, lock
 
     def _open_environment(self) -> Environment:
         return open_environment(self.folder, self.options, self.counters)
 
     def _after_closing(self) -> None:
-        self._last_commit, self._sessions = (0, ()), {}
+        self._last_commit = (0, ())
+        self._sessions = {}
         exit_guard.forget(self)
 
     def _after_fork(self) -> None:
@@ -147,7 +149,8 @@ class WritableStore(BaseStore):
             wait_s: how long to wait for the writer lock.
             held: the writer lock, if the caller holds it and keeps it.
         """
-        handle, may_sync_ahead = self.handle, held is None
+        handle = self.handle
+        may_sync_ahead = held is None
         acquire: Callable[[float], None]
         release: Callable[[], None]
         for attempt in _ATTEMPTS:
@@ -160,13 +163,16 @@ class WritableStore(BaseStore):
             if lock is None or environment is None:
                 continue
             if held is not None:
-                acquire, release = lock.resume, lambda: None
+                acquire = lock.resume
+                release = lambda: None
             elif lock.is_mine():
                 lock.check_reentry()
                 self._sessions = {}  # may hold changes of the outer transaction
-                acquire, release = lock.enter_again, lock.leave_again
+                acquire = lock.enter_again
+                release = lock.leave_again
             else:
-                acquire, release = partial(lock.acquire, restarts=attempt), lock.release
+                acquire = partial(lock.acquire, restarts=attempt)
+                release = lock.release
             outer = self._active.get(get_ident())  # a transaction that this call has interrupted
             # A signal handler can raise at any line, so the cleanup is repeated in "except".
             try:
@@ -256,6 +262,7 @@ class WritableStore(BaseStore):
                 exit_guard.watch(self)
         if context.kept:
             self.model_commits += max(context.kept) >= MODELS_BASE
+            # One statement, so that an interrupt cannot forget the write between the two changes.
             context.kept, self._kept_write = {}, (txn_id, context.written_bytes)
         if context.has_overlay:
             flags |= META_OVERLAY

@@ -25,7 +25,7 @@ from django_keyspace.dialects.redis.protocol import (
     NULL_ARRAY,
     ErrorReply,
     MapReply,
-    Request,
+    RedisRequest,
     Status,
     Verbatim,
     flattened,
@@ -112,7 +112,7 @@ class InProcessConnection(redis.Connection):
         """Return True if a reply is waiting."""
         return bool(self._replies)
 
-    def pack_command(self, *args: Any) -> list[Request]:
+    def pack_command(self, *args: Any) -> list[RedisRequest]:
         """Return a list of one request."""
         if EncodedItem in map(type, args):
             self._check_encoded(args)
@@ -138,7 +138,7 @@ class InProcessConnection(redis.Connection):
             )
             raise as_redis_error(NotSupported(message), "DataError")
 
-    def pack_commands(self, commands: Iterable[Sequence[Any]]) -> list[Request]:
+    def pack_commands(self, commands: Iterable[Sequence[Any]]) -> list[RedisRequest]:
         """Return the requests of a pipeline."""
         return [self.pack_command(*command)[0] for command in commands]
 
@@ -146,7 +146,7 @@ class InProcessConnection(redis.Connection):
         """Run a command, and keep its reply."""
         self.send_packed_command(self.pack_command(*args))
 
-    def send_packed_command(self, command: list[Request], check_health: bool = True) -> None:
+    def send_packed_command(self, command: list[RedisRequest], check_health: bool = True) -> None:
         """Run requests in order, and keep their replies."""
         try:
             if any(request[0].lower() in (b"ping", b"info") for request in command):  # health checks rely on these
@@ -190,7 +190,7 @@ class InProcessConnection(redis.Connection):
         items = flattened(MapReply(reply.items()) if isinstance(reply, Mapping) else reply)
         return [self._converted(item, decodes) for item in items]
 
-    def _run(self, session: Session, request: Request) -> object:
+    def _run(self, session: Session, request: RedisRequest) -> object:
         name = request[0].decode("latin-1").lower()
         if name == "hello" and b"3" in request[1:2]:
             return ErrorReply("NOPROTO this client supports only RESP2")
@@ -212,7 +212,7 @@ class InProcessConnection(redis.Connection):
         except (ErrorReply, KeyspaceError) as error:
             return error_reply(error)
 
-    def _run_together(self, session: Session, requests: list[Request]) -> list[object]:
+    def _run_together(self, session: Session, requests: list[RedisRequest]) -> list[object]:
         """Run commands of one operation each in one batch: one round trip, or one commit."""
         replies: list[object] = [None] * len(requests)
         waiting: dict[int, tuple[Steps[object], Call]] = {}
@@ -266,7 +266,7 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _groups(session: Session, requests: list[Request]) -> Iterator[list[Request]]:
+def _groups(session: Session, requests: list[RedisRequest]) -> Iterator[list[RedisRequest]]:
     """Split a pipeline into runs of reads, runs of writes, and single commands.
 
     Each group must run before the next is requested.

@@ -30,7 +30,8 @@ class CursorState:
     def jump(self, start: bytes, forward: bool, skip: bool | str = False) -> Steps[bool]:
         """Move to a key, or to the nearest one in a direction. Returns False if there is none."""
         page, _ = yield from ops.list_page(self.database, b"", start, skip, forward, 1, False)
-        self.key, self.forward = (page[0] if page else None), forward
+        self.key = page[0] if page else None
+        self.forward = forward
         return self.key is not None
 
     def step(self, forward: bool) -> Steps[bool]:

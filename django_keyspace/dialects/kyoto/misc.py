@@ -59,7 +59,8 @@ class MiscCommands:
         return self._encoding.reply_budget().collect(parts)
 
     def _put(self, arguments: Words, presence: ops.Presence = "always") -> Steps[None]:
-        key, value = _key(arguments[0]), self._encoding.encode(arguments[1])
+        key = _key(arguments[0])
+        value = self._encoding.encode(arguments[1])
         if not (yield from ops.set(self._database, key, value, None, presence)):
             raise Refused(_EXISTS)
 
@@ -90,14 +91,16 @@ class MiscCommands:
         return self._flatten((yield from self._encoding.reply_budget().run(steps)))
 
     def _getpart(self, arguments: Words) -> Steps[Words]:
-        start, length = max(_number(arguments, 1), 0), _number(arguments, 2)
+        start = max(_number(arguments, 1), 0)
+        length = _number(arguments, 2)
         (data,) = yield from self._get(arguments)
         if start >= len(data):
             raise Refused(_INVALID)
         return [data[start:] if length < 0 else data[start : start + length]]
 
     def _range(self, arguments: Words) -> Steps[Words]:
-        start, stop = _start(arguments), arguments[2] if len(arguments) > 2 else None
+        start = _start(arguments)
+        stop = arguments[2] if len(arguments) > 2 else None
         scan = RangeScan(self._database, start=start, limit=max(_number(arguments, 1), 0) or None, with_values=True)
         return self._flatten((yield from self._encoding.reply_budget().run(records.collect(scan, stop))))
 

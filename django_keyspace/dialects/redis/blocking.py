@@ -38,7 +38,10 @@ class Waiter:
     """
 
     def __init__(self, session: Session, kind: str, keys: Sequence[bytes], pop: Pop, timeout_s: float) -> None:
-        self._session, self._kind, self._keys, self._pop = session, kind, tuple(keys), pop
+        self._session = session
+        self._kind = kind
+        self._keys = tuple(keys)
+        self._pop = pop
         self._stored_keys = tuple(map(stored_key, keys))
         self._ends_s = steady_s() + (timeout_s or inf)
         self._pause_s = 0.0
@@ -50,7 +53,8 @@ class Waiter:
 
     def attempt(self) -> Steps[object]:
         """Return the command's reply, or this waiter if it has to go on waiting."""
-        session, is_first = self._session, not self._pause_s
+        session = self._session
+        is_first = not self._pause_s
         if is_first or (yield from self._has_key()):
             records = yield from ops.get_many(session.database, self._stored_keys)
             for key, record in zip(self._keys, records, strict=True):

@@ -109,7 +109,8 @@ def auth(session: Session, arguments: Sequence[bytes]) -> object:
 
 @command("hello", -1, "control")
 def hello(session: Session, arguments: Sequence[bytes]) -> object:
-    version, name = session.version, None
+    version = session.version
+    name = None
     if arguments:
         if arguments[0] not in (b"2", b"3"):
             raise ErrorReply("NOPROTO unsupported protocol version")
@@ -231,7 +232,9 @@ def _row(row: Command) -> list[Any]:
 @command("info", -1, "server")
 def info(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     figures = yield from ops.status()
-    node, is_master, times = session.service, _role(session) == "master", os.times()
+    node = session.service
+    is_master = _role(session) == "master"
+    times = os.times()
     uptime_s = int(monotonic() - session.listener.started_s)
     sections: dict[str, dict[str, Any]] = {
         "Server": {
@@ -298,7 +301,9 @@ def _memory(session: Session, figures: StoreStatus) -> dict[str, Any]:
 
 
 def _stats(session: Session, figures: StoreStatus) -> dict[str, Any]:
-    node, listener, now_s = session.service, session.listener, monotonic()
+    node = session.service
+    listener = session.listener
+    now_s = monotonic()
     commands = sum(node.metrics.requests.values()) if node else 0
     earlier_s, earlier = _last_counts.get(listener, (listener.started_s, 0))
     if now_s - earlier_s >= 1:

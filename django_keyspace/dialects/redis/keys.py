@@ -87,7 +87,9 @@ def renamenx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 @command("copy", -3, "change", (1, 2, 1))
 def copy(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, new_key, *options = arguments
-    database, replaces, words = context.database, False, iter(options)
+    database = context.database
+    replaces = False
+    words = iter(options)
     for word in map(bytes.upper, words):
         if word == b"REPLACE":
             replaces = True
@@ -101,13 +103,15 @@ def copy(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     record = yield from context.read_for_update(key)
     if record is None or (not replaces and (yield from ops.exists(database, new_key))):
         return 0
-    (deadline_ms,), flags = deadline_of(record), record[FLAGS_AT] & ~int(Flag.OVERLAID | Flag.PAGED)
+    (deadline_ms,) = deadline_of(record)
+    flags = record[FLAGS_AT] & ~int(Flag.OVERLAID | Flag.PAGED)
     expire = ("at", deadline_ms) if deadline_ms else None
     if record[TYPE_AT] not in COLLECTION_TYPES:
         yield from ops.set(database, new_key, (record[TYPE_AT], flags, payload_of(record)), expire, "always")
         return 1
     yield from ops.delete(database, new_key)
-    cursor, pending = b"0", list[bytes]()
+    cursor = b"0"
+    pending: list[bytes] = []
     while portion := (yield collection_call(context.database, "portion", [key, cursor])):
         type_name, _, cursor, found = portion
         pending += found
@@ -126,7 +130,8 @@ def copy(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 def _expire(name: str, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, time, *words = arguments
     conditions = _conditions(words)
-    time_ms, is_absolute = integer_of(time) * (1 if name.startswith("p") else 1000), name.endswith("at")
+    time_ms = integer_of(time) * (1 if name.startswith("p") else 1000)
+    is_absolute = name.endswith("at")
     if not INT64_MIN <= time_ms <= DEADLINE_MS_MAX:
         raise ErrorReply(f"ERR invalid expire time in '{name}' command")
     if conditions:
@@ -165,7 +170,8 @@ for _name in ("expire", "pexpire", "expireat", "pexpireat"):
 
 @command("persist", 2, "write", ONE_KEY)
 def persist(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    database, key = context.database, arguments[0]
+    database = context.database
+    key = arguments[0]
     _, (record, _) = yield from ops.atomic((), (("get", database, key), ("touch", database, key, None)))
     return int(record is not None and deadline_of(record)[0] != 0)
 
@@ -237,7 +243,9 @@ def scan(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     cursor, *options = arguments
     if not cursor.isdigit() or len(cursor) > 20 or len(options) % 2:
         raise ErrorReply("ERR invalid cursor") if not len(options) % 2 else syntax_error()
-    pattern, rows, wanted = ANY, ROWS_DEFAULT, None
+    pattern = ANY
+    rows = ROWS_DEFAULT
+    wanted = None
     for word, option in zip(map(bytes.upper, options[::2]), options[1::2], strict=True):
         if word == b"MATCH":
             pattern = _pattern(option)
@@ -264,8 +272,10 @@ def scan(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("keys", 2, "multistep")
 def keys(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    pattern, found = _pattern(arguments[0]), list[bytes]()
-    pages, budget = RangeScan(context.database, pattern.prefix), context.reply_budget()
+    pattern = _pattern(arguments[0])
+    found: list[bytes] = []
+    pages = RangeScan(context.database, pattern.prefix)
+    budget = context.reply_budget()
     for call in pages:
         found += budget.spend(pattern.filter(pages.take((yield call))))
     return found

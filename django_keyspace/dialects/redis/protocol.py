@@ -17,7 +17,7 @@ UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 """The limit for one argument before authentication."""
 _LINE_BYTES_MAX: Final = 32
 
-Request = Sequence[bytes]
+RedisRequest = Sequence[bytes]
 """A command's name and its arguments."""
 
 
@@ -107,7 +107,7 @@ class RequestReader:
         self._arguments: list[bytes] = []
         self._bytes = 0
 
-    def feed(self, data: bytes) -> list[Request]:
+    def feed(self, data: bytes) -> list[RedisRequest]:
         """Take the next bytes and return the requests that are complete."""
         if self.error is not None:
             return []
@@ -117,8 +117,9 @@ class RequestReader:
             rest += data
         else:
             rest = data
-        self._rest, self._at = rest, 0
-        found: list[Request] = []
+        self._rest = rest
+        self._at = 0
+        found: list[RedisRequest] = []
         try:
             while (request := self._next()) is not None:
                 if request:
@@ -126,7 +127,9 @@ class RequestReader:
                     if self.is_restricted:
                         break
         except ProtocolError as error:
-            self.error, self._rest, self._arguments = error, b"", []
+            self.error = error
+            self._rest = b""
+            self._arguments = []
             return found
         at = self._at
         if at == len(rest):
@@ -137,7 +140,7 @@ class RequestReader:
             self._rest = rest[at:]
         return found
 
-    def _next(self) -> Request | None:
+    def _next(self) -> RedisRequest | None:
         """Return the next request, which is empty for a blank one, or None if it is incomplete."""
         if not self._wanted:
             head = self._line(INLINE_BYTES_MAX, "too big inline request")
@@ -148,7 +151,8 @@ class RequestReader:
             self._wanted = self._number(head, ARGUMENTS_MAX, UNAUTHENTICATED_ARGUMENTS_MAX, "multibulk")
             if not self._wanted:
                 return ()
-            self._arguments, self._bytes = [], 0
+            self._arguments = []
+            self._bytes = 0
         rest = self._rest
         while self._wanted:
             if self._size < 0:
@@ -167,7 +171,8 @@ class RequestReader:
             if rest[end : end + 2] != b"\r\n":
                 raise ProtocolError("a string does not end where it should")
             self._arguments.append(bytes(rest[self._at : end]))
-            self._at, self._size = end + 2, -1
+            self._at = end + 2
+            self._size = -1
             self._wanted -= 1
         return self._arguments
 
@@ -201,9 +206,10 @@ _ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
 _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
-def split_line(line: bytes) -> Request:
+def split_line(line: bytes) -> RedisRequest:
     """Split an inline command into words, honouring quotes."""
-    words, at = [], 0
+    words = []
+    at = 0
     line = line.strip()
     while at < len(line):
         found = _WORD.match(line, at)
@@ -251,7 +257,8 @@ def encode(reply: Any, version: int) -> bytes:
     if kind is float:
         return encode(score_text(reply), 2) if version == 2 else b",%b\r\n" % score_text(reply)
     if isinstance(reply, Mapping):
-        reply, kind = MapReply(reply.items()), MapReply
+        reply = MapReply(reply.items())
+        kind = MapReply
     parts = flattened(reply) if version == 2 or kind is MapReply else reply
     head = b"*%d\r\n" % len(parts)
     if version == 3 and kind in (MapReply, SetReply):

@@ -123,7 +123,9 @@ def reply_from_lua(value: object) -> object:
 
 @command("script", -2, "session")
 def script(session: Session, arguments: Sequence[bytes]) -> object:
-    word, rest, scripts = arguments[0].upper(), arguments[1:], session.listener.scripts
+    word = arguments[0].upper()
+    rest = arguments[1:]
+    scripts = session.listener.scripts
     if word == b"LOAD" and len(rest) == 1:
         return scripts.put(rest[0])
     if word == b"EXISTS" and rest:

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Any, Final, Protocol
 
 from django_keyspace.dialects.redis.commands import find_command
-from django_keyspace.dialects.redis.protocol import ErrorReply, Request, Status
+from django_keyspace.dialects.redis.protocol import ErrorReply, RedisRequest, Status
 from django_keyspace.dialects.redis.scripts import ScriptCache
 from django_keyspace.dialects.redis.table import Command, Context, NeedsIsolation, arity_error
 from django_keyspace.dialects.redis.transactions import Transaction, run_isolated
@@ -76,10 +76,14 @@ class Session(Context):
     def __init__(
         self, listener: Listener, address: Callable[[], str], context: Context, has_left: Callable[[], bool]
     ) -> None:
-        self.listener, self.service, self.address, self.has_left = listener, listener.service, address, has_left
+        self.listener = listener
+        self.service = listener.service
+        self.address = address
+        self.has_left = has_left
         super().__init__(context.database, context.limits, context.now_ms, flags=context.flags)
         self._first_database = context.database
-        self.id, self.opened_ms = next(listener.ids), self.now_ms()
+        self.id = next(listener.ids)
+        self.opened_ms = self.now_ms()
         self.secret = None if self.service is None else self.service.secret
         self.is_leaving = False
         self.library = self.last_command = ""
@@ -87,17 +91,19 @@ class Session(Context):
 
     def reset(self) -> None:
         """Return to the state of a new connection."""
-        self.database, self.version, self.name = self._first_database, 2, ""
+        self.database = self._first_database
+        self.version = 2
+        self.name = ""
         self.is_authenticated = self.secret is None
         self.watched: dict[tuple[int, bytes], tuple[object, ...]] = {}
         self.transaction: Transaction | None = None
 
-    def kind_of(self, request: Request) -> str:
+    def kind_of(self, request: RedisRequest) -> str:
         """Return how a request would run now: see ``table.Kind``."""
         command = find_command(request[0])
         return "session" if command is None or self.transaction is not None else command.kind
 
-    def execute(self, request: Request) -> Steps[object]:
+    def execute(self, request: RedisRequest) -> Steps[object]:
         """Run or queue a request, and return its reply, or a ``blocking.Waiter``. Raises :class:`ErrorReply`."""
         try:
             command = self._checked(request)
@@ -115,7 +121,7 @@ class Session(Context):
             replies = yield from run_isolated(self, [request], ())
             return replies and replies[0]
 
-    def _checked(self, request: Request) -> Command:
+    def _checked(self, request: RedisRequest) -> Command:
         command = find_command(request[0])
         if not self.is_authenticated and (command is None or command.name not in ("auth", "hello", "quit", "reset")):
             raise ErrorReply("NOAUTH Authentication required.")

@@ -33,7 +33,8 @@ class _Options:
 
 
 def _options_of(words: Sequence[bytes], may_store: bool) -> _Options:
-    options, rest = _Options(), list(reversed(words))
+    options = _Options()
+    rest = list(reversed(words))
     while rest:
         word = rest.pop().upper()
         if word in (b"ASC", b"DESC"):
@@ -41,7 +42,8 @@ def _options_of(words: Sequence[bytes], may_store: bool) -> _Options:
         elif word == b"ALPHA":
             options.is_alpha = True
         elif word == b"LIMIT" and len(rest) > 1:
-            start, count = max(integer_of(rest.pop()), 0), integer_of(rest.pop())
+            start = max(integer_of(rest.pop()), 0)
+            count = integer_of(rest.pop())
             options.limit = slice(start, None if count < 0 else start + count)
         elif word == b"STORE" and rest and may_store:
             options.store = stored_key(rest.pop())
@@ -56,7 +58,8 @@ def _options_of(words: Sequence[bytes], may_store: bool) -> _Options:
 
 
 def _sort(may_store: bool, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    key, options = arguments[0], _options_of(arguments[1:], may_store)
+    key = arguments[0]
+    options = _options_of(arguments[1:], may_store)
     record = yield from context.read_for_update(key)
     type_name = "list" if record is None else COLLECTION_TYPES.get(record[TYPE_AT])
     if type_name not in _READ_ALL:
@@ -67,7 +70,8 @@ def _sort(may_store: bool, context: Context, arguments: Sequence[bytes]) -> Step
         members = yield from _sorted(context, members, options)
     if options.is_descending:
         members.reverse()
-    values, budget = [], context.reply_budget()
+    values = []
+    budget = context.reply_budget()
     for member in members[options.limit]:
         for pattern in options.get or [b"#"]:
             value = member if pattern == b"#" else (yield from _look_up(context, pattern, member))

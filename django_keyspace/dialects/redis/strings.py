@@ -71,7 +71,9 @@ def expire_of(unit: bytes, text: bytes, name: str) -> Expire:
 
 def _options(words: Sequence[bytes], *allowed: bytes) -> tuple[set[bytes], tuple[bytes, bytes] | None]:
     """Parse the options of ``SET`` or ``GETEX``. Returns their names, and the expiry option with its argument."""
-    names, expiry, rest = set[bytes](), None, iter(words)
+    names: set[bytes] = set()
+    expiry = None
+    rest = iter(words)
     for name in map(bytes.upper, rest):
         names.add(name)
         if name in _EXPIRY_OPTIONS and (time := next(rest, None)) is not None:
@@ -137,7 +139,8 @@ def mset(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("msetnx", -3, "write", (1, -1, 2))
 def msetnx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    pairs, database = _pairs(context, arguments, "msetnx"), context.database
+    pairs = _pairs(context, arguments, "msetnx")
+    database = context.database
     conditions = tuple((database, ("absent", key)) for key, _ in pairs)
     is_done, _ = yield from ops.atomic(conditions, (("set_many", database, pairs, None),))
     return int(is_done)
@@ -223,7 +226,8 @@ def decrby(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("incrbyfloat", 3, "multistep", ONE_KEY)
 def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    (key, delta), database = arguments, context.database
+    (key, delta) = arguments
+    database = context.database
     record = yield from ops.get(database, key)
     old = context.data_of(record)
     total = add_floats(b"0" if old is None else old, delta)
@@ -248,7 +252,9 @@ def append(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("setrange", 4, "change", ONE_KEY)
 def setrange(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    key, offset, part = arguments[0], integer_of(arguments[1]), arguments[2]
+    key = arguments[0]
+    offset = integer_of(arguments[1])
+    part = arguments[2]
     if offset < 0:
         raise ErrorReply("ERR offset is out of range")
     if not part:

@@ -12,7 +12,7 @@ from types import GeneratorType
 from typing import Final, Literal, TypeVar
 
 from django_keyspace.dialects.redis.long_keys import with_stored_keys
-from django_keyspace.dialects.redis.protocol import ErrorReply, Request
+from django_keyspace.dialects.redis.protocol import ErrorReply, RedisRequest
 from django_keyspace.dialects.redis.values import EVICTABLE, data_of
 from django_keyspace.operations import KEY_BYTES_MAX, Limits, ops
 from django_keyspace.operations.steps import Steps
@@ -65,7 +65,10 @@ class Context:
         is_isolated: bool = False,
         flags: int = EVICTABLE,
     ) -> None:
-        self.database, self.limits, self.now_ms, self.is_isolated = database, limits, now_ms, is_isolated
+        self.database = database
+        self.limits = limits
+        self.now_ms = now_ms
+        self.is_isolated = is_isolated
         self.flags = flags
 
     def data_of(self, record: bytes | None) -> bytes | None:
@@ -106,7 +109,7 @@ class Command:
     keys: tuple[int, int, int]
     returns_key: bool = False
 
-    def accepts(self, request: Request) -> bool:
+    def accepts(self, request: RedisRequest) -> bool:
         """Return True if the request has a valid number of arguments."""
         return len(request) == self.arity if self.arity > 0 else len(request) >= -self.arity
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from django_keyspace.dialects.redis.errors import VALUE_ERRORS, error_reply
-from django_keyspace.dialects.redis.protocol import NULL_ARRAY, OK, ErrorReply, Request
+from django_keyspace.dialects.redis.protocol import NULL_ARRAY, OK, ErrorReply, RedisRequest
 from django_keyspace.dialects.redis.scripts import EVALS, LIBRARY, reply_from_lua
 from django_keyspace.dialects.redis.table import ALL_KEYS, Command, Context, NeedsIsolation, command
 from django_keyspace.dialects.redis.values import EVICTABLE
@@ -28,7 +28,7 @@ ISOLATED_TIME_MS: Final = 8_000
 """Less than the time that a follower waits for the leader."""
 
 Conditions = Sequence[tuple[int, tuple[object, ...]]]
-Queued = tuple[Command, Request]
+Queued = tuple[Command, RedisRequest]
 
 
 class Transaction:
@@ -43,7 +43,7 @@ class Transaction:
         self.has_failed = False
         self._size_bytes = 0
 
-    def add(self, row: Command, request: Request, limits: Limits) -> None:
+    def add(self, row: Command, request: RedisRequest, limits: Limits) -> None:
         """Queue a command. Raises :class:`ErrorReply`."""
         if row.kind == "server" and row.name not in EVALS:
             raise ErrorReply(f"ERR Command '{row.name}' not allowed inside a transaction")
@@ -65,7 +65,8 @@ def multi(session: Session, arguments: Sequence[bytes]) -> object:
 def discard(session: Session, arguments: Sequence[bytes]) -> object:
     if session.transaction is None:
         raise ErrorReply("ERR DISCARD without MULTI")
-    session.transaction, session.watched = None, {}
+    session.transaction = None
+    session.watched = {}
     return OK
 
 
@@ -98,7 +99,8 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     if transaction is None:
         raise ErrorReply("ERR EXEC without MULTI")
     conditions = tuple((database, condition) for (database, _), condition in session.watched.items())
-    session.transaction, session.watched = None, {}
+    session.transaction = None
+    session.watched = {}
     if transaction.has_failed:
         raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
     for row, request in transaction.queue:
@@ -142,7 +144,8 @@ def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps
 
 def _run_with_scripts(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
     """Like :func:`run_isolated`. Each script becomes ``EVALSHA``, so that its source is sent once."""
-    scripts, requests = session.listener.scripts, []
+    scripts = session.listener.scripts
+    requests = []
     sources: dict[bytes, str] = {}
     for row, request in queue:
         if row.name in EVALS:
@@ -201,7 +204,9 @@ def _finish(steps: Steps[object], result: object) -> object:
     raise RuntimeError(f"A command with a second operation ({call[0]}) must be of the kind 'multistep'.")
 
 
-def run_isolated(context: Context, requests: Sequence[Request], conditions: Conditions) -> Steps[list[object] | None]:
+def run_isolated(
+    context: Context, requests: Sequence[RedisRequest], conditions: Conditions
+) -> Steps[list[object] | None]:
     """Run commands atomically in ``isolation.py``. Returns their replies, or None if a condition does not hold."""
     # Nodes of 0.2.0 take no flags, and write evictable records.
     arguments = (requests, conditions) if context.flags == EVICTABLE else (requests, conditions, context.flags)

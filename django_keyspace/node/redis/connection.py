@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from django_keyspace.dialects.redis.blocking import COMMAND_NAMES, Waiter
 from django_keyspace.dialects.redis.errors import error_reply
-from django_keyspace.dialects.redis.protocol import ErrorReply, Request, RequestReader, encode, encode_in_parts
+from django_keyspace.dialects.redis.protocol import ErrorReply, RedisRequest, RequestReader, encode, encode_in_parts
 from django_keyspace.dialects.redis.session import Listener, Session
 from django_keyspace.dialects.redis.table import Context
 from django_keyspace.dialects.redis.values import EVICTABLE
@@ -38,7 +38,7 @@ class RedisConnection(BaseConnection):
         self._runner = StepRunner(service, self, loop)
         context = Context(0, service.limits, service.store.log_time_ms, flags=flags)
         self._session = Session(listener, self.peer, context, lambda: self._input_ended)
-        self._backlog: deque[Request] = deque()
+        self._backlog: deque[RedisRequest] = deque()
         self._replies: deque[list[bytes]] = deque()  # a slot for each request, empty until its reply is ready
         self._kind_in_flight = ""
         self._is_blocked = False  # from the start of a blocking pop to its reply

@@ -108,7 +108,8 @@ def rehearse(txn: Any, store: Environment, now_ms: int, call: Call, *, is_brief:
     _, database, name, words, seed = call[:5]
     scope = (BriefScope if is_brief else Scope)(txn, store, now_ms, database, seed)
     try:
-        reply_bytes, first = replies.size_of(_run(scope, name, words)), scope.opened.get(words[0])
+        reply_bytes = replies.size_of(_run(scope, name, words))
+        first = scope.opened.get(words[0])
         written_bytes = sum(each.unsaved_bytes for each in scope.opened.values() if each.is_changed)
         return Rehearsal(reply_bytes, written_bytes, 0 if first is None else first.length)
     except LocalError:

@@ -51,7 +51,10 @@ if TYPE_CHECKING:
     from django_keyspace.store.write_transaction import WriteContext
 
 FORMAT: Final = 1
-HASH, SET, ZSET, LIST = int(ValueType.HASH), int(ValueType.SET), int(ValueType.ZSET), int(ValueType.LIST)
+HASH = int(ValueType.HASH)
+SET = int(ValueType.SET)
+ZSET = int(ValueType.ZSET)
+LIST = int(ValueType.LIST)
 _HEAD: Final = struct.Struct("<8sBQQQI")
 _NO_ID: Final = bytes(pages.ID_BYTES)
 _CHECKSUM: Final = struct.Struct("<I")
@@ -122,9 +125,13 @@ class Scope:
     def __init__(
         self, txn: Any, store: Environment, now_ms: int, database: int, seed: int, has_old_limits: bool = False
     ) -> None:
-        self.txn, self.store, self.now_ms, self.database = txn, store, now_ms, database
+        self.txn = txn
+        self.store = store
+        self.now_ms = now_ms
+        self.database = database
         self.opened: dict[bytes, Collection] = {}
-        self._seed, self._has_old_limits = seed, has_old_limits
+        self._seed = seed
+        self._has_old_limits = has_old_limits
 
     def close(self) -> None:
         """Release the transaction, so that it can be aborted without waiting: see ``apply._abort_child``.
@@ -157,7 +164,8 @@ class Scope:
 
     def live_record(self, key: bytes) -> bytes | None:
         """Return the record of a key, unless it has expired, only reserves the key, or lacks its pages."""
-        txn, store = self.txn, self.store
+        txn = self.txn
+        store = self.store
         record: bytes | None = txn.get(key, None, store.databases[self.database])
         if record is None or 0 < deadline_of(record)[0] <= self.now_ms:
             return None
@@ -331,15 +339,23 @@ class Collection:
     __slots__ = ("_id", "_key", "_pages", "_roots", "_scope", "_trees", "is_changed", "length", "record", "value_type")
 
     def __init__(self, scope: Scope, key: bytes, value_type: int, record: bytes | None) -> None:
-        self._scope, self._key, self.value_type, self.record = scope, key, value_type, record
+        self._scope = scope
+        self._key = key
+        self.value_type = value_type
+        self.record = record
         self._trees: list[Tree | None] = [None, None]
         self._roots = [b"", b""]
-        self._id, self.length, page_bytes, next_page = _NO_ID, 0, 0, 0
+        self._id = _NO_ID
+        self.length = 0
+        page_bytes = 0
+        next_page = 0
         if record is not None:
             self._id, _, self.length, page_bytes, next_page, _ = _HEAD.unpack_from(record, HEADER_BYTES)
             self._roots = roots_of(record)
             if not record[FLAGS_AT] & _PAGED:
-                self._id, page_bytes, next_page = _NO_ID, 0, 0
+                self._id = _NO_ID
+                page_bytes = 0
+                next_page = 0
         self._pages = Pages(partial(scope.read_page, self._id), next_page, page_bytes)
         self.is_changed = False
 
@@ -384,7 +400,9 @@ class Collection:
 
     def save(self, context: WriteContext, flags: int, expire: Expire) -> None:
         """Write the record and the changed pages, or delete an empty collection."""
-        database, key, record = self._scope.database, self._key, self.record
+        database = self._scope.database
+        key = self._key
+        record = self.record
         stored = record or context.txn.get(key, None, context.databases[database])
         deadline_ms = context.kept_deadline(expire, database, key, record)
         if not self.length or 0 < deadline_ms <= context.log_time_ms:
@@ -392,11 +410,13 @@ class Collection:
                 context.drop(database, key, stored)
             return
         flags = (flags if record is None else record[FLAGS_AT]) & _KEPT_FLAGS
-        collection_id, changes = _NO_ID, self._pages
+        collection_id = _NO_ID
+        changes = self._pages
         if changes.size_bytes:
             flags |= _PAGED
             if record is not None and record[FLAGS_AT] & _PAGED:
-                collection_id, stored = self._id, pages.without_pages(record)
+                collection_id = self._id
+                stored = pages.without_pages(record)
             else:
                 collection_id = pages.unused_id(context, database, key)
                 pages.set_owner(context, database, collection_id, key)
@@ -406,7 +426,8 @@ class Collection:
         context.put(database, key, self.value_type, flags, head + first + second, deadline_ms, stored)
 
     def _write_pages(self, context: WriteContext, address: bytes) -> None:
-        txn, handle = context.txn, context.environment.pages
+        txn = context.txn
+        handle = context.environment.pages
         for number, packed in self._pages.writes.items():
             row = pages.row_of(address, number)
             if packed is None:

@@ -80,7 +80,8 @@ def remove_members(collection: Collection, members: Words) -> int:
 
 
 def hincrby(scope: Scope, words: Words) -> int:
-    delta, fields = integer_of(words[2]), scope.open(words[0], HASH)
+    delta = integer_of(words[2])
+    fields = scope.open(words[0], HASH)
     old = fields.tree.get(words[1])
     total = delta if old is None else delta + integer_of(old, "hash value is not an integer")
     if not INT64_MIN <= total <= INT64_MAX:

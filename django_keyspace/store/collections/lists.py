@@ -43,7 +43,8 @@ def _take(scope: Scope, items: Collection, count: int, is_left: bool) -> list[by
 
 def _positions(items: Collection, wanted: bytes, backward: bool, searched: int = 0) -> Iterator[int]:
     """Yield the positions of an item, among the first ``searched`` from either end; 0 means all."""
-    length, passed = items.length, 0
+    length = items.length
+    passed = 0
     searched = min(searched or length, length)
     start = length - searched if backward else 0
     for chunk, _ in items.tree.chunks(start, start + searched, backward=backward):
@@ -85,7 +86,8 @@ def lmpop(scope: Scope, words: Words) -> list[Any] | None:
 
 
 def lmove(scope: Scope, words: Words) -> bytes | None:
-    from_left, to_left = _IS_LEFT.get(words[2].lower()), _IS_LEFT.get(words[3].lower())
+    from_left = _IS_LEFT.get(words[2].lower())
+    to_left = _IS_LEFT.get(words[3].lower())
     if from_left is None or to_left is None:
         raise syntax_error()
     source = scope.open(words[0], LIST)
@@ -103,7 +105,9 @@ def lindex(scope: Scope, words: Words) -> bytes | None:
 
 
 def lrange(scope: Scope, words: Words) -> list[bytes]:
-    first, last, items = integer_of(words[1]), integer_of(words[2]), scope.open(words[0], LIST)
+    first = integer_of(words[1])
+    last = integer_of(words[2])
+    items = scope.open(words[0], LIST)
     return scope.collect(items.tree.chunks(*span_of(first, last, items.length)))[0]
 
 
@@ -120,7 +124,9 @@ def lset(scope: Scope, words: Words) -> bool:
 
 
 def ltrim(scope: Scope, words: Words) -> bool:
-    first, last, items = integer_of(words[1]), integer_of(words[2]), scope.open(words[0], LIST)
+    first = integer_of(words[1])
+    last = integer_of(words[2])
+    items = scope.open(words[0], LIST)
     start, stop = span_of(first, last, items.length)
     _cut(items, stop, items.length)
     _cut(items, 0, start)
@@ -128,7 +134,8 @@ def ltrim(scope: Scope, words: Words) -> bool:
 
 
 def lrem(scope: Scope, words: Words) -> int:
-    count, items = integer_of(words[1]), scope.open(words[0], LIST)
+    count = integer_of(words[1])
+    items = scope.open(words[0], LIST)
     most = min(abs(count), items.length + 1) or None
     positions = scope.visit_each(islice(_positions(items, words[2], count < 0), most))
     descending = positions if count < 0 else reversed(positions)
@@ -161,7 +168,9 @@ def lpos(scope: Scope, words: Words) -> list[int] | int | None:
         elif (number := integer_of(words[at + 1], message := f"{name.decode().upper()} can't be negative")) < 0:
             raise CommandError(message)
         options[name] = number
-    items, rank, count = scope.open(words[0], LIST), options[b"rank"], options.get(b"count", 1)
+    items = scope.open(words[0], LIST)
+    rank = options[b"rank"]
+    count = options.get(b"count", 1)
     stop = min(abs(rank) - 1 + count, items.length + 1) if count else None
     found = scope.visit_each(islice(_positions(items, words[1], rank < 0, options.get(b"maxlen", 0)), stop))
     found = found[abs(rank) - 1 :]

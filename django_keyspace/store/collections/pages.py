@@ -108,7 +108,8 @@ def free(context: WriteContext, database: int, collection_id: bytes = b"") -> No
 
 def has_any(txn: Any, store: Environment, database: int) -> bool:
     """Return whether any record of a database has pages."""
-    cursor, prefix = txn.cursor(store.pages), OWNERS + _DATABASE.pack(database)
+    cursor = txn.cursor(store.pages)
+    prefix = OWNERS + _DATABASE.pack(database)
     return bool(cursor.set_range(prefix) and cursor.key().startswith(prefix))
 
 
@@ -133,14 +134,16 @@ class LostPages:
         """Return the operations that free the lost pages among the next collections."""
         lost: list[Call] = []
         cursor = txn.cursor(store.pages)
-        rows, self._start = cursor if cursor.set_range(self._start) else (), OWNERS
+        rows = cursor if cursor.set_range(self._start) else ()
+        self._start = OWNERS
         for seen, (row, key) in enumerate(rows):
             if not row.startswith(OWNERS):
                 break
             if seen == self._OWNERS_PER_SCAN:
                 self._start = row
                 break
-            (database,), collection_id = _DATABASE.unpack_from(row, len(OWNERS)), row[-ID_BYTES:]
+            (database,) = _DATABASE.unpack_from(row, len(OWNERS))
+            collection_id = row[-ID_BYTES:]
             if database in store.databases and is_lost(txn, store, database, key, collection_id):
                 lost.append(collection_call(database, "reclaim", (key, collection_id)))
         return lost

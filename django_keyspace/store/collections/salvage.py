@@ -40,7 +40,8 @@ class SalvagedCollections:
 
     def settle(self, context: WriteContext) -> int:
         """Attach complete collections to their pages, and delete the others. Returns the number of deleted records."""
-        dropped, owned = 0, set()
+        dropped = 0
+        owned = set()
         for name, (database, key) in self._keys.items():
             address = name[: pages.ADDRESS_BYTES]
             record = context.txn.get(key, None, context.databases[database])

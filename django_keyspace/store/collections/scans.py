@@ -26,10 +26,12 @@ _CURSOR_DIGITS_MAX: Final = 640
 
 def scan(value_type: int, scope: Scope, words: Sequence[bytes]) -> list[Any]:
     """Run the scan of a type."""
-    start_key, collection = _key_of(words[1]), scope.open(words[0], value_type)
+    start_key = _key_of(words[1])
+    collection = scope.open(words[0], value_type)
     if not collection.length:
         return [b"0", []]
-    count, matches = _COUNT_DEFAULT, None
+    count = _COUNT_DEFAULT
+    matches = None
     for at in range(2, len(words), 2):
         option = words[at].lower() if at + 1 < len(words) else b""
         if option == b"match":
@@ -66,7 +68,8 @@ def portion(scope: Scope, words: Sequence[bytes]) -> list[Any] | None:
 def _part(scope: Scope, collection: Collection, start: int, count: int) -> tuple[bytes, list[tuple[bytes, ...]]]:
     """Return the next cursor, and about ``count`` members from a position on, each with its value or score."""
     rows: list[tuple[bytes, ...]] = []
-    value_type, size_bytes = collection.value_type, 0
+    value_type = collection.value_type
+    size_bytes = 0
     for keys, values in collection.tree.chunks(start, collection.length):
         columns = (
             [keys, values] if value_type == HASH else [keys, map(score_text, values)] if value_type == ZSET else [keys]
@@ -76,7 +79,8 @@ def _part(scope: Scope, collection: Collection, start: int, count: int) -> tuple
             if rows and (len(rows) >= count or size_bytes + row_bytes > _PART_BYTES):
                 if value_type == LIST:
                     return b"%d" % (start + len(rows)), rows
-                (last_member, *_), (next_member, *_) = rows[-1], row
+                (last_member, *_) = rows[-1]
+                (next_member, *_) = row
                 if len(separator := separator_between(last_member, next_member)) <= _CURSOR_BYTES_MAX:
                     return b"%d" % int.from_bytes(b"\1" + separator), rows
                 scope.count_reply(1, row_bytes)

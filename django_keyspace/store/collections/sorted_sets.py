@@ -79,7 +79,9 @@ def zadd(scope: Scope, words: Words) -> int | float | None:
     if b"incr" in options and len(words) - at > 2:
         raise CommandError("INCR option supports a single increment-element pair")
     scores = list(map(score_of, words[at::2]))
-    members, counted, result = scope.open(words[0], ZSET), 0, None
+    members = scope.open(words[0], ZSET)
+    counted = 0
+    result = None
     for member, score in zip(words[at + 1 :: 2], scores, strict=True):
         old = members.tree.get(member)
         if (b"xx" if old is None else b"nx") in options:
@@ -159,13 +161,19 @@ def zrange(
     find: _Finder | None, backward: bool | None, scope: Scope, words: Words, *, stores: bool = False
 ) -> list[Any]:
     """Run any command that reads a range. ``find`` and ``backward`` are None if the command's options decide them."""
-    with_scores, offset, count, at = stores, 0, -1, 3
+    with_scores = stores
+    offset = 0
+    count = -1
+    at = 3
     while at < len(words):
-        option, at = words[at].lower(), at + 1
+        option = words[at].lower()
+        at = at + 1
         if option == b"withscores" and not stores:
             with_scores = True
         elif option == b"limit" and at + 2 <= len(words):
-            offset, count, at = integer_of(words[at]), integer_of(words[at + 1]), at + 2
+            offset = integer_of(words[at])
+            count = integer_of(words[at + 1])
+            at = at + 2
         elif option == b"rev" and backward is None:
             backward = True
         elif option in _FINDERS and find is None:
@@ -314,9 +322,13 @@ def _aggregated(
 
 
 def _combining_options(name: str, words: Words, number: int) -> tuple[list[float], _Aggregate, bool]:
-    weights, aggregate, with_scores, at = [1.0] * number, _AGGREGATES[b"sum"], False, 0
+    weights = [1.0] * number
+    aggregate = _AGGREGATES[b"sum"]
+    with_scores = False
+    at = 0
     while at < len(words):
-        option, at = words[at].lower(), at + 1
+        option = words[at].lower()
+        at = at + 1
         if option == b"withscores" and not name.endswith("store"):
             with_scores = True
         elif name.startswith("zdiff"):
@@ -325,7 +337,8 @@ def _combining_options(name: str, words: Words, number: int) -> tuple[list[float
             weights = [score_of(word, "weight value is not a float") for word in words[at : at + number]]
             at += number
         elif option == b"aggregate" and at < len(words) and words[at].lower() in _AGGREGATES:
-            aggregate, at = _AGGREGATES[words[at].lower()], at + 1
+            aggregate = _AGGREGATES[words[at].lower()]
+            at = at + 1
         else:
             raise syntax_error()
     return weights, aggregate, with_scores

@@ -84,7 +84,9 @@ class Pages:
     __slots__ = ("branches", "dirty", "next_number", "nodes", "read", "size_bytes", "sizes", "writes")
 
     def __init__(self, read: Callable[[int, bool], bytes], next_number: int, size_bytes: int) -> None:
-        self.read, self.next_number, self.size_bytes = read, next_number, size_bytes
+        self.read = read
+        self.next_number = next_number
+        self.size_bytes = size_bytes
         self.nodes: dict[int, Node] = {}
         self.branches: dict[int, bytes] = {}
         self.sizes: dict[int, int] = {}
@@ -107,7 +109,8 @@ class Pages:
         if packed != self.branches.pop(number, b""):
             size_bytes = len(packed or b"")
             self.size_bytes += size_bytes - self.sizes.get(number, 0)
-            self.sizes[number], self.writes[number] = size_bytes, packed
+            self.sizes[number] = size_bytes
+            self.writes[number] = packed
         self.nodes.pop(number, None)
         self.dirty.discard(number)
 
@@ -138,7 +141,9 @@ class Tree:
     __slots__ = ("_is_sorted", "_pages", "_paths", "_root", "_stored_root")
 
     def __init__(self, pages: Pages, root: bytes, *, is_sorted: bool, has_values: bool) -> None:
-        self._pages, self._stored_root, self._is_sorted = pages, root, is_sorted
+        self._pages = pages
+        self._stored_root = root
+        self._is_sorted = is_sorted
         self._paths: list[_Path] | None = []  # of the changed entries, while they are few
         self._root = _decode(root, True) if root else [[], [] if has_values else None]
 
@@ -146,7 +151,8 @@ class Tree:
 
     def get(self, key: bytes) -> Any:
         """Return the value of a key, or None."""
-        node, load = self._root, self._pages.load
+        node = self._root
+        load = self._pages.load
         while len(node) == _BRANCH:
             node = load(node[1][bisect_right(node[0], key, 1) - 1])
         keys, values = node
@@ -155,7 +161,8 @@ class Tree:
 
     def rank(self, key: bytes) -> int:
         """Return the number of smaller keys."""
-        node, before = self._root, 0
+        node = self._root
+        before = 0
         while len(node) == _BRANCH:
             at = bisect_right(node[0], key, 1) - 1
             before += sum(node[2][:at])
@@ -190,7 +197,9 @@ class Tree:
         return key if values is None else values.pop(at)
 
     def _descend(self, key: bytes) -> tuple[Node, _Path]:
-        node, path, load = self._root, [], self._pages.load
+        node = self._root
+        path = []
+        load = self._pages.load
         while len(node) == _BRANCH:
             at = bisect_right(node[0], key, 1) - 1
             path.append((node, at))
@@ -258,7 +267,8 @@ class Tree:
 
         The end position is in the last leaf.
         """
-        node, path = self._root, []
+        node = self._root
+        path = []
         while len(node) == _BRANCH:
             at = 0
             _, children, counts = node
@@ -274,12 +284,15 @@ class Tree:
 
     def pack(self) -> bytes:
         """Hand the changed nodes to :class:`Pages`, and return the bytes of the root. The tree must not be empty."""
-        pages, root, pack = self._pages, self._root, Packer(buf_size=4 * PAGE_BYTES).pack
+        pages = self._pages
+        root = self._root
+        pack = Packer(buf_size=4 * PAGE_BYTES).pack
         stored = self._stored_root
         if self._paths and is_branch(root) and (packed_root := self._pack_paths(self._paths, pack)):
             return packed_root
         while True:
-            pieces, stored = self._pieces(root, pack, stored), b""
+            pieces = self._pieces(root, pack, stored)
+            stored = b""
             if len(pieces) > 1:
                 separators, counts, packed = zip(*pieces, strict=True)
                 root = [list(separators), list(map(pages.add, packed)), list(counts)]
@@ -295,7 +308,8 @@ class Tree:
 
     def _pack_paths(self, paths: list[_Path], pack: Callable[[Node], bytes]) -> bytes | None:
         """Fast path: do what :meth:`pack` does without searching the branches. Returns None if a page must split or merge."""
-        pages, writes = self._pages, {}
+        pages = self._pages
+        writes = {}
         for path in paths:
             for branch, at in path:
                 if (number := branch[1][at]) not in writes:
@@ -327,8 +341,10 @@ class Tree:
         return self._split(node, b"", pack) if node[0] else []
 
     def _store_child(self, branch: Node, number: int, pack: Callable[[Node], bytes]) -> None:
-        pages, (separators, children, counts) = self._pages, branch
-        at, node = children.index(number), pages.nodes[number]
+        pages = self._pages
+        (separators, children, counts) = branch
+        at = children.index(number)
+        node = pages.nodes[number]
         pieces = self._pieces(node, pack, pages.branches.get(number, b""))
         is_sparse = False
         if len(pieces) == 1:
@@ -357,7 +373,8 @@ class Tree:
             counts.insert(at, count)
 
     def _split(self, node: Node, separator: bytes, pack: Callable[[Node], bytes]) -> list[_Piece]:
-        packed, keys = pack(node), node[0]
+        packed = pack(node)
+        keys = node[0]
         if len(packed) <= PAGE_BYTES or len(keys) < (4 if is_branch(node) else 2):
             if is_branch(node) and len(packed) <= PAGE_BYTES:
                 _remember(packed, node)

@@ -63,7 +63,8 @@ def multiple_pop_of(words: Sequence[bytes], ends: tuple[bytes, bytes]) -> tuple[
     at = key_count_of(words[0]) + 1
     if at >= len(words) or words[at].lower() not in ends:
         raise syntax_error()
-    options, count = words[at + 1 :], 1
+    options = words[at + 1 :]
+    count = 1
     if len(options) > 1 and options[0].lower() == b"count":
         options, count = options[2:], count_of(options[1], "count should be greater than 0", 1)
     if options:

@@ -71,6 +71,7 @@ class ExitGuard:
 
     def _own_stores(self) -> set[WritableStore]:
         if self._pid != os.getpid():  # a forked child leaves its parent's writes to the parent
+            # One statement, so that another thread never sees the new process id beside the parent's stores.
             self.stores, self._pid = set(), os.getpid()
         return self.stores
 
@@ -90,7 +91,8 @@ def _wrap_exits() -> None:
     for name in ("_exit", "execv", "execve"):
         original = getattr(os, name)
         wrapper = _after_checkpoints(original)
-        wrapper.__module__, wrapper.__qualname__ = "os", name  # where pickle looks it up
+        wrapper.__module__ = "os"
+        wrapper.__qualname__ = name  # where pickle looks it up
         setattr(os, name, wrapper)
         if original in os.supports_fd:
             os.supports_fd.add(wrapper)

@@ -113,6 +113,7 @@ class WriterLock:
             except OSError as error:
                 if error.errno != errno.EBADF:
                     raise
+                # One statement, so that an interrupt cannot leave a closed lock with a descriptor.
                 self._closed, self._file = True, -1
                 self._on_lost()
                 raise LockClosed from None
@@ -196,7 +197,8 @@ class WriterLock:
 
     def bind(self, environment: Environment) -> Any:
         """Attach the lock to an environment, and return :attr:`begin`."""
-        begin, semaphore = partial(environment.begin, None, None, True), environment.semaphore
+        begin = partial(environment.begin, None, None, True)
+        semaphore = environment.semaphore
         # lru_cache stores the transaction atomically with the call. A signal handler can run between a call and the
         # assignment of its result, and must be able to find the transaction.
         self.begin = lru_cache(maxsize=None)(begin) if semaphore is None else semaphore.guard(begin)
@@ -240,7 +242,8 @@ class WriterLock:
     def _wait_for_file(self, wait_s: float) -> None:
         """Lock the file. Succeeds if this process has already locked it."""
         ends_s = steady_s() + wait_s
-        yields, pause_s = 0, _SLEEP_S_MIN
+        yields = 0
+        pause_s = _SLEEP_S_MIN
         while True:
             try:
                 flock(self._file, LOCK_EXCLUSIVE)

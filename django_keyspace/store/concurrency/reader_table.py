@@ -134,7 +134,8 @@ class ReaderTable:
             others = self._own_slots(table)  # an outer read of this thread
             self._holder = environment.begin()
             (at,) = self._own_slots(table) - others
-            self._transaction_at, self._owner_at = slice(at - _TRANSACTION.size, at), slice(at, at + _OWNER.size)
+            self._transaction_at = slice(at - _TRANSACTION.size, at)
+            self._owner_at = slice(at, at + _OWNER.size)
             table[at - _TRANSACTION.size : at + _OWNER.size] = _NO_TRANSACTION + self._owner
             self._table = table
         except BaseException as error:
@@ -149,6 +150,7 @@ class ReaderTable:
 
         In a forked child, closing would free the parent's slot. Dropping the last reference to the transaction does not.
         """
+        # One statement, so that other threads see both changes or neither.
         self._table, self._holder = b"", None
 
     def _own_slots(self, table: mmap.mmap) -> set[int]:

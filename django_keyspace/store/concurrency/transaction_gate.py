@@ -78,7 +78,8 @@ class TransactionGate:
         """
         self._shutter.acquire()
         self.is_shut = True
-        ident, started_s = get_ident(), steady_s()
+        ident = get_ident()
+        started_s = steady_s()
         while True:
             running = {thread: what for thread, what in list(self.active.items()) if thread not in (ident, caller)}
             waited_s = steady_s() - started_s

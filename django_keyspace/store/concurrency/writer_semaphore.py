@@ -65,7 +65,9 @@ class WriterSemaphore:
         from django_keyspace._platform.semaphores import GuardedSemaphore
 
         self._semaphore = GuardedSemaphore(name, descriptor, position)
-        self._has_strangers, self._path, self._wait_s = has_strangers, path, wait_s
+        self._has_strangers = has_strangers
+        self._path = path
+        self._wait_s = wait_s
         self._acquire = self._semaphore.when_free(lambda: None)
         self._is_acquired = False
         self.close = self._semaphore.close

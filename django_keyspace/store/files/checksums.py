@@ -25,7 +25,8 @@ from django_keyspace.store.files.damaged_file import (
 from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, META_KEY, Flag, content_of
 
 _DAMAGED = "Pages of the store are missing or overwritten."
-_PAGED, _EVICTABLE = int(Flag.PAGED), int(Flag.EVICTABLE)  # arithmetic on an IntFlag takes longer than a checksum
+_PAGED = int(Flag.PAGED)
+_EVICTABLE = int(Flag.EVICTABLE)  # arithmetic on an IntFlag takes longer than a checksum
 
 
 def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
@@ -39,7 +40,8 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
         if META_KEY not in catalogue:
             raise DamagedStore(_DAMAGED)
         owners, sizes, checksums = _pages_and_pieces(_all_rows(file, pages_tree(catalogue)))
-        damaged, kept = [], 0
+        damaged = []
+        kept = 0
         for database, tree in record_trees(catalogue).items():
             for key, record in _all_rows(file, tree):
                 if not record or len(record) < HEADER_BYTES or content_of(record)[2] != crc32(record[HEADER_BYTES:]):
@@ -72,7 +74,9 @@ def _all_rows(file: DamagedFile, tree: bytes) -> Iterator[Row]:
 
 def _pages_and_pieces(rows: Iterator[Row]) -> tuple[dict[bytes, bytes | None], Counter[bytes], Counter[bytes]]:
     """Return the key that owns each address, the size of the intact pages there, and the checksum of all its rows."""
-    owners, sizes, checksums = {}, Counter[bytes](), Counter[bytes]()
+    owners = {}
+    sizes = Counter[bytes]()
+    checksums = Counter[bytes]()
     for row, data in rows:
         if not row.startswith((pages.OWNERS, pages.PAGES)):  # the same table holds a row for each deadline
             continue

@@ -82,7 +82,8 @@ class _Mapping(mmap.mmap):
 
 def map_file(descriptor: int, size_bytes: int, access: int = mmap.ACCESS_DEFAULT) -> mmap.mmap:
     """Like ``mmap.mmap``, but releasing the mapping never closes an unrelated file."""
-    identity, first = identity_of(descriptor), lowest_free()
+    identity = identity_of(descriptor)
+    first = lowest_free()
     mapping = _Mapping(descriptor, size_bytes, access=access)
     mapping.descriptors = find_descriptors([identity] if identity else [], 1, first)
     return mapping

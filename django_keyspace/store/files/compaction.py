@@ -152,7 +152,8 @@ def _copy_in_steps(environment: Environment, writer: PacedWriter) -> bool:
         threads_are_greenlets() or socket.socket.__module__ != "socket"
     ):  # gevent's sockets never block, which LMDB needs
         return False
-    channel, errors = Channel(), list[Exception]()
+    channel = Channel()
+    errors: list[Exception] = []
 
     def copy() -> None:
         try:

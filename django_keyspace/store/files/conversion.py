@@ -43,7 +43,8 @@ def convert_if_foreign(folder: Folder) -> None:
         StorageError: another key is too long for this system.
         lmdb.Error, OSError: the file is damaged, or the disk is full. The data file is unchanged.
     """
-    path, new = folder.file(DATA_FILE), folder.file(DATA_FILE + NEW_SUFFIX)
+    path = folder.file(DATA_FILE)
+    new = folder.file(DATA_FILE + NEW_SUFFIX)
     with LmdbFile(path) as file:
         if file.engine == LMDB_ENGINE or folder.is_in_use():
             return
@@ -51,7 +52,8 @@ def convert_if_foreign(folder: Folder) -> None:
         if META_KEY not in main:
             return  # not one of our stores; opening it reports that
         file.check_length()
-        engine, size_bytes = file.engine, file.size_bytes
+        engine = file.engine
+        size_bytes = file.size_bytes
         file.sync()
     _discard(new)
     try:
@@ -126,7 +128,8 @@ def _batches(rows: Iterator[Row]) -> Iterator[list[Row]]:
         size_bytes += len(row[0]) + len(row[1]) + _ROW_BYTES
         if size_bytes > _COMMIT_BYTES:
             yield batch
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
     yield batch
 
 

@@ -141,7 +141,8 @@ class DamagedFile(LmdbFile):
                 yield self._rows(page, self._nodes(page))
 
     def _ignore_meta_page(self) -> None:
-        self.last_page, self.transaction = self._pages_there, _NO_PAGE  # it may be older than other pages
+        self.last_page = self._pages_there
+        self.transaction = _NO_PAGE  # it may be older than other pages
 
     def _all_leaves(self, skipped: set[int]) -> Iterator[bytes]:
         for number in range(_METAS, self._pages_there):
@@ -172,10 +173,8 @@ class DamagedFile(LmdbFile):
 
     def _belongs_to_key(self, page: bytes, key: bytes, flags: int, position: int) -> bool:
         # A sector must hold both the key and what identifies the value: its checksum, or its link.
-        first, last = (
-            position - len(key) - 1,
-            position + (_OVERFLOW_LINK.size if flags & _IN_OVERFLOW else _CHECKSUM_END) - 1,
-        )
+        first = position - len(key) - 1
+        last = position + (_OVERFLOW_LINK.size if flags & _IN_OVERFLOW else _CHECKSUM_END) - 1
         if self.may_be_torn and first // _SECTOR_BYTES != last // _SECTOR_BYTES:
             return False
         if not flags & _IN_OVERFLOW:

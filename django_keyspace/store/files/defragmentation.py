@@ -66,10 +66,14 @@ class Defragmenter:
         """
         began_s = monotonic()
         if writes != self._writes:
-            self._writes, self._attempts, self._spent_s = writes, 0, 0.0
+            self._writes = writes
+            self._attempts = 0
+            self._spent_s = 0.0
         if self._attempts == len(_MOVABLE_PAGES):
-            self._futile_bytes, self._paused_until_s = size_bytes, began_s + _PAUSE_FACTOR * self._spent_s
-            self._attempts, self._spent_s = 0, 0.0
+            self._futile_bytes = size_bytes
+            self._paused_until_s = began_s + _PAUSE_FACTOR * self._spent_s
+            self._attempts = 0
+            self._spent_s = 0.0
         if began_s < self._paused_until_s and size_bytes >= self._futile_bytes:
             return False
         self._attempts += 1
@@ -202,7 +206,8 @@ def _rewrite(rows: list[Row], context: WriteContext) -> None:
         if name in tables and (value := txn.get(key, None, tables[name])) is not None:
             txn.put(key, value, db=tables[name])
             context.written_bytes += len(value)
-    context.changed, context.touched = True, len(rows)
+    context.changed = True
+    context.touched = len(rows)
 
 
 def _evict(row: Row, context: WriteContext) -> None:

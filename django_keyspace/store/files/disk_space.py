@@ -112,7 +112,8 @@ class DiskLimit:
         now_s = monotonic()
         is_in_a_row = now_s - self._last_refusal_s < _IN_A_ROW_S and writes == self._writes
         self._refusals = self._refusals + 1 if is_in_a_row else 1
-        self._last_refusal_s, self._writes = now_s, writes
+        self._last_refusal_s = now_s
+        self._writes = writes
         path = os.path.join(self._folder, DATA_FILE)
         with ignore_os_errors():
             os.remove(self._reserve)

@@ -39,11 +39,15 @@ _METAS: Final = 2
 _CHECKED_PAGES_MIN: Final = 256
 _OVERFLOW_PAGES_AND_ROOT = struct.Struct("=24xQ8xQ")
 
-_BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 0x01, 0x02, 0x04, 0x08
+_BRANCH = 0x01
+_LEAF = 0x02
+_OVERFLOW = 0x04
+_META_PAGE = 0x08
 _INTEGER_KEYS: Final = 0x08
 _KINDS: Final = 0x6F
 """The bits of a page's flags that give its type."""
-_IN_OVERFLOW, _IS_DATABASE = 0x01, 0x02
+_IN_OVERFLOW = 0x01
+_IS_DATABASE = 0x02
 """Flags of a leaf node: its value is in overflow pages; it is a database's record."""
 
 
@@ -74,7 +78,8 @@ def preset_page_size(path: str) -> None:
     """
     if LMDB_PAGE_BYTES == mmap.PAGESIZE:
         return
-    free, main = _DATABASE.pack(LMDB_PAGE_BYTES, _INTEGER_KEYS, 0, _NO_PAGE), _DATABASE.pack(0, 0, 0, _NO_PAGE)
+    free = _DATABASE.pack(LMDB_PAGE_BYTES, _INTEGER_KEYS, 0, _NO_PAGE)
+    main = _DATABASE.pack(0, 0, 0, _NO_PAGE)
     roots = _META.pack(_MAGIC, 3, free, main, _METAS - 1, 0)
     pages = (_LAYOUTS[3].header.pack(number, 0, 0, _META_PAGE, 0, 0) + roots for number in range(_METAS))
     with open(create_file(path), "wb") as file:
@@ -184,7 +189,8 @@ class LmdbFile:
             limit_s: stop after this many seconds. Each commit replaces the upper pages, so these show best whether a
                 state is still intact.
         """
-        ends_s, examined = steady_s() + limit_s, 0
+        ends_s = steady_s() + limit_s
+        examined = 0
         # The number of each page, and whether its tree has overflow pages.
         level = [(root, True) for root in (self._free_root, self._main_root) if root != _NO_PAGE]
         while level:
@@ -273,7 +279,8 @@ class LmdbFile:
     def _index(self, page: bytes) -> tuple[int, ...]:
         """The stored position of each node of a branch or leaf page."""
         *_, lower, upper = self._layout.header.unpack_from(page)
-        start, offset = self._layout.header.size, self._layout.offset
+        start = self._layout.header.size
+        offset = self._layout.offset
         count = (lower + offset - start) // 2
         if count < 0 or lower > upper or upper + offset > len(page):
             raise lmdb.CorruptedError("a page's index is damaged")
@@ -284,8 +291,11 @@ class LmdbFile:
 
     def _nodes(self, page: bytes) -> list[Node]:
         """Return the nodes of a branch or leaf page."""
-        offset, pads_keys = self._layout.offset, self._layout.has_transactions
-        unpack, header_bytes, nodes = _NODE.unpack_from, _NODE.size, []
+        offset = self._layout.offset
+        pads_keys = self._layout.has_transactions
+        unpack = _NODE.unpack_from
+        header_bytes = _NODE.size
+        nodes = []
         for position in self._index(page):
             size, flags, key_bytes = unpack(page, position + offset)
             start = position + offset + header_bytes

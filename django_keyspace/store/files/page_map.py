@@ -43,7 +43,9 @@ class PageMap(LmdbFile):
         if kind == _BRANCH:
             easiest = min(self._walk(child, table, note, after) for child in self._children(page))
         else:
-            easiest, header_bytes, has_small_row = FIXED, self._layout.header.size, False
+            easiest = FIXED
+            header_bytes = self._layout.header.size
+            has_small_row = False
             for key, flags, position, size in self._nodes(page):
                 if flags & _IN_OVERFLOW:
                     length = -(-(header_bytes + size) // self.page_bytes)
@@ -54,7 +56,8 @@ class PageMap(LmdbFile):
                     *_, root = _DATABASE.unpack_from(page, position)
                     self._walk(root, key.rstrip(b"\0"), note, after)
                 elif table and not has_small_row:
-                    easiest, has_small_row = (0, table, key), True
+                    easiest = (0, table, key)
+                    has_small_row = True
         note(number, 1, easiest)
         return easiest
 

@@ -45,7 +45,8 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
     if progress is None:
         return None
     cutoff, first = _PROGRESS.unpack_from(progress)
-    context.changed, visits_left = True, records_max * _VISITS_PER_DELETE
+    context.changed = True
+    visits_left = records_max * _VISITS_PER_DELETE
     for database in sorted(evictable_counts(txn, context.environment)):
         if database < first:
             continue
@@ -60,9 +61,11 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
             if _is_dropped(record := cursor.value(), cutoff):
                 touched = context.touched  # each piece counts as a record
                 context.account_drop(database, key, record)
-                found, visits_left = cursor.delete(), visits_left - _VISITS_PER_DELETE * (context.touched - touched)
+                found = cursor.delete()
+                visits_left = visits_left - _VISITS_PER_DELETE * (context.touched - touched)
             else:
-                found, visits_left = cursor.next(), visits_left - 1
+                found = cursor.next()
+                visits_left = visits_left - 1
     txn.delete(PROGRESS_KEY)
     return None
 

@@ -24,7 +24,8 @@ class RowReadAhead(LmdbFile):
             OSError, lmdb.CorruptedError: the file cannot be read.
         """
         level, depth = self._root_level(table)
-        wanted, length = set(prefixes), len(prefixes[0])
+        wanted = set(prefixes)
+        length = len(prefixes[0])
         for _ in range(depth):
             below: list[int] = []
             for kind, page in map(self._page, level):
@@ -34,7 +35,8 @@ class RowReadAhead(LmdbFile):
                 is_wanted = False
                 for key, flags, position, _ in self._nodes(page):
                     # A cursor that deletes rows also reads the one after them.
-                    follows_wanted, is_wanted = is_wanted, key[:length] in wanted
+                    follows_wanted = is_wanted
+                    is_wanted = key[:length] in wanted
                     if flags & _IN_OVERFLOW and (is_wanted or follows_wanted):
                         below += _NUMBER.unpack(self._part(page, position, _NUMBER.size))
             level = sorted(below)

@@ -92,12 +92,14 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
     Raises:
         ConfigurationError, StorageError: no store was made.
     """
-    old, target = Folder(os.path.abspath(source)), os.path.realpath(target)
+    old = Folder(os.path.abspath(source))
+    target = os.path.realpath(target)
     partial = f"partial-{os.getpid()}"
     new = Folder(os.path.join(target, partial) if os.path.isdir(target) else f"{target}.{partial}")
     try:
         _check_folders(old, target)
-        checkpoint, is_synced = None, False
+        checkpoint = None
+        is_synced = False
         with contextlib.suppress(DamagedStore):  # the state file is unreadable
             is_synced = bool(old.refresh().clean) and not old.lacks_state() and not old.has_failed_sync()
             checkpoint = old.trusted_checkpoint(math.inf)
@@ -151,7 +153,8 @@ class _Salvage:
     """Walks the trees of a file, then scans all its pages for the keys that are no longer reachable."""
 
     def __init__(self, file: DamagedFile, is_synced: bool, guesses_databases: bool) -> None:
-        self._file, self._guesses_databases = file, guesses_databases
+        self._file = file
+        self._guesses_databases = guesses_databases
         catalogue, is_current = file.catalogue()
         self._is_synced = is_synced and is_current
         self._trees = record_trees(catalogue)
@@ -205,7 +208,8 @@ class _Salvage:
     def _linked(self) -> Iterator[Found]:
         trusts_trees = self._is_synced or self._guesses_databases or self._file.is_of_one_commit(self._trees.values())
         for database, tree in self._trees.items():
-            gaps, rows = self._gaps[database], 0
+            gaps = self._gaps[database]
+            rows = 0
             for key, record in self._file.rows(tree, gaps):
                 if record is None or not _is_intact(key, record):
                     gaps.append((key, key + b"\0"))
@@ -247,10 +251,12 @@ class _Salvage:
 
     def _write(self, environment: Environment, found: Iterator[Found]) -> int:
         """Store records with their revisions, the latest one of each key. Return the number of new keys."""
-        added, has_more = 0, True
+        added = 0
+        has_more = True
         while has_more:
             with environment.begin(write=True) as txn:
-                context, has_more = WriteContext(txn, environment, 0, 0), False
+                context = WriteContext(txn, environment, 0, 0)
+                has_more = False
                 for database, key, record in found:
                     value_type, flags, _, context.revision, deadline_ms, _ = unpack_header(record)
                     stored, _ = context.find(database, key)
@@ -266,10 +272,12 @@ class _Salvage:
     def _copy_pages(self, environment: Environment) -> int:
         """Copy the pages of collections. Return how many collections were incomplete, and so are left out."""
         rows = self._file.rows(self._pages_tree, []) if entries_of(self._pages_tree) else ()
-        pages, has_more = self._collections.intact_pages(rows), True
+        pages = self._collections.intact_pages(rows)
+        has_more = True
         while has_more:
             with environment.begin(write=True) as txn:
-                written_bytes, has_more = 0, False
+                written_bytes = 0
+                has_more = False
                 for row, data in pages:
                     txn.put(row, data, db=environment.deadlines)
                     if has_more := (written_bytes := written_bytes + len(data)) > _COMMIT_BYTES:

@@ -83,9 +83,17 @@ _WRITTEN_MAX: Final = 48
 
 _FORMAT_1: Final = int.from_bytes(b"keyspc1\0", "little")
 _FORMAT_2: Final = int.from_bytes(b"keyspc2\0", "little")
-_HITS, _MISSES, _EVICTED, _IDLE_MS, _GRACE_ENDS, _NEW_AFTER, _NEW_AFTER_NEXT, _MOMENTS = 1, 2, 3, 4, 5, 6, 7, 16
+_HITS = 1
+_MISSES = 2
+_EVICTED = 3
+_IDLE_MS = 4
+_GRACE_ENDS = 5
+_NEW_AFTER = 6
+_NEW_AFTER_NEXT = 7
+_MOMENTS = 16
 """Positions in the last page, which holds eight-byte numbers after the magic number."""
-_ADDED, _STEPS = 8, slice(9, _MOMENTS)
+_ADDED = 8
+_STEPS = slice(9, _MOMENTS)
 """Further positions: the number of records ever added, as of the last step, and the revisions of the last steps."""
 _MOMENTS_KEPT: Final = 256
 """For this many recent ticks, the file keeps the log time at which the tick began."""
@@ -165,7 +173,8 @@ class Usage:
         if tables is not None:
             table, mask, marks = tables
             hashed = crc32(key, database)
-            place, mark = hashed & mask, _MARKS[hashed % _MARK_KINDS]
+            place = hashed & mask
+            mark = _MARKS[hashed % _MARK_KINDS]
             if marks[place] & mark != mark:  # Fast path: reading a popular key dirties no shared page.
                 marks[place] |= mark
             if table[place] < table[-1]:
@@ -178,7 +187,8 @@ class Usage:
             return False
         _, mask, marks = tables
         hashed = crc32(key, database)
-        place, mark = hashed & mask, _MARKS[hashed % _MARK_KINDS]
+        place = hashed & mask
+        mark = _MARKS[hashed % _MARK_KINDS]
         is_marked: bool = marks[place] & mark == mark or marks[place + mask + 1] & mark == mark
         return is_marked
 
@@ -192,12 +202,14 @@ class Usage:
         if self.scores is None:
             return revision
         table, _ = self.scores
-        figures, now = self._figures, table[-1]
+        figures = self._figures
+        now = table[-1]
         if now >= figures[_GRACE_ENDS]:
             is_known = now < figures[_GRACE_ENDS] + TICKS // 2
             estimate = revision - min(records, revision) * _GRACE_TICKS // TICKS
             figures[_NEW_AFTER] = figures[_NEW_AFTER_NEXT] if is_known else estimate
-            figures[_NEW_AFTER_NEXT], figures[_GRACE_ENDS] = revision, now + _GRACE_TICKS
+            figures[_NEW_AFTER_NEXT] = revision
+            figures[_GRACE_ENDS] = now + _GRACE_TICKS
         return int(figures[_NEW_AFTER])
 
     def latest_after(self, revision: int, records: int, wanted: int) -> int:
@@ -214,7 +226,8 @@ class Usage:
         if self.scores is None:
             return revision
         figures = self._figures
-        revisions, added = figures[_STEPS], records + figures[_EVICTED]
+        revisions = figures[_STEPS]
+        added = records + figures[_EVICTED]
         step = wanted // len(revisions) + 1
         steps, rest = divmod(max(added - figures[_ADDED], 0), step)
         figures[_ADDED] = added - rest
@@ -236,7 +249,8 @@ class Usage:
             return lambda key: UNKNOWN
         table, mask = self.scores
         highest: int = table[-1]
-        most, present = highest + HALF_LIFE, highest - _HEADROOM
+        most = highest + HALF_LIFE
+        present = highest - _HEADROOM
         oldest = _BEGINNING - present
 
         def score(key: bytes) -> int:
@@ -256,7 +270,8 @@ class Usage:
         """
         if self._tables is None or not scores:
             return
-        figures, (table, mask, marks) = self._figures, self._tables
+        figures = self._figures
+        (table, mask, marks) = self._tables
         figures[_EVICTED] += len(scores)
         present = table[-1] - _HEADROOM
         median = sorted(scores)[len(scores) // 2]
@@ -331,9 +346,11 @@ class Usage:
     def figures(self) -> UsageStats:
         """Return the reads and evictions by all processes of the store."""
         shared = self._figures
-        hits, misses = self.hits - self._reported[0], self.misses - self._reported[1]
+        hits = self.hits - self._reported[0]
+        misses = self.misses - self._reported[1]
         if shared is not None:
-            hits, misses = hits + shared[_HITS], misses + shared[_MISSES]
+            hits = hits + shared[_HITS]
+            misses = misses + shared[_MISSES]
         return {
             "hits": hits,
             "misses": misses,
@@ -354,7 +371,8 @@ class Usage:
             self._make(0, 0)
         figures = self._figures  # another thread may close the store meanwhile
         if figures is not None:
-            (hits, misses), self._reported = self._reported, (self.hits, self.misses)
+            (hits, misses) = self._reported
+            self._reported = (self.hits, self.misses)
             figures[_HITS] += self._reported[0] - hits
             figures[_MISSES] += self._reported[1] - misses
 
@@ -400,7 +418,8 @@ class Usage:
             mapped = memoryview(map_file(descriptor, stat.st_size))
         finally:
             os.close(descriptor)
-        table, figures = mapped.cast("I"), mapped[table_bytes:].cast("Q")
+        table = mapped.cast("I")
+        figures = mapped[table_bytes:].cast("Q")
         if figures[0] not in (_FORMAT_1, _FORMAT_2) or not _HEADROOM < table[-1] < _PRESENT_MAX:
             raise ValueError("it is damaged")
         self._figures = figures
@@ -418,9 +437,11 @@ class Usage:
         if self._figures is not None:
             figures[_HITS:_MOMENTS] = self._figures[_HITS:_MOMENTS]
         last_page = _FIGURES.pack(*figures).ljust(_PAGE_BYTES - _SCORE_BYTES, b"\0")
-        known, last_page = b"", last_page + _SCORE.pack(_BEGINNING + _HEADROOM)
+        known = b""
+        last_page = last_page + _SCORE.pack(_BEGINNING + _HEADROOM)
         if self._format_1 is not None:
-            known, last_page = bytes(self._format_1[:-_PAGE_BYTES]), last_page[:8] + self._format_1[8 - _PAGE_BYTES :]
+            known = bytes(self._format_1[:-_PAGE_BYTES])
+            last_page = last_page[:8] + self._format_1[8 - _PAGE_BYTES :]
             scores = len(known) // _SCORE_BYTES
         temporary = f"{self._path}.{os.getpid()}.{get_ident()}"
         try:
@@ -454,7 +475,8 @@ def inherit(old_folder: str, folder: str) -> None:
 
 
 def _raise_score(table: Any, place: int) -> None:
-    score, present = table[place], table[-1] - _HEADROOM
+    score = table[place]
+    present = table[-1] - _HEADROOM
     distance = abs(score - present)
     table[place] = max(score, present) + (_GAINS[distance] if distance < len(_GAINS) else 0)
 

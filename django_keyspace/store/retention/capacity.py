@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from django_keyspace.store.options import Counters, StoreOptions
     from django_keyspace.store.write_transaction import WriteContext
 
-_VALUE, _PAYLOAD = itemgetter(1), itemgetter(2)
+_VALUE = itemgetter(1)
+_PAYLOAD = itemgetter(2)
 PLAN_HOLDS_MS: Final = 5_000
 """A leader forgets a planned eviction that has not been applied within this time."""
 _ROUNDS_MAX: Final = 256
@@ -125,7 +126,8 @@ class Admission:
             None, or the error for each growing operation: there is no room, and nothing may be evicted. Or :data:`COMMIT_FIRST`.
         """
         context.evictor = self._evictor
-        limit, incoming = self._limit, 0  # another thread may lower the limit meanwhile; that applies to the next write
+        limit = self._limit
+        incoming = 0  # another thread may lower the limit meanwhile; that applies to the next write
         for call in calls:
             if call[0] == "set":  # Fast path: payload_bytes_of(), without the call
                 _, _, _, (_, _, payload), _, _ = call
@@ -324,7 +326,8 @@ class Admission:
                 self._rounds_ahead += 1
                 return True
         # After one more commit, the pages that the last write has freed can be reused too.
-        self._has_aged, self._rounds_ahead = not self._has_aged, 0
+        self._has_aged = not self._has_aged
+        self._rounds_ahead = 0
         return self._has_aged
 
     def evict_some(self, context: WriteContext, size_bytes: int = _STEP_BYTES, records_max: int = 0) -> bool:
@@ -342,7 +345,8 @@ class Admission:
             The fill afterwards, and whether there is more to evict.
         """
         target, enough = self._goals(used, incoming, limit)
-        records_max, self._round_records = self._round_records, min(self._round_records + 1, _ROUND_RECORDS_MAX)
+        records_max = self._round_records
+        self._round_records = min(self._round_records + 1, _ROUND_RECORDS_MAX)
         # A shrinking store has not evicted ahead, so a large write may need more rounds.
         for _ in count() if self._is_shrinking else range(_ROUNDS_MAX):
             is_brief = used + incoming <= limit + (limit >> 6)
@@ -404,7 +408,8 @@ def incoming_bytes(call: Call) -> int:
     if name == "once":
         return incoming_bytes(unwrap_once(call))
     if name == "collection_write" and command_of(call).grows:
-        command, words = call[2], call[3]
+        command = call[2]
+        words = call[3]
         return collections.incoming_bytes(command, words)
     return payload_bytes_of(call)
 

@@ -80,7 +80,8 @@ def delete_evictable(
     ):
         return None
     store.read_ahead(database)
-    key, most = b"", SLICE_RECORDS
+    key = b""
+    most = SLICE_RECORDS
     with PartialWrite("Keys deleted") as progress:
         while True:
             found, next_key = _evictable_from(store, database, key, 1, _SCAN_RECORDS)
@@ -101,7 +102,8 @@ def remove_expiries(store: WritableStore, orderer: Orderer, database: int) -> in
     start = b""
 
     def next_keys(txn: Any, environment: Environment) -> list[bytes]:
-        keys, size_bytes = [], 0
+        keys = []
+        size_bytes = 0
         for key, _, _ in expiry_by_name.entries(txn, environment, database, start):
             keys.append(key)
             if record := txn.get(key, None, environment.databases[database]):

@@ -121,7 +121,8 @@ class Evictor:
         self._stride = self._entries = 1
         self._rows_scanned = self._revision = self._new_after = self._rounds = self._short_until = 0
         self._small_bytes = self._latest_after = self._pages_read = 0
-        self._ends_at_row, self._has_victim = inf, False
+        self._ends_at_row = inf
+        self._has_victim = False
         self._places: deque[Address] = deque(maxlen=_PLACES_KEPT)  # where stretches last found victims
         self._worths: deque[Worth] = deque(maxlen=_WORTHS_KEPT)
 
@@ -181,7 +182,8 @@ class Evictor:
             ahead: the effects of earlier writes that the transaction does not see yet.
         """
         added, gone = (ahead.added.setdefault(database, {}), ahead.gone) if ahead is not None else ({}, set())
-        txn, handle = context.txn, context.databases[database]
+        txn = context.txn
+        handle = context.databases[database]
         kept = context.environment.kept_records(txn, database) + context.kept.get(database, 0)
         records: int = txn.stat(handle)["entries"] - kept + len(added) - sum(number == database for number, _ in gone)
         chosen: list[Address] = []
@@ -265,8 +267,12 @@ class Evictor:
             True if the stretch stopped finding victims; False if it is too long or the database ends.
         """
         if self._database not in self._numbers:
-            self._database, self._key = self._numbers[0], b""
-        database, least, barren, has_found = self._database, self._least, 0, False
+            self._database = self._numbers[0]
+            self._key = b""
+        database = self._database
+        least = self._least
+        barren = 0
+        has_found = False
         cursor = context.txn.cursor(db=context.databases[database])
         weigh = self._weigher(context, database, self._small_bytes, self._latest_after)
         last_row = min(self._rows_scanned + _STRETCH_ROWS_MAX, self._ends_at_row)
@@ -286,13 +292,17 @@ class Evictor:
                 if worth <= least:
                     if not has_found:
                         self._places.append(address)
-                    barren, has_found, self._has_victim, self._key = 0, True, True, key
+                    barren = 0
+                    has_found = True
+                    self._has_victim = True
+                    self._key = key
                     yield address, context.environment.footprint(len(key) + size_of(record))
                     if self._rows_scanned >= last_row:
                         return False
             if barren >= _BARREN_MAX:
                 return True
-        self._database, self._key = min((n for n in self._numbers if n > database), default=self._numbers[0]), b""
+        self._database = min((n for n in self._numbers if n > database), default=self._numbers[0])
+        self._key = b""
         return False
 
     def _jump(self, context: WriteContext, generator: random.Random, kind: int) -> None:
@@ -325,16 +335,21 @@ class Evictor:
 
         Records of up to ``small_bytes`` count as small, and so do those of a code's size with a revision above ``latest_after``.
         """
-        usage, footprint = context.environment.usage, context.environment.footprint
-        score_of, was_read = usage.scorer(database), usage.was_read
-        large, oldest = len(_SPANS) - 1, -len(_RARITIES)
-        latest, new_after = self._revision, self._new_after
+        usage = context.environment.usage
+        footprint = context.environment.footprint
+        score_of = usage.scorer(database)
+        was_read = usage.was_read
+        large = len(_SPANS) - 1
+        oldest = -len(_RARITIES)
+        latest = self._revision
+        new_after = self._new_after
 
         def worth(key: bytes, record: bytes) -> Worth | None:
             flags, revision = flags_and_revision(record)
             if flags & _MOVABLE != _GOES:
                 return None
-            score, size_bytes = score_of(key), len(key) + (size_of(record) if flags >= _PAGED else len(record))
+            score = score_of(key)
+            size_bytes = len(key) + (size_of(record) if flags >= _PAGED else len(record))
             if score == UNKNOWN:
                 return _IDLE, score, revision - latest, size_bytes
             tier = _NEW if new_after < revision else _IDLE

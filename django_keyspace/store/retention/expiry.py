@@ -91,7 +91,8 @@ def forget_many(context: WriteContext, database: int, entries: list[tuple[int, b
     if not entries:
         return
     cursor = context.txn.cursor(context.environment.deadlines)
-    find, delete = cursor.set_key, cursor.delete
+    find = cursor.set_key
+    delete = cursor.delete
     for bucket, key in sorted(entries):
         if find(_ENTRY.pack(bucket, database) + key):
             delete()
@@ -135,7 +136,8 @@ def settle(context: WriteContext, entry: bytes, bucket: int, database: int, key:
     Returns:
         The record if its entry is in the right bucket, and so was kept; otherwise None.
     """
-    txn, handle = context.txn, context.environment.databases[database]
+    txn = context.txn
+    handle = context.environment.databases[database]
     record: bytes | None = txn.get(key, db=handle)
     if record is not None:
         _, _, _, revision, deadline_ms, record_bucket = unpack_header(record)

@@ -81,7 +81,8 @@ def set_expiry(context: WriteContext, database: int, key: bytes, expiry: Expire)
     if deadline_ms > context.log_time_ms:
         context.has_overlay = context.changed = True
         context.written_bytes += 2 * len(key) + _TIME.size + _NAME.size + _ENTRY.size
-        txn, handle = context.txn, context.environment.overlay
+        txn = context.txn
+        handle = context.environment.overlay
         txn.put(_NAME.pack(_NAMES, database) + key, _ENTRY.pack(deadline_ms, own_ms), db=handle)
         txn.put(_TIME.pack(_TIMES, deadline_ms, database) + key, b"", db=handle)
         _rewrite(context, database, key, live, own_ms)
@@ -195,7 +196,8 @@ def _read(context: WriteContext, database: int, key: bytes) -> tuple[int, int] |
 
 
 def _delete(context: WriteContext, database: int, key: bytes, deadline_ms: int) -> None:
-    txn, handle = context.txn, context.environment.overlay
+    txn = context.txn
+    handle = context.environment.overlay
     txn.delete(_NAME.pack(_NAMES, database) + key, db=handle)
     txn.delete(_TIME.pack(_TIMES, deadline_ms, database) + key, db=handle)
     context.changed = True

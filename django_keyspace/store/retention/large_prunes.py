@@ -47,7 +47,8 @@ def _paged_records(
     database: int, prefix: bytes, start: bytes, txn: Any, environment: Environment
 ) -> tuple[list[bytes], bytes | None]:
     """Return the records of one slice that have pieces or pages, and the key to continue at or None at the end."""
-    cursor, paged = txn.cursor(db=environment.databases[database]), list[bytes]()
+    cursor = txn.cursor(db=environment.databases[database])
+    paged: list[bytes] = []
     found = cursor.set_range(start) if start else cursor.first()
     for _ in range(SLICE_RECORDS):
         if not found or not cursor.key().startswith(prefix):

@@ -18,10 +18,13 @@ def repack_pages(context: WriteContext, database: int, keys: Sequence[bytes]) ->
     LMDB merges pages only when they are nearly empty, but records that are written in order fill their pages. The
     content does not change.
     """
-    txn, handle, large = context.txn, context.databases[database], context.environment.page_bytes >> 1
+    txn = context.txn
+    handle = context.databases[database]
+    large = context.environment.page_bytes >> 1
     rows: list[tuple[bytes, bytes]] = []
     cursor = txn.cursor(db=handle)
-    place, last = 0, len(keys) - 1
+    place = 0
+    last = len(keys) - 1
     while place < last and cursor.set_range(keys[place]):
         place += 1
         between: list[tuple[bytes, bytes]] = []

@@ -28,13 +28,16 @@ _ROW_BYTES: Final = 100
 
 def forget_database(context: WriteContext, database: int) -> None:
     """Delete the rows of a database whose records are about to be dropped."""
-    txn, store = context.txn, context.environment
-    own_sizes, own_bytes = _sizes_of_own_rows(context, database), 0
+    txn = context.txn
+    store = context.environment
+    own_sizes = _sizes_of_own_rows(context, database)
+    own_bytes = 0
     # The dropped pages cannot be reused in this transaction, so the rows may extend the file.
     max_bytes = store.options.max_bytes
     growth_bytes = max(max_bytes - store.data_bytes(txn), max_bytes // 8)
     room_bytes = min(REWRITE_BYTES_MAX, growth_bytes, _free_bytes(store.folder.path) // 2)
-    others, others_bytes = [], 0
+    others = []
+    others_bytes = 0
     for key, value in _rows_of_others(txn.cursor(store.pages), database):
         others.append((key, value))
         others_bytes += len(key) + len(value) + _ROW_BYTES
@@ -60,9 +63,11 @@ def _free_bytes(path: str) -> int:
 
 def _sizes_of_own_rows(context: WriteContext, database: int) -> Iterator[int]:
     """Yield the size of a database's deadlines, and then that of each value in pieces or pages, without reading those."""
-    txn, handle = context.txn, context.databases[database]
+    txn = context.txn
+    handle = context.databases[database]
     yield txn.stat(handle)["entries"] * _ROW_BYTES
-    cursor, prefix = txn.cursor(context.environment.pages), pages.OWNERS + pages.address_of(database, b"")
+    cursor = txn.cursor(context.environment.pages)
+    prefix = pages.OWNERS + pages.address_of(database, b"")
     found = cursor.set_range(prefix)
     while found and cursor.key().startswith(prefix):
         if record := txn.get(cursor.value(), None, handle):

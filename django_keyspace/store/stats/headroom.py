@@ -58,7 +58,8 @@ def _kept_bytes(txn: Any, environment: Environment) -> int:
         return 0
     if not any(evictable for _, evictable in counts.values()):
         return environment.data_bytes(txn)
-    evictable_bytes, shared = 0.0, _SharedTable(txn, environment)
+    evictable_bytes = 0.0
+    shared = _SharedTable(txn, environment)
     for number, pair in counts.items():
         table = environment.databases[number]
         kept, evictable = _sizes(txn, environment, table, pair)
@@ -98,7 +99,8 @@ class _SharedTable:
 
     def _first_rows(self, database: int, record: bytes) -> Iterator[int]:
         """Yield the sizes of a collection's first rows; none once enough has been read."""
-        prefix, cursor = PAGES + address_of(database, id_of(record)), self.txn.cursor(db=self.environment.pages)
+        prefix = PAGES + address_of(database, id_of(record))
+        cursor = self.txn.cursor(db=self.environment.pages)
         enough = min(self._read_bytes + min(size_of(record) // 8, _SAMPLE_BYTES_MAX // 32), _SAMPLE_BYTES_MAX)
         found = cursor.set_range(prefix)
         while found and self._read_bytes < enough and cursor.key().startswith(prefix):
@@ -107,8 +109,10 @@ class _SharedTable:
             found = cursor.next()
 
     def evictable_bytes(self) -> float:
-        txn, environment = self.txn, self.environment
-        total, overflow_pages = _table_bytes(txn, environment.pages), int(txn.stat(environment.pages)["overflow_pages"])
+        txn = self.txn
+        environment = self.environment
+        total = _table_bytes(txn, environment.pages)
+        overflow_pages = int(txn.stat(environment.pages)["overflow_pages"])
         rows = self.kept + self.evictable + overflow_pages * _PIECE_ROW_BYTES
         spread = (total - overflow_pages * environment.page_bytes) / (rows or 1)
         return max(total - self.kept_overflow - self.kept * min(max(spread, _SPREAD_MIN), _SPREAD_MAX), 0)
@@ -127,7 +131,9 @@ def _collections(txn: Any, environment: Environment, database: int) -> Iterator[
     """
     cursor = txn.cursor(db=environment.pages)
     for first_byte in range(256):
-        prefix, records, weight = OWNERS + address_of(database, bytes([first_byte])), list[bytes](), 1.0
+        prefix = OWNERS + address_of(database, bytes([first_byte]))
+        records: list[bytes] = []
+        weight = 1.0
         for row, key in cursor if cursor.set_range(prefix) else ():
             record = txn.get(key, None, environment.databases[database]) if row.startswith(prefix) else None
             if record is None:

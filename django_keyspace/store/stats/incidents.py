@@ -32,7 +32,8 @@ def count(folder: str, name: Literal["no_space", "damaged"]) -> None:
 
 def watch(folder: str) -> dict[str, int]:
     """Return the counts by name. The first call starts the counting."""
-    path, content = os.path.join(folder, INCIDENTS_FILE), b""
+    path = os.path.join(folder, INCIDENTS_FILE)
+    content = b""
     with ignore_os_errors(), open(create_file(path, os.O_RDWR | os.O_CREAT | NO_FOLLOW), "r+b", buffering=0) as file:
         if not (content := file.read(_CONTENT.size)):
             file.write(_CONTENT.pack(_FORMAT, 0, 0))
