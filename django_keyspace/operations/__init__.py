@@ -132,7 +132,9 @@ class Operation:
     @property
     def kind(self) -> str:
         """``read``, ``write`` or ``script``."""
-        return "script" if self.runs else "write" if self.writes else "read"
+        if self.runs:
+            return "script"
+        return "write" if self.writes else "read"
 
     def takes(self, *names: str) -> bool:
         """Return whether it has a parameter with one of these names."""
@@ -177,7 +179,8 @@ def _write(
     *,
     since: int = 1,
 ) -> Operation:
-    grows = bounds.stores in _NEW_DATA or name in _CREATED_KEYS or name in BLOCKS or overlay == "set"
+    may_add_records = bounds.stores in _NEW_DATA or name in _CREATED_KEYS or name in BLOCKS
+    grows = may_add_records or overlay == "set"  # an expiry by name is a row of its own
     return Operation(
         name, tuple(parameters), True, record_deadline, summary, bounds, False, grows, overlay, since=since
     )
@@ -270,7 +273,10 @@ def changes_data(call: Call) -> bool:
     """Return whether a call may change data. A block of reads does not."""
     call = unwrap_once(call)
     name = call[0]
-    return any(map(changes_data, call[-1])) if name in BLOCKS else name in CHANGES
+    if name in BLOCKS:
+        inner_calls = call[-1]
+        return any(map(changes_data, inner_calls))
+    return name in CHANGES
 
 
 def named_keys(call: Call) -> list[bytes] | None:
@@ -280,11 +286,13 @@ def named_keys(call: Call) -> list[bytes] | None:
         return [call[2]]
     if name in BLOCKS:
         keys = [condition[1] for _, condition in call[1]] if name == "atomic" else []
-        # In a block, a cull only evicts, so it changes no value.
-        for inner in (named_keys(each) for each in call[-1] if each[0] != "cull"):
-            if inner is None:
+        for inner_call in call[-1]:
+            if inner_call[0] == "cull":
+                continue  # in a block, a cull only evicts, so it changes no value
+            inner_keys = named_keys(inner_call)
+            if inner_keys is None:
                 return None
-            keys += inner
+            keys += inner_keys
         return keys
     if name in ("get_many", "delete_many"):
         _, _, given_keys = call
@@ -675,11 +683,19 @@ def may_take_long(call: Call) -> bool:
     call = unwrap(call)
     name = call[0]
     if name in BLOCKS:
-        has_ranges = name == "atomic" and any(condition[0] == "range" for _, condition in call[1])
-        return has_ranges or len(call[-1]) > _SHORT_BLOCK or any(map(may_take_long, call[-1]))
+        if name == "atomic":
+            conditions = call[1]
+            if any(condition[0] == "range" for _, condition in conditions):
+                return True
+        inner_calls = call[-1]
+        return len(inner_calls) > _SHORT_BLOCK or any(map(may_take_long, inner_calls))
     if name in collections.OPERATIONS:
         command = collections.command_of(call)
-        return command.reads == "range" and (command.span != "count" or len(call[3]) > 1)
+        if command.reads != "range":
+            return False
+        # A command such as LPOP reads one member, unless a count follows its key.
+        words = call[3]
+        return command.span != "count" or len(words) > 1
     return name in _SCANS
 
 
@@ -769,8 +785,10 @@ def check_call(call: Any, limits: Limits, *, nesting: int = 0, internal: bool = 
         raise UnknownOperation(f"There is no operation {name!r:.80}. Is the other side a newer release?")
     if nesting and (operation.runs or operation.of_node or operation.name in _ALONE or name == "scan"):
         raise InvalidArgument(f"The operation {operation.name} cannot be part of a batch.")
+    # A get may add the fingerprint of a record that the client holds.
+    has_fingerprint = operation.name == "get" and len(call) == 4 and type(call[3]) is bytes
     # No fingerprint inside blocks: they go into the log, which nodes of earlier releases also apply.
-    if operation.name == "get" and len(call) == 4 and type(call[3]) is bytes and not nesting:
+    if has_fingerprint and not nesting:
         arguments.check_prefix("held", call[3], limits)
         call = call[:3]
     if len(call) - 1 != len(operation.parameters):
@@ -797,7 +815,9 @@ def _check_once(call: Sequence[Any]) -> None:
 
 
 def _check_at(call: Sequence[Any]) -> None:
-    for name in [inner[0] for inner in call[1]] if call[0] == "batch" else [call[0]]:
+    reads = call[1] if call[0] == "batch" else [call]
+    for read in reads:
+        name = read[0]
         if name in CHANGES or name in _ALONE or name in CONTROLS:
             raise InvalidArgument(
                 f"Operation {name} is not a read of data, so it has no consistency level. Nothing was changed."

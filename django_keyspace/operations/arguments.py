@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from math import isfinite
 from typing import Any, Final
 
 from django_keyspace._utils import units
@@ -209,7 +210,7 @@ def check_optional_int64(name: str, number: Any, limits: Limits) -> None:
 
 
 def check_float(name: str, number: Any, limits: Limits) -> None:
-    if type(number) is not float or number != number or number in (float("inf"), float("-inf")):
+    if type(number) is not float or not isfinite(number):
         raise _fail(name, number, "a finite float")
 
 
@@ -258,11 +259,16 @@ def check_counts(name: str, numbers: Any, limits: Limits) -> None:
         check_count(name, number, limits)
 
 
+def _has_length(value: Any, length: int) -> bool:
+    """Return whether a value is a list or tuple of this length."""
+    return isinstance(value, list | tuple) and len(value) == length
+
+
 def check_wanted(name: str, pairs: Any, limits: Limits) -> None:
     """Check a list of keys, each with whether the client holds its record."""
     check_sequence(name, pairs)
     for pair in pairs:
-        if not isinstance(pair, list | tuple) or len(pair) != 2 or type(pair[1]) is not bool:
+        if not _has_length(pair, 2) or type(pair[1]) is not bool:
             raise _fail(name, pair, "a list of (key, bool)")
         check_key(name, pair[0], limits)
 
@@ -339,7 +345,7 @@ _CONDITIONS: Final[dict[str, int]] = {"absent": 2, "present": 2, "revision": 3, 
 
 def check_condition(name: str, condition: Any, limits: Limits) -> None:
     kind = condition[0] if isinstance(condition, list | tuple) and condition else None
-    if not isinstance(kind, str) or len(condition) != _CONDITIONS.get(kind, -1):
+    if not isinstance(kind, str) or len(condition) != _CONDITIONS.get(kind):
         raise _fail(name, condition, "a condition: absent, present, revision or value, and its key")
     check_key(name, condition[1])
     match condition:
@@ -356,11 +362,11 @@ def check_conditions(name: str, conditions: Any, limits: Limits) -> None:
     """Check the conditions of an atomic block, each paired with its database."""
     check_sequence(name, conditions)
     for item in conditions:
-        if not isinstance(item, list | tuple) or len(item) != 2:
+        if not _has_length(item, 2):
             raise _fail(name, item, "a list of (database, condition)")
         database, condition = item
         check_database("database", database, limits)
-        if isinstance(condition, list | tuple) and len(condition) == 4 and condition[0] == "range":
+        if _has_length(condition, 4) and condition[0] == "range":
             _check_range(name, condition)
         else:
             check_condition(name, condition, limits)
@@ -414,7 +420,7 @@ def check_sources(name: str, sources: Any, limits: Limits) -> None:
     check_sequence(name, sources)
     characters = 0
     for source in sources:
-        if not isinstance(source, list | tuple) or len(source) != 2 or not all(type(part) is str for part in source):
+        if not _has_length(source, 2) or not all(type(part) is str for part in source):
             raise _fail(name, source, "a list of (name, Lua source)")
         source_name, text = source
         if not 0 < len(source_name) <= 100 or not source_name.isprintable():

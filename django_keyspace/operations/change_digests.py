@@ -32,7 +32,10 @@ def asking_for_digests(identity: bytes) -> bytes:
 def pack_digests(digests: array[int]) -> bytes:
     """Return digests as they travel. Some may be repeated."""
     # Fast path: removing repeats takes far longer than sending them, unless a few keys get most of the writes.
-    is_repetitive = len(digests) > _SAMPLE and len(set(digests[-_SAMPLE:])) < _SAMPLE * 3 // 4
+    is_repetitive = False
+    if len(digests) > _SAMPLE:
+        distinct = len(set(digests[-_SAMPLE:]))
+        is_repetitive = distinct < _SAMPLE * 3 // 4
     packed = array("I", set(digests) if is_repetitive else digests)
     if sys.byteorder == "big":
         packed.byteswap()

@@ -85,9 +85,14 @@ class Command:
 
     def keys_of(self, words: Sequence[bytes]) -> list[bytes]:
         """Return the keys among the arguments."""
-        if (at := self.count_at) is not None and words[at].isdigit() and len(words[at]) < 10:
-            return [*words[:at], *words[at + 1 : at + 1 + int(words[at])]]
-        return list(words if self.keys[1] < 0 else words[: self.keys[1]])
+        at = self.count_at
+        # A malformed count names no keys here. The command itself refuses it, with Redis' message.
+        if at is not None and words[at].isdigit() and len(words[at]) < 10:
+            count = int(words[at])
+            counted_keys = words[at + 1 : at + 1 + count]
+            return [*words[:at], *counted_keys]
+        _, last_key, _ = self.keys
+        return list(words if last_key < 0 else words[:last_key])
 
 
 def _rows(
@@ -218,7 +223,10 @@ def command_of(call: Sequence[Any]) -> Command:
 
 def is_brief(call: Sequence[Any]) -> bool:
     """Return whether a call is a ``collection_write`` that takes no longer than a plain write of a few keys."""
-    return call[0] == "collection_write" and call[2] in _BRIEF and len(call[3]) <= _BRIEF_WORDS_MAX
+    if call[0] != "collection_write":
+        return False
+    name, words = call[2:4]
+    return name in _BRIEF and len(words) <= _BRIEF_WORDS_MAX
 
 
 def created_keys(call: Sequence[Any]) -> list[bytes]:
@@ -246,10 +254,13 @@ def check_words(name: str, words: Any, limits: Limits) -> None:
 def check_command(call: Sequence[Any]) -> None:
     """Check that the arguments of a ``collection_read`` or ``collection_write`` fit its command."""
     command = command_of(call)
-    (operation, _, name, words) = call[:4]
+    operation, _, name, words = call[:4]
     if command.writes != (operation == "collection_write"):
         raise InvalidArgument(f"The operation {operation} cannot carry {name}. Nothing was changed.")
-    if len(words) + 1 != command.arity and not 0 < -command.arity <= len(words) + 1:
+    given = len(words) + 1  # the arity counts the command's name
+    is_minimum = command.arity < 0
+    fits = given >= -command.arity if is_minimum else given == command.arity
+    if not fits:
         raise InvalidArgument(f"Wrong number of arguments for {name}. Nothing was changed.")
     options = _OPTIONS_MAX if name == "zadd" else 0
     if len(words) - 1 - options > MEMBERS_PER_CALL_MAX * command.words_per_member:

@@ -71,7 +71,9 @@ def _is_of_keys(call: Any, limits: Limits) -> bool:
 
 
 def _are_keys(keys: Any) -> bool:
-    if type(keys) is not tuple or not 0 < len(keys) <= BATCH_OPERATIONS_MAX or set(map(type, keys)) != _BYTES:
+    if type(keys) is not tuple or not 0 < len(keys) <= BATCH_OPERATIONS_MAX:
+        return False
+    if set(map(type, keys)) != _BYTES:
         return False
     lengths = set(map(len, keys))
     return min(lengths) > 0 and max(lengths) <= KEY_BYTES_MAX
@@ -88,7 +90,8 @@ def _is_set(call: Any, limits: Limits) -> bool:
         and type(key) is bytes
         and 0 < len(key) <= KEY_BYTES_MAX
         and type(value_type) is type(flags) is int
-        and 0 <= value_type <= 255 >= flags >= 0
+        and 0 <= value_type <= 255
+        and 0 <= flags <= 255
         and type(payload) is bytes
         and len(payload) <= limits.value_bytes_max
         and (expire is None or (type(expire) is int and 0 <= expire <= DEADLINE_MS_MAX))
@@ -114,24 +117,35 @@ def _is_set_many(call: Any, limits: Limits) -> bool:
         return False
     if type(pairs) is not tuple or not 0 < len(pairs) <= BATCH_OPERATIONS_MAX:
         return False
-    if set(map(type, pairs)) != _TUPLE or set(map(len, pairs)) != {2}:
+    if not _are_tuples(pairs, 2):
         return False
     keys, values = zip(*pairs, strict=True)
-    if not _are_keys(keys) or set(map(type, values)) != _TUPLE or set(map(len, values)) != {3}:
+    if not _are_keys(keys) or not _are_tuples(values, 3):
         return False
     value_types, flags, payloads = zip(*values, strict=True)
     return _are_octets(value_types) and _are_octets(flags) and _are_payloads(payloads, limits)
+
+
+def _are_tuples(items: tuple[Any, ...], length: int) -> bool:
+    if set(map(type, items)) != _TUPLE:
+        return False
+    return set(map(len, items)) == {length}
 
 
 def _are_octets(numbers: tuple[Any, ...]) -> bool:
     if set(map(type, numbers)) != _INT:
         return False
     different = set(numbers)
-    return int(min(different)) >= 0 and int(max(different)) <= 255
+    lowest: int = min(different)
+    highest: int = max(different)
+    return lowest >= 0 and highest <= 255
 
 
 def _are_payloads(payloads: tuple[Any, ...], limits: Limits) -> bool:
-    return set(map(type, payloads)) == _BYTES and bool(max(map(len, payloads)) <= limits.value_bytes_max)
+    if set(map(type, payloads)) != _BYTES:
+        return False
+    longest: int = max(map(len, payloads))
+    return longest <= limits.value_bytes_max
 
 
 def _is_incr(call: Any, limits: Limits) -> bool:
@@ -150,11 +164,15 @@ def _is_incr(call: Any, limits: Limits) -> bool:
 
 def _is_changes(call: Any, limits: Limits) -> bool:
     _, database, identity, position, wanted, uses = call
-    if type(wanted) is not tuple or type(uses) is not tuple or len(wanted) > BATCH_OPERATIONS_MAX:
+    if type(wanted) is not tuple or type(uses) is not tuple:
+        return False
+    if len(wanted) > BATCH_OPERATIONS_MAX:
         return False
     for pair in wanted:
         key, is_held = pair
-        if not (type(pair) is tuple and type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(is_held) is bool):
+        if type(pair) is not tuple or type(is_held) is not bool:
+            return False
+        if type(key) is not bytes or not 0 < len(key) <= KEY_BYTES_MAX:
             return False
     hits, misses, used = uses
     return (
@@ -163,7 +181,8 @@ def _is_changes(call: Any, limits: Limits) -> bool:
         and type(identity) is bytes
         and len(identity) <= KEY_BYTES_MAX
         and 0 <= position <= INT64_MAX
-        and 0 <= hits <= REPORTED_READS_MAX >= misses >= 0
+        and 0 <= hits <= REPORTED_READS_MAX
+        and 0 <= misses <= REPORTED_READS_MAX
         and (used == () or _are_keys(used))
     )
 

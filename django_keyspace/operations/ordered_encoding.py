@@ -95,14 +95,19 @@ def _of_int(value: int) -> bytes:
     if value >= 0:
         size = (value.bit_length() + 7) // 8
         if size <= _INLINE_BYTES_MAX:
+            # Fast path: the type byte and the digits in one conversion.
             return ((_INTEGER + size) << 8 * size | value).to_bytes(size + 1, "big")
-        return bytes([_INTEGER + _INLINE_BYTES_MAX + 1]) + _length_of(value, size) + value.to_bytes(size, "big")
+        type_byte = bytes([_INTEGER + _INLINE_BYTES_MAX + 1])
+        return type_byte + _length_of(value, size) + value.to_bytes(size, "big")
+    # Inverted bytes sort in reverse, so the larger magnitude comes first.
     positive = -value
     size = (positive.bit_length() + 7) // 8
     body = positive.to_bytes(size, "big").translate(_INVERT)
     if size <= _INLINE_BYTES_MAX:
         return bytes([_INTEGER - size]) + body
-    return bytes([_INTEGER - _INLINE_BYTES_MAX - 1]) + _length_of(value, size).translate(_INVERT) + body
+    type_byte = bytes([_INTEGER - _INLINE_BYTES_MAX - 1])
+    length = _length_of(value, size).translate(_INVERT)
+    return type_byte + length + body
 
 
 def _length_of(value: int, size: int) -> bytes:
@@ -137,7 +142,8 @@ def _of_decimal(value: Decimal) -> bytes:
     text = "".join(map(str, digits)).lstrip("0").rstrip("0")
     if len(text) % 2:
         text += "0"
-    pairs = bytes(int(text[start : start + 2]) + 1 for start in range(0, len(text), 2))
+    numbers = [int(text[start : start + 2]) for start in range(0, len(text), 2)]
+    pairs = bytes(number + 1 for number in numbers)  # from 1 to 100, because 0 ends the digits
     body = _of_int(value.adjusted()) + pairs + b"\x00"
     return _DECIMAL + (_NEGATIVE + body.translate(_INVERT) if sign else _POSITIVE + body)
 
@@ -246,7 +252,10 @@ def ordered_beginning(value: str | bytes) -> bytes:
 def end_of_prefix(prefix: bytes) -> bytes | None:
     """The smallest key above every key with this prefix, or None if there is no such key."""
     stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+    if not stem:
+        return None
+    next_byte = stem[-1] + 1
+    return stem[:-1] + bytes([next_byte])
 
 
 def short_entry(entry: bytes) -> bytes:
@@ -276,7 +285,10 @@ def _to_int(data: bytes, position: int) -> tuple[int, int]:
 
 def _to_float(data: bytes, position: int) -> tuple[float, int]:
     body = data[position + 1 : position + 9]
-    body = bytes([body[0] & 0x7F]) + body[1:] if body[0] & 0x80 else body.translate(_INVERT)
+    if body[0] & 0x80:  # the encoding of a positive number sets the sign bit
+        body = bytes([body[0] & 0x7F]) + body[1:]
+    else:
+        body = body.translate(_INVERT)
     (number,) = struct.unpack(">d", body)
     return number, position + 9
 
@@ -295,7 +307,9 @@ def _to_decimal(data: bytes, position: int) -> tuple[Decimal, int]:
     adjusted, start = _to_int(rest, 0)
     end = rest.index(0, start)
     digits = "".join(f"{pair - 1:02}" for pair in rest[start:end]).rstrip("0")
-    return Decimal((int(is_negative), tuple(map(int, digits)), adjusted - len(digits) + 1)), position + end + 1
+    exponent = adjusted - len(digits) + 1
+    number = Decimal((int(is_negative), tuple(map(int, digits)), exponent))
+    return number, position + end + 1
 
 
 def _to_body(data: bytes, position: int) -> tuple[bytes, int]:
@@ -328,7 +342,8 @@ _EDGE: Final = datetime.timedelta(hours=23, minutes=59)
 
 
 def _to_naive(data: bytes, position: int) -> tuple[datetime.datetime, int]:
-    return _moment(int.from_bytes(data[position + 1 : position + 9], "big") - _MOMENT_BIAS), position + 9
+    number = int.from_bytes(data[position + 1 : position + 9], "big") - _MOMENT_BIAS
+    return _moment(number), position + 9
 
 
 def _to_aware(data: bytes, position: int) -> tuple[datetime.datetime, int]:
@@ -353,6 +368,11 @@ def _to_timedelta(data: bytes, position: int) -> tuple[datetime.timedelta, int]:
     return datetime.timedelta(microseconds=number), end
 
 
+def _to_uuid(data: bytes, position: int) -> tuple[UUID, int]:
+    end = position + 17
+    return UUID(bytes=data[position + 1 : end]), end
+
+
 _INTEGER_MARKS: Final = range(_INTEGER - _INLINE_BYTES_MAX - 1, _INTEGER + _INLINE_BYTES_MAX + 2)
 _DECODERS: Final[dict[int, Callable[[bytes, int], tuple[Any, int]]]] = {
     _NONE[0]: lambda data, position: (None, position + 1),
@@ -368,7 +388,7 @@ _DECODERS: Final[dict[int, Callable[[bytes, int], tuple[Any, int]]]] = {
     _AWARE[0]: _to_aware,
     _TIME[0]: _to_time,
     _DURATION[0]: _to_timedelta,
-    _UUID[0]: lambda data, position: (UUID(bytes=data[position + 1 : position + 17]), position + 17),
+    _UUID[0]: _to_uuid,
 }
 
 

@@ -23,7 +23,9 @@ def match_regex(database: int, prefix: bytes, pattern: bytes, limit: int | None)
     keys: list[bytes] = []
     last: bytes | None = b""
     while last is not None and len(keys) != limit:
-        rows = PAGE_ROWS_MAX if limit is None or limit < 0 else min(limit - len(keys), PAGE_ROWS_MAX)
+        rows = PAGE_ROWS_MAX
+        if limit is not None and limit >= 0:
+            rows = min(limit - len(keys), PAGE_ROWS_MAX)
         found, last = yield from ops.match_regex(database, prefix, pattern, last, rows)
         keys += found
     return keys
