@@ -64,10 +64,13 @@ def write(
 ) -> Any:
     """Run a command that writes. ``flags`` and ``expire`` are as for ``incr``."""
     if name == "reclaim":
-        if is_lost := len(words[1]) == pages.ID_BYTES and pages.is_lost(
-            context.txn, context.environment, database, *words
-        ):
-            pages.free(context, database, words[1])
+        # Frees the pages that an earlier release left behind when it deleted their record.
+        collection_id = words[1]
+        if len(collection_id) != pages.ID_BYTES:
+            return 0
+        is_lost = pages.is_lost(context.txn, context.environment, database, *words)
+        if is_lost:
+            pages.free(context, database, collection_id)
         return int(is_lost)
     scope = Scope(context.txn, context.environment, context.log_time_ms, database, seed, context.is_old_entry)
     try:
@@ -82,7 +85,9 @@ def write(
 
 def incoming_bytes(name: str, words: Sequence[bytes]) -> int:
     """Estimate the bytes that a command adds. A sorted set stores each member twice, and LMDB's pages are never full."""
-    return (sum(map(len, words)) + _BYTES_PER_WORD * len(words)) * (3 if name == "zadd" else 2)
+    words_bytes = sum(map(len, words)) + _BYTES_PER_WORD * len(words)
+    factor = 3 if name == "zadd" else 2
+    return words_bytes * factor
 
 
 class Rehearsal(NamedTuple):

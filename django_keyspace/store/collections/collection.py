@@ -56,6 +56,9 @@ SET = int(ValueType.SET)
 ZSET = int(ValueType.ZSET)
 LIST = int(ValueType.LIST)
 _HEAD: Final = struct.Struct("<8sBQQQI")
+_FORMAT_FIELD: Final = 1
+_LENGTH_FIELD: Final = 2
+_PAGE_BYTES_FIELD: Final = 3
 _NO_ID: Final = bytes(pages.ID_BYTES)
 _CHECKSUM: Final = struct.Struct("<I")
 _PAGED: Final = int(Flag.PAGED)
@@ -71,12 +74,14 @@ _BRIEF_COMBINED: Final = 200_000
 
 def length_of(record: bytes) -> int:
     """Return the number of members of the collection with this record."""
-    return _head_of(record)[2]
+    return _head_of(record)[_LENGTH_FIELD]
 
 
 def size_of(record: bytes) -> int:
     """Return the bytes of any record, including the pages of a collection."""
-    return len(record) + _head_of(record)[3] if record[FLAGS_AT] & _PAGED else len(record)
+    if not record[FLAGS_AT] & _PAGED:
+        return len(record)
+    return len(record) + _head_of(record)[_PAGE_BYTES_FIELD]
 
 
 def roots_of(record: bytes) -> list[bytes]:
@@ -146,8 +151,10 @@ class Scope:
         collection = self.opened.get(key)
         if collection is None:
             record = self.live_record(key)
-            if record is not None and (record[TYPE_AT] != value_type or _head_of(record)[1] != FORMAT):
-                raise WrongType(f"The value under the key is not a {_NAMES[value_type]}. Nothing was changed.")
+            if record is not None:
+                is_usable = record[TYPE_AT] == value_type and _head_of(record)[_FORMAT_FIELD] == FORMAT
+                if not is_usable:
+                    raise WrongType(f"The value under the key is not a {_NAMES[value_type]}. Nothing was changed.")
             collection = self.opened[key] = Collection(self, key, value_type, record)
         return collection
 
@@ -268,7 +275,9 @@ class Scope:
         The module ``random`` may change between versions of Python, and all members of a cluster must draw the same
         positions.
         """
-        draws = 0 if not size else -count if count < 0 else min(count, size)
+        if not size:
+            return
+        draws = -count if count < 0 else min(count, size)
         if draws > MEMBERS_PER_CALL_MAX:
             raise InvalidArgument(
                 f"A command draws at most {MEMBERS_PER_CALL_MAX:,} members. Nothing was changed. Use a smaller count."
@@ -379,7 +388,10 @@ class Collection:
     @property
     def unsaved_bytes(self) -> int:
         """The bytes that :meth:`save` writes, after :meth:`pack`."""
-        return sum(map(len, filter(None, (*self._roots, *self._pages.writes.values())))) if self.length else 0
+        if not self.length:
+            return 0  # an empty collection is deleted
+        nodes = [*self._roots, *self._pages.writes.values()]
+        return sum(len(packed) for packed in nodes if packed is not None)
 
     def _open_tree(self, index: int, has_values: bool) -> Tree:
         tree = self._trees[index] = Tree(

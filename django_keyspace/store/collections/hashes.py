@@ -42,7 +42,10 @@ def hmset(scope: Scope, words: Words) -> bool:
 
 
 def hsetnx(scope: Scope, words: Words) -> int:
-    return 0 if hexists(scope, words) else _put(scope.open(words[0], HASH), words[1], words[2])
+    if hexists(scope, words):
+        return 0
+    key, field, value = words
+    return _put(scope.open(key, HASH), field, value)
 
 
 def hget(scope: Scope, words: Words) -> bytes | None:
@@ -108,15 +111,23 @@ def random_members(value_type: int, with_values: bytes | None, scope: Scope, wor
     """Run ``HRANDFIELD``, ``SRANDMEMBER`` or ``ZRANDMEMBER``, given the option that asks for values."""
     if with_values is None and len(words) > 2:
         raise syntax_error()
-    count = integer_of(words[1]) if len(words) > 1 else 1
-    if [word.lower() for word in words[2:]] not in ([], [with_values]):
+    has_count = len(words) > 1
+    count = integer_of(words[1]) if has_count else 1
+    options = [word.lower() for word in words[2:]]
+    if options not in ([], [with_values]):
         raise syntax_error()
+    wants_values = bool(options)
     collection = scope.open(words[0], value_type)
     drawn: list[Any] = []
     for member, value in map(collection.tree.entry, scope.draw(collection.length, count)):
-        scope.count_reply(1, len(member) + (len(value) if value_type == HASH and len(words) > 2 else 0))
-        drawn.append((member, value) if len(words) > 2 else member)
-    return drawn if len(words) > 1 else next(iter(drawn), None)
+        size_bytes = len(member)
+        if wants_values and value_type == HASH:  # a score has no length
+            size_bytes += len(value)
+        scope.count_reply(1, size_bytes)
+        drawn.append((member, value) if wants_values else member)
+    if has_count:
+        return drawn
+    return drawn[0] if drawn else None
 
 
 FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {

@@ -153,29 +153,46 @@ def linsert(scope: Scope, words: Words) -> int:
     if not items.length:
         return 0
     position = next(_positions(items, words[2], False), None)
-    return -1 if position is None else _insert(items, position + (side == b"after"), words[3:])
+    if position is None:
+        return -1
+    if side == b"after":
+        position += 1
+    return _insert(items, position, words[3:])
 
 
-def lpos(scope: Scope, words: Words) -> list[int] | int | None:
-    options = {b"rank": 1}
+def _lpos_options(words: Words) -> dict[bytes, int]:
+    """Parse the options that follow the key and the item of ``LPOS``."""
+    options = {}
     for at in range(2, len(words), 2):
         name = words[at].lower()
         if name not in (b"rank", b"count", b"maxlen") or at + 1 == len(words):
             raise syntax_error()
         if name == b"rank":
-            if not (number := integer_of(words[at + 1])):
+            number = integer_of(words[at + 1])
+            if not number:
                 raise CommandError("RANK can't be zero: use 1 to start from the first match, or -1 from the last")
-        elif (number := integer_of(words[at + 1], message := f"{name.decode().upper()} can't be negative")) < 0:
-            raise CommandError(message)
+        else:
+            message = f"{name.decode().upper()} can't be negative"
+            number = integer_of(words[at + 1], message)
+            if number < 0:
+                raise CommandError(message)
         options[name] = number
+    return options
+
+
+def lpos(scope: Scope, words: Words) -> list[int] | int | None:
+    options = _lpos_options(words)
     items = scope.open(words[0], LIST)
-    rank = options[b"rank"]
-    count = options.get(b"count", 1)
-    stop = min(abs(rank) - 1 + count, items.length + 1) if count else None
-    found = scope.visit_each(islice(_positions(items, words[1], rank < 0, options.get(b"maxlen", 0)), stop))
-    found = found[abs(rank) - 1 :]
+    rank = options.get(b"rank", 1)  # the first match to return; a negative rank counts from the end
+    count = options.get(b"count", 1)  # 0 means all matches
+    skipped = abs(rank) - 1
+    stop = min(skipped + count, items.length + 1) if count else None
+    positions = _positions(items, words[1], rank < 0, options.get(b"maxlen", 0))
+    found = scope.visit_each(islice(positions, stop))[skipped:]
     scope.count_reply(len(found), 0)
-    return list(found) if b"count" in options else next(iter(found), None)
+    if b"count" in options:
+        return list(found)
+    return found[0] if found else None
 
 
 FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {

@@ -32,6 +32,7 @@ OWNERS: Final = b"\xff\xff\xff\xff\xff\xfe"
 PAGES: Final = b"\xff\xff\xff\xff\xff\xff"
 ID_BYTES: Final = 8
 ADDRESS_BYTES: Final = 2 + ID_BYTES
+_PAGE_ROW_BYTES: Final = len(PAGES) + ADDRESS_BYTES + 8
 _READ_AHEAD_RECORDS_MIN: Final = 32
 _PAGED: Final = int(Flag.PAGED)
 _DATABASE: Final = struct.Struct(">H")
@@ -49,7 +50,7 @@ def row_of(address: bytes, number: int) -> bytes:
 
 def is_page_row(key: bytes) -> bool:
     """Return whether a key has the form of :func:`row_of`."""
-    return key.startswith(PAGES) and len(key) == len(PAGES) + ADDRESS_BYTES + 8
+    return key.startswith(PAGES) and len(key) == _PAGE_ROW_BYTES
 
 
 def id_of(record: bytes) -> bytes:
@@ -59,7 +60,9 @@ def id_of(record: bytes) -> bytes:
 
 def owns(txn: Any, store: Environment, database: int, key: bytes, record: bytes) -> bool:
     """Return whether the pages that a record names exist, and belong to its key."""
-    return bool(txn.get(OWNERS + _DATABASE.pack(database) + id_of(record), None, store.pages) == key)
+    owner_row = OWNERS + _DATABASE.pack(database) + id_of(record)
+    owner: bytes | None = txn.get(owner_row, None, store.pages)
+    return owner == key
 
 
 def unused_id(context: WriteContext, database: int, key: bytes) -> bytes:
@@ -78,7 +81,8 @@ def set_owner(context: WriteContext, database: int, collection_id: bytes, key: b
 
 def without_pages(record: bytes) -> bytes:
     """Return a record's header without :attr:`Flag.PAGED`, so that replacing or dropping it frees nothing."""
-    return bytes((record[TYPE_AT], record[FLAGS_AT] & ~_PAGED)) + record[2:HEADER_BYTES]
+    flags = record[FLAGS_AT] & ~_PAGED
+    return bytes((record[TYPE_AT], flags)) + record[2:HEADER_BYTES]
 
 
 def read_ahead(store: Environment, database: int, records: list[bytes]) -> None:
@@ -118,7 +122,9 @@ def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_
     if txn.get(OWNERS + address_of(database, collection_id), None, store.pages) != key:
         return False
     record = txn.get(key, None, store.databases[database])
-    return record is None or not record[FLAGS_AT] & _PAGED or id_of(record) != collection_id
+    if record is None or not record[FLAGS_AT] & _PAGED:
+        return True
+    return id_of(record) != collection_id
 
 
 class LostPages:

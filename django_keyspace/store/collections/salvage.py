@@ -34,8 +34,9 @@ class SalvagedCollections:
     def intact_pages(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of the old store's table that are undamaged pages of these collections."""
         wanted = {pages.PAGES + name[: pages.ADDRESS_BYTES] for name in self._keys}
+        prefix_bytes = len(pages.PAGES) + pages.ADDRESS_BYTES
         for row, data in rows:
-            if data and row[: len(pages.PAGES) + pages.ADDRESS_BYTES] in wanted and checked_page(data):
+            if data and row[:prefix_bytes] in wanted and checked_page(data):
                 yield row, data
 
     def settle(self, context: WriteContext) -> int:
@@ -45,8 +46,10 @@ class SalvagedCollections:
         for name, (database, key) in self._keys.items():
             address = name[: pages.ADDRESS_BYTES]
             record = context.txn.get(key, None, context.databases[database])
-            if record is None or not record[FLAGS_AT] & Flag.PAGED or not address.endswith(pages.id_of(record)):
+            if record is None or not record[FLAGS_AT] & Flag.PAGED:
                 continue  # a later record has replaced it
+            if not address.endswith(pages.id_of(record)):
+                continue  # a later collection has replaced it
             if address not in owned and _is_whole(context, address, record):
                 pages.set_owner(context, database, pages.id_of(record), key)
                 owned.add(address)
@@ -54,8 +57,9 @@ class SalvagedCollections:
                 context.drop(database, key, record)
                 dropped += 1
         for name, (database, _) in self._keys.items():
-            if name[: pages.ADDRESS_BYTES] not in owned:
-                pages.free(context, database, name[: pages.ADDRESS_BYTES][-pages.ID_BYTES :])
+            address = name[: pages.ADDRESS_BYTES]
+            if address not in owned:
+                pages.free(context, database, address[-pages.ID_BYTES :])
         return dropped
 
 
@@ -64,10 +68,14 @@ def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
     sizes: dict[int, int] = {}
 
     def leaves(node: Node, count: int, low: bytes, high: bytes | None) -> Iterator[Node]:
+        """Yield the leaves below a node. Raises LookupError unless they hold ``count`` entries from ``low`` to ``high``."""
         if not is_branch(node):
             keys = node[0]
-            is_placed = record[TYPE_AT] == LIST or (low <= keys[0] and (high is None or keys[-1] < high))
-            if len(keys) != count or not is_placed:
+            if record[TYPE_AT] != LIST:  # the items of a list are not sorted
+                is_in_range = low <= keys[0] and (high is None or keys[-1] < high)
+                if not is_in_range:
+                    raise LookupError
+            if len(keys) != count:
                 raise LookupError
             yield node
             return
@@ -83,11 +91,16 @@ def _is_whole(context: WriteContext, address: bytes, record: bytes) -> bool:
             yield from leaves(unpackb(packed), below, start, end)
 
     trees = [leaves(unpackb(root), length_of(record), b"", None) for root in roots_of(record) if root]
+    is_sorted_set = record[TYPE_AT] == ZSET
+    sums = set()  # both trees of a sorted set must hold the same members and scores
     try:
-        sums = {sum(_fingerprint(leaf) if record[TYPE_AT] == ZSET else 0 for leaf in tree) for tree in trees}
+        for tree in trees:
+            # The walk checks the pages, so it is needed for the other types too.
+            sums.add(sum(_fingerprint(leaf) if is_sorted_set else 0 for leaf in tree))
     except LookupError:
         return False
-    return len(sums) == 1 and len(record) + sum(sizes.values()) == size_of(record)
+    size_bytes = len(record) + sum(sizes.values())
+    return len(sums) == 1 and size_bytes == size_of(record)
 
 
 def _fingerprint(leaf: Node) -> int:

@@ -6,7 +6,7 @@ returns a member exactly once if it exists throughout the scan.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from django_keyspace.exceptions import CommandError, WrongType
@@ -38,12 +38,18 @@ def scan(value_type: int, scope: Scope, words: Sequence[bytes]) -> list[Any]:
             if len(words[at + 1]) > KEY_BYTES_MAX:
                 raise CommandError(f"the pattern is longer than {KEY_BYTES_MAX:,} bytes")
             matches = Pattern(words[at + 1]).matches
-        elif option != b"count" or (count := integer_of(words[at + 1])) < 1:
+        elif option == b"count":
+            count = integer_of(words[at + 1])
+            if count < 1:
+                raise syntax_error()
+        else:
             raise syntax_error()
     # As in Redis, a small collection is returned in one reply.
     count = min(count, 10 * PAGE_ROWS_MAX) if collection.has_pages else collection.length
     cursor, rows = _part(scope, collection, collection.tree.rank(start_key), count)
-    return [cursor, [word for row in rows if matches is None or matches(row[0]) for word in row]]
+    if matches is not None:
+        rows = [row for row in rows if matches(row[0])]
+    return [cursor, [word for row in rows for word in row]]
 
 
 def portion(scope: Scope, words: Sequence[bytes]) -> list[Any] | None:
@@ -54,9 +60,12 @@ def portion(scope: Scope, words: Sequence[bytes]) -> list[Any] | None:
     if record[TYPE_AT] not in COLLECTION_TYPES:
         raise WrongType("The value under the key is not a collection.")
     collection = scope.open(words[0], record[TYPE_AT])
-    start = max(integer_of(words[1]), 0) if collection.value_type == LIST else collection.tree.rank(_key_of(words[1]))
+    if collection.value_type == LIST:  # the cursor of a list is a position
+        start = max(integer_of(words[1]), 0)
+    else:
+        start = collection.tree.rank(_key_of(words[1]))
     cursor, rows = _part(scope, collection, start, PAGE_ROWS_MAX)
-    step = -1 if collection.value_type == ZSET else 1
+    step = -1 if collection.value_type == ZSET else 1  # the score comes before the member, as ZADD takes them
     return [
         COLLECTION_TYPES[record[TYPE_AT]],
         revision_of(record)[0],
@@ -71,18 +80,23 @@ def _part(scope: Scope, collection: Collection, start: int, count: int) -> tuple
     value_type = collection.value_type
     size_bytes = 0
     for keys, values in collection.tree.chunks(start, collection.length):
-        columns = (
-            [keys, values] if value_type == HASH else [keys, map(score_text, values)] if value_type == ZSET else [keys]
-        )
+        columns: list[Iterable[bytes]] = [keys]
+        if value_type == HASH:
+            columns.append(values)
+        elif value_type == ZSET:
+            columns.append(map(score_text, values))
         for row in zip(*columns, strict=True):
             row_bytes = sum(map(len, row))
             if rows and (len(rows) >= count or size_bytes + row_bytes > _PART_BYTES):
                 if value_type == LIST:
                     return b"%d" % (start + len(rows)), rows
-                (last_member, *_) = rows[-1]
-                (next_member, *_) = row
-                if len(separator := separator_between(last_member, next_member)) <= _CURSOR_BYTES_MAX:
+                last_member = rows[-1][0]
+                next_member = row[0]
+                separator = separator_between(last_member, next_member)
+                if len(separator) <= _CURSOR_BYTES_MAX:
+                    # The leading 1 preserves zero bytes at the start of the separator.
                     return b"%d" % int.from_bytes(b"\1" + separator), rows
+                # No cursor can tell these two members apart, so the part grows until one can.
                 scope.count_reply(1, row_bytes)
             rows.append(row)
             size_bytes += row_bytes

@@ -28,7 +28,8 @@ def _all(scope: Scope, members: Collection) -> list[bytes]:
 
 
 def smismember(scope: Scope, words: Words) -> list[int]:
-    return [int(found is not None) for found in map(scope.open(words[0], SET).tree.get, words[1:])]
+    members = scope.open(words[0], SET).tree
+    return [int(members.get(member) is not None) for member in words[1:]]
 
 
 def spop(scope: Scope, words: Words) -> list[bytes] | bytes | None:

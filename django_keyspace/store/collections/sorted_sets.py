@@ -84,17 +84,25 @@ def zadd(scope: Scope, words: Words) -> int | float | None:
     result = None
     for member, score in zip(words[at + 1 :: 2], scores, strict=True):
         old = members.tree.get(member)
-        if (b"xx" if old is None else b"nx") in options:
-            continue
-        if old is not None:
-            if b"incr" in options and isnan(score := score + old):
-                raise CommandError("resulting score is not a number (NaN)")
-            if (b"gt" in options and score <= old) or (b"lt" in options and score >= old):
+        if old is None:
+            if b"xx" in options:
+                continue
+        else:
+            if b"nx" in options:
+                continue
+            if b"incr" in options:
+                score += old
+                if isnan(score):
+                    raise CommandError("resulting score is not a number (NaN)")
+            if b"gt" in options and score <= old:
+                continue
+            if b"lt" in options and score >= old:
                 continue
         result = score
         if score != old:
             _set_score(members, member, score)
-            counted += old is None or b"ch" in options
+            if old is None or b"ch" in options:  # CH also counts the members whose score has changed
+                counted += 1
     return result if b"incr" in options else counted
 
 
@@ -157,6 +165,18 @@ def _read(scope: Scope, members: Collection, span: Span, backward: bool, with_sc
     return [key[_SCORE_BYTES:] for key in keys]
 
 
+def _limited(span: Span, offset: int, count: int, backward: bool) -> Span:
+    """Apply ``LIMIT`` to a span. As in Redis, a negative offset selects nothing, and a negative count all the rest."""
+    start, stop = span
+    size = stop - start - offset
+    if offset < 0:
+        size = 0
+    elif count >= 0:
+        size = min(size, count)
+    first = stop - offset - size if backward else start + offset
+    return first, first + size
+
+
 def zrange(
     find: _Finder | None, backward: bool | None, scope: Scope, words: Words, *, stores: bool = False
 ) -> list[Any]:
@@ -167,13 +187,13 @@ def zrange(
     at = 3
     while at < len(words):
         option = words[at].lower()
-        at = at + 1
+        at += 1
         if option == b"withscores" and not stores:
             with_scores = True
         elif option == b"limit" and at + 2 <= len(words):
             offset = integer_of(words[at])
             count = integer_of(words[at + 1])
-            at = at + 2
+            at += 2
         elif option == b"rev" and backward is None:
             backward = True
         elif option in _FINDERS and find is None:
@@ -189,10 +209,10 @@ def zrange(
     elif with_scores and not stores and find is _by_lex:
         raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
     else:
-        start, stop = find(scope, words[0], words[2], words[1]) if backward else find(scope, *words[:3])
-        size = 0 if offset < 0 else stop - start - offset if count < 0 else min(stop - start - offset, count)
-        start = stop - offset - size if backward else start + offset
-        span = start, start + size
+        key, low, high = words[:3]
+        if backward:  # a reversed range names its upper end first
+            low, high = high, low
+        span = _limited(find(scope, key, low, high), offset, count, bool(backward))
     if stores:
         scope.visit(span[1] - span[0])
     return _read(scope, scope.open(words[0], ZSET), span, bool(backward), with_scores)
@@ -235,9 +255,12 @@ def zremrange(find: _Finder, scope: Scope, words: Words) -> int:
 def zpop(backward: bool, scope: Scope, words: Words) -> list[Any]:
     if len(words) > 2:
         raise syntax_error()
-    count = count_of(words[1]) if len(words) > 1 else 1
+    has_count = len(words) > 1
+    count = count_of(words[1]) if has_count else 1
     pairs = _pop(scope, scope.open(words[0], ZSET), count, backward)
-    return pairs if len(words) > 1 or not pairs else list(pairs[0])
+    if has_count or not pairs:
+        return pairs
+    return list(pairs[0])  # without a count, the reply is the one pair itself
 
 
 def zmpop(scope: Scope, words: Words) -> list[Any] | None:
@@ -328,7 +351,7 @@ def _combining_options(name: str, words: Words, number: int) -> tuple[list[float
     at = 0
     while at < len(words):
         option = words[at].lower()
-        at = at + 1
+        at += 1
         if option == b"withscores" and not name.endswith("store"):
             with_scores = True
         elif name.startswith("zdiff"):
@@ -336,9 +359,12 @@ def _combining_options(name: str, words: Words, number: int) -> tuple[list[float
         elif option == b"weights" and at + number <= len(words):
             weights = [score_of(word, "weight value is not a float") for word in words[at : at + number]]
             at += number
-        elif option == b"aggregate" and at < len(words) and words[at].lower() in _AGGREGATES:
-            aggregate = _AGGREGATES[words[at].lower()]
-            at = at + 1
+        elif option == b"aggregate" and at < len(words):
+            function_name = words[at].lower()
+            if function_name not in _AGGREGATES:
+                raise syntax_error()
+            aggregate = _AGGREGATES[function_name]
+            at += 1
         else:
             raise syntax_error()
     return weights, aggregate, with_scores

@@ -47,12 +47,16 @@ Commands change copies. The second item is empty, or the packed branch without i
 
 
 def _decode(packed: bytes, is_root: bool = False) -> Node:
-    if len(packed) > PAGE_BYTES or not (is_root or packed[0] == _BRANCH_HEADER):
+    """Return the node in packed bytes, which the caller may change. Roots and branches go through the cache."""
+    is_often_read = is_root or packed[0] == _BRANCH_HEADER
+    if not is_often_read or len(packed) > PAGE_BYTES:
         node: Node = unpackb(packed)
-    elif (known := _decoded.get(packed)) is not None:
-        node = _copy(known[0])
-    else:
-        _remember(packed, node := unpackb(packed))
+        return node
+    known = _decoded.get(packed)
+    if known is not None:
+        return _copy(known[0])
+    node = unpackb(packed)
+    _remember(packed, node)
     return node
 
 
@@ -154,10 +158,13 @@ class Tree:
         node = self._root
         load = self._pages.load
         while len(node) == _BRANCH:
-            node = load(node[1][bisect_right(node[0], key, 1) - 1])
+            separators, children, _ = node
+            node = load(children[bisect_right(separators, key, 1) - 1])
         keys, values = node
         at = bisect_left(keys, key)
-        return (values or keys)[at] if at < len(keys) and keys[at] == key else None
+        if at == len(keys) or keys[at] != key:
+            return None
+        return values[at] if values else keys[at]  # a tree without values returns the key itself
 
     def rank(self, key: bytes) -> int:
         """Return the number of smaller keys."""
@@ -220,7 +227,10 @@ class Tree:
         while start < stop:
             (keys, values), at, _ = self._seek(stop - 1 if backward else start)
             if backward:
-                part = slice(at, at - (stop - start) if at >= stop - start else None, -1)
+                wanted = stop - start
+                # A slice that runs backward through the first entry must end with None, since -1 means the last.
+                end = at - wanted if at >= wanted else None
+                part = slice(at, end, -1)
                 stop -= at + 1
             else:
                 part = slice(at, at + stop - start)
@@ -252,8 +262,10 @@ class Tree:
         _, children, counts = node
         ends = list(accumulate(counts))
         for at in range(bisect_left(ends, stop), bisect_right(ends, start) - 1, -1):
+            # From the right, so that deleting a child does not move those that are still to come.
             begin = ends[at] - counts[at]
-            low, high = max(start - begin, 0), min(stop - begin, counts[at])
+            low = max(start - begin, 0)
+            high = min(stop - begin, counts[at])
             if high - low == counts[at] and len(children) > 1:
                 self._pages.free_subtree(children[at])
                 for column in node:
@@ -341,8 +353,9 @@ class Tree:
         return self._split(node, b"", pack) if node[0] else []
 
     def _store_child(self, branch: Node, number: int, pack: Callable[[Node], bytes]) -> None:
+        """Pack a changed child. Splits it if it is too large, merges it if it is sparse, and frees it if it is empty."""
         pages = self._pages
-        (separators, children, counts) = branch
+        separators, children, counts = branch
         at = children.index(number)
         node = pages.nodes[number]
         pieces = self._pieces(node, pack, pages.branches.get(number, b""))
@@ -351,9 +364,11 @@ class Tree:
             _, _, packed = pieces[0]
             is_sparse = len(packed) < min(_SPARSE_BYTES, pages.sizes[number])
         if is_sparse and len(children) > 1:
-            at = max(at - 1, 0)
-            left, right = pages.load(children[at]), pages.load(children[at + 1])
+            at = max(at - 1, 0)  # merge with the left neighbor; the first child has only a right one
+            left = pages.load(children[at])
+            right = pages.load(children[at + 1])
             if len(right) == _BRANCH:
+                # A branch's first separator is unused, but in the middle of the merged branch it must be right.
                 right_separators, _, _ = right
                 right_separators[0] = separators[at + 1]
             pages.write(children[at + 1], None)
@@ -373,9 +388,11 @@ class Tree:
             counts.insert(at, count)
 
     def _split(self, node: Node, separator: bytes, pack: Callable[[Node], bytes]) -> list[_Piece]:
+        """Halve a node until each piece fits into a page, or cannot be divided."""
         packed = pack(node)
         keys = node[0]
-        if len(packed) <= PAGE_BYTES or len(keys) < (4 if is_branch(node) else 2):
+        divisible_from = 4 if is_branch(node) else 2  # each half of a branch keeps two children
+        if len(packed) <= PAGE_BYTES or len(keys) < divisible_from:
             if is_branch(node) and len(packed) <= PAGE_BYTES:
                 _remember(packed, node)
             return [(separator, _count(node), packed)]
@@ -384,7 +401,8 @@ class Tree:
         middle = keys[half] if self._is_sorted else b""
         if self._is_sorted and not is_branch(node):
             middle = separator_between(keys[half - 1], middle)
-        left, right = ([column and column[part] for column in node] for part in (slice(half), slice(half, None)))
+        left = [column and column[:half] for column in node]
+        right = [column and column[half:] for column in node]
         return self._split(left, separator, pack) + self._split(right, middle, pack)
 
 
@@ -414,4 +432,9 @@ def is_branch(node: Node) -> bool:
 
 
 def _count(node: Node) -> int:
-    return sum(node[2]) if len(node) == _BRANCH else len(node[0])
+    """Return the number of entries in and below a node."""
+    if len(node) == _BRANCH:
+        _, _, counts = node
+        return sum(counts)
+    keys, _ = node
+    return len(keys)

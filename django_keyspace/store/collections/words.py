@@ -52,7 +52,8 @@ def limit_of(options: Sequence[bytes]) -> int | None:
     """Parse the options of ``SINTERCARD`` and ``ZINTERCARD``. Returns None for no limit."""
     limit = 0
     for at in range(0, len(options), 2):
-        if options[at].lower() != b"limit" or at + 1 == len(options):
+        has_value = at + 1 < len(options)
+        if options[at].lower() != b"limit" or not has_value:
             raise syntax_error()
         limit = count_of(options[at + 1], "LIMIT can't be negative")
     return limit or None
@@ -66,7 +67,8 @@ def multiple_pop_of(words: Sequence[bytes], ends: tuple[bytes, bytes]) -> tuple[
     options = words[at + 1 :]
     count = 1
     if len(options) > 1 and options[0].lower() == b"count":
-        options, count = options[2:], count_of(options[1], "count should be greater than 0", 1)
+        count = count_of(options[1], "count should be greater than 0", 1)
+        options = options[2:]
     if options:
         raise syntax_error()
     return words[1:at], words[at].lower() == ends[0], count
@@ -81,7 +83,11 @@ def span_of(first: int, last: int, length: int) -> tuple[int, int]:
 def score_of(word: bytes, message: str = NOT_A_FLOAT) -> float:
     """Parse a score, which may be infinite."""
     found = _FLOAT(word)
-    if found is None or (isinf(score := float(word)) and not found[1]):
+    if found is None:
+        raise CommandError(message)
+    score = float(word)
+    says_infinity = bool(found[1])
+    if isinf(score) and not says_infinity:  # a number too large for a float
         raise CommandError(message)
     return score + 0.0  # no negative zero
 
@@ -102,7 +108,10 @@ def add_floats(*terms: bytes) -> bytes:
         raise CommandError(NOT_A_FLOAT)
     if not isfinite(sum(map(float, terms))):
         raise CommandError(NOT_FINITE)
-    total = _extended(sum((_extended(Fraction(term.decode())) for term in terms), Fraction()))
+    total = Fraction()
+    for term in terms:
+        total += _extended(Fraction(term.decode()))
+    total = _extended(total)
     return float_text(f"{round(total * 10**17)}e-17")
 
 
