@@ -145,8 +145,10 @@ def set_tagged(
             break
         records.append(record)
     log = context.find(database, tag_records.LOG_KEY)[1] if start else None
-    if keys and len(records) == len(keys) and not tag_records.may_be_invalidated(keys, records, start, log):
+    has_all_tags = bool(keys) and len(records) == len(keys)
+    if has_all_tags and not tag_records.may_be_invalidated(keys, records, start, log):
         return set_value(context, database, key, tag_records.with_digest(value, records), expire, presence)
+    # The new value may be stale already. The old one must still go, so a value that is never current replaces it.
     return set_value(context, database, key, tag_records.OUTDATED, expire, presence)
 
 
@@ -168,8 +170,10 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         return len(pairs)
     replace = context.replace
     handle = context.databases[database]
+    # The last bucket of the deadline index in which an entry still comes early enough for this deadline.
     latest = (deadline_ms >> BUCKET_SHIFT) + 1 if deadline_ms else 0
     values = dict(pairs)  # for a duplicate key, the later value wins
+    # Fast path: local names save a lookup for each record.
     unpack = flags_and_bucket
     pack = pack_header
     checksum = crc32
@@ -186,7 +190,8 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
             old_flags, bucket = unpack(stored)
             if old_flags >= _PAGED:
                 pages.free_record(context, database, key, stored)
-            if (old_flags ^ flags) & _EVICTABLE or (bucket != latest and not 0 < bucket < latest):
+            changes_kind = (old_flags ^ flags) & _EVICTABLE
+            if changes_kind or (bucket != latest and not 0 < bucket < latest):  # or its index entry does not fit
                 bucket = replace(database, key, flags, deadline_ms, stored)
         elif deadline_ms:
             bucket = replace(database, key, flags, deadline_ms, None)
@@ -317,8 +322,8 @@ def incr(
         if record is not None:
             value_type, old_flags, checksum, _, deadline_ms, bucket = unpack_header(record)
             payload = record[HEADER_BYTES:]
-            now_ms = context.log_time_ms
-            if value_type == _INTEGER and not 0 < deadline_ms <= now_ms and crc32(payload) == checksum:
+            has_expired = 0 < deadline_ms <= context.log_time_ms
+            if value_type == _INTEGER and not has_expired and crc32(payload) == checksum:
                 try:
                     total: int = int(payload) + delta
                 except ValueError:  # the general path reports it
@@ -365,7 +370,7 @@ def append(context: WriteContext, database: int, key: bytes, value: Value, expir
         limit_bytes = context.environment.limits.value_bytes_max
         if flags & _COMPRESSED:
             old_payload = inflate(old_payload, limit_bytes)
-            flags = flags & ~_COMPRESSED
+            flags &= ~_COMPRESSED
         payload = old_payload + payload
         if len(payload) > limit_bytes:
             raise value_too_large(len(payload), limit_bytes)
@@ -543,9 +548,11 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
                 keys.append(key)
                 if bucket:
                     entries.append((bucket, key))
+                record_bytes = len(stored)
                 if flags >= _PAGED:
                     pages.free_record(context, database, key, stored)
-                size_bytes = footprint(len(key) + (pieces.size_of(stored) if flags >= _PAGED else len(stored)))
+                    record_bytes = pieces.size_of(stored)
+                size_bytes = footprint(len(key) + record_bytes)
                 if size_bytes < page_bytes:
                     small.append(key)
                 freed_bytes += size_bytes
@@ -571,7 +578,11 @@ def is_culling_write(calls: Sequence[Call]) -> bool:
     if first[0] != "cull":
         return False
     _, database, keys, _, _ = first
-    return len(calls) == 1 or (len(last) > 1 and last[1] == database and created_keys(last) in ([], list(keys)))
+    if len(calls) == 1:
+        return True
+    if len(last) < 2 or last[1] != database:
+        return False
+    return created_keys(last) in ([], list(keys))
 
 
 def batch(context: WriteContext, calls: Sequence[Call]) -> list[tuple[str, Any]] | UnknownOutcome:

@@ -169,7 +169,8 @@ class Estimate:
         elif name in commands.OPERATIONS:
             self._add_command(call, txn, store)
         elif OPERATIONS[name].bounds.reads == "slice":
-            self.reply_bytes += size_of(self._rehearse_scan(name, READS[name], call[1:], txn, store))
+            result = self._rehearse_scan(name, READS[name], call[1:], txn, store)
+            self.reply_bytes += size_of(result)
         elif OPERATIONS[name].bounds.reads == "database":
             self._add_scan(call, txn, store)
 
@@ -272,13 +273,16 @@ class Estimate:
             for key in self._until_refused(named_keys(call) or ()):
                 record_bytes, _, _ = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")
                 self._work(record_bytes // _BYTES_PER_US)
-                self.reply_bytes += _RESULT_BYTES + record_bytes if row.bounds.returns == "records" else 0
+                if row.bounds.returns == "records":
+                    self.reply_bytes += _RESULT_BYTES + record_bytes
         match call:
             case ("set" | "set_tagged", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
                 old = _MISSING if presence_of(call) == "always" else self._size((database, key), txn, store)
                 old_bytes, member_bytes, members = old
-                self._dirty[database, key] = HEADER_BYTES + len(payload)
-                self.written[database, key] = max(HEADER_BYTES + len(payload), old_bytes), member_bytes, members
+                new_bytes = HEADER_BYTES + len(payload)
+                self._dirty[database, key] = new_bytes
+                # A conditional write may have no effect, so the record keeps the larger size.
+                self.written[database, key] = max(new_bytes, old_bytes), member_bytes, members
             case "set_many", _, pairs, _:
                 self.written.update(
                     {(database, key): (HEADER_BYTES + len(payload), 0, 0) for key, (_, _, payload) in pairs}
@@ -328,16 +332,19 @@ class Estimate:
             return self._stored[address]
         database, key = address
         record = txn.get(key, b"", store.databases[database])
-        if record and (inflates or self._decompresses):
+        needs_plain = bool(record) and (inflates or self._decompresses)
+        if needs_plain:
             record = pieces.whole(txn, store, database, record)
         size = _size_of(record)
         _, _, members = size
-        if record and not members and record[FLAGS_AT] & Flag.COMPRESSED and (inflates or self._decompresses):
+        if needs_plain and not members and record[FLAGS_AT] & Flag.COMPRESSED:
             with suppress(KeyspaceError):  # the call itself will report it
                 size = len(plain_bytes(record, store.limits.value_bytes_max)), 0, 0
             record_bytes, _, _ = size
-            self.added_bytes += max(record_bytes - len(record), 0) if inflates else 0
-            self.has_decompressed |= not inflates
+            if inflates:
+                self.added_bytes += max(record_bytes - len(record), 0)
+            else:
+                self.has_decompressed = True
         self._stored[address] = size
         return size
 
@@ -352,9 +359,11 @@ class Estimate:
             added = (len(words) - 1) // command.words_per_member
         if command.reads == "members" and command.returns == "summary":
             for key in words[: command.keys[1]]:
-                record_bytes, member_bytes, members = self._size(address := (call[1], key), txn, store)
+                address = call[1], key
+                record_bytes, member_bytes, members = self._size(address, txn, store)
                 if member_bytes > _OPERATION_US * _BYTES_PER_US:  # Fast path: saves three calls for small collections
-                    self._work(max(record_bytes, member_bytes // max(members, 1)) // _BYTES_PER_US)
+                    average_bytes = member_bytes // max(members, 1)
+                    self._work(max(record_bytes, average_bytes) // _BYTES_PER_US)
                 if command.writes:
                     self._copy(address, (record_bytes, member_bytes + added_bytes, members + added))
             return
@@ -366,14 +375,15 @@ class Estimate:
             return
         sizes = [self._size(address, txn, store) for address in addresses]
         self._add_range(call, addresses, sizes, txn, store)
-        if command.writes:
-            additions = (
-                [_MISSING, (0, *_part_of(sizes[0], 1)[1:])] if _moves(command) else repeat((0, added_bytes, added))
-            )
-            for (address, size), addition in zip(
-                dict(zip(addresses, sizes, strict=True)).items(), additions, strict=False
-            ):
-                self._copy(address, _sum([size, addition]))
+        if not command.writes:
+            return
+        additions: Iterable[_Size] = repeat((0, added_bytes, added))
+        if _moves(command):  # the source gains nothing, and the target an average item of the source
+            _, item_bytes, items = _part_of(sizes[0], 1)
+            additions = [_MISSING, (0, item_bytes, items)]
+        size_by_address = dict(zip(addresses, sizes, strict=True))  # a key that is named twice counts once
+        for (address, size), addition in zip(size_by_address.items(), additions, strict=False):
+            self._copy(address, _sum([size, addition]))
 
     def _add_range(
         self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment
@@ -383,7 +393,9 @@ class Estimate:
         rehearsed = self._rehearsed[call[2]]
         total = _sum(sizes)
         part = _part_of(sizes[0], 1) if _moves(command) else _part_read(call, total)
-        removes = command.writes and command.span != "all"
+        _, total_bytes, _ = total
+        _, part_bytes, _ = part
+        removes = command.writes and command.span != "all"  # members are removed only once, so that time does not count
         bound_us = 0 if removes else _time_us(part, compares=len(sizes) > 1)
         if bound_us > _OPERATION_US:  # a rehearsal does not see what earlier writes have added
             stored = _sum([self._stored_size(address, txn, store) for address in addresses])
@@ -391,21 +403,19 @@ class Estimate:
         is_spot_check = self._rehearsal_us <= 0
         rehearsal = self._rehearse_command(call, bound_us, txn, store)
         if isinstance(rehearsal, collections.TooLong):
-            handled = part if rehearsal.members is None else _part_of(total, rehearsal.members)
-            reply_bytes = min(part[1] + _RESULT_BYTES * part[2], commands.REPLY_BYTES_MAX)
-            reply_bytes *= command.returns == "members"
-            written_bytes = min(total[1], handled[1] + PAGE_BYTES * handled[2])
+            reply_bytes, written_bytes = _upper_bounds(command, total, part, rehearsal.members)
         elif rehearsal is not None:
             reply_bytes, written_bytes, _ = rehearsal
-        elif rehearsed.count:
-            reply_bytes = min(rehearsed.reply_bytes // rehearsed.count, total[1])
-            written_bytes = min(rehearsed.written_bytes // rehearsed.count, total[1])
+        elif rehearsed.count:  # no time is left, so it counts like the average of its name
+            reply_bytes = min(rehearsed.reply_bytes // rehearsed.count, total_bytes)
+            written_bytes = min(rehearsed.written_bytes // rehearsed.count, total_bytes)
         else:
-            reply_bytes = part[1] if command.returns == "members" else 0
-            written_bytes = part[1]
+            reply_bytes = part_bytes if command.returns == "members" else 0
+            written_bytes = part_bytes
         if rehearsal is None:
+            # A spot check is more recent than the average.
             if bound_us > _OPERATION_US and rehearsed.checked_reply_bytes is not None:
-                reply_bytes = min(rehearsed.checked_reply_bytes, part[1])
+                reply_bytes = min(rehearsed.checked_reply_bytes, part_bytes)
         elif is_spot_check:
             rehearsed.checked_reply_bytes = reply_bytes
         else:
@@ -414,27 +424,39 @@ class Estimate:
             rehearsed.written_bytes += written_bytes
         self.reply_bytes += reply_bytes
         if _moves(command):
-            written_bytes = max(written_bytes, part[1])  # the next item may be larger than the first
+            written_bytes = max(written_bytes, part_bytes)  # the next item may be larger than the first
         if command.writes and written_bytes:
             dirty_bytes = self._dirty_pages.get(addresses[0], 0)
-            self._write_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total[1]))
+            # However many commands change a collection, memory holds each page once. A sorted set has two trees.
+            self._write_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total_bytes))
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
     ) -> None:
+        """Count a command that stores a union, intersection, difference or range of its sources."""
         command = commands.command_of(call)
         sizes = [self._size(address, txn, store) for address in sources]
         total = result = _sum(sizes)
         if command.stores == "range":
             total = result = _part_read(call, total)
-        elif sizes and command.stores != "union":
-            result = sizes[0] if command.stores == "difference" else min(sizes, key=lambda size: size[1])
-        member_bytes = min(result[1], commands.REPLY_BYTES_MAX)
-        members = min(result[2], commands.MEMBERS_STORED_MAX)
-        copies = 2 if command.type == "zset" else 1
-        written_bytes = copies * (member_bytes + _SCORE_BYTES * members * (copies - 1))
-        bound_us = _time_us((0, total[1], min(total[2], result[2] * len(sizes))), compares=True)
+        elif sizes and command.stores == "difference":  # at most the first source
+            result = sizes[0]
+        elif sizes and command.stores != "union":  # an intersection is at most the smallest source
+            result = min(sizes, key=_member_bytes)
+        _, total_bytes, total_members = total
+        _, result_bytes, result_members = result
+        member_bytes = min(result_bytes, commands.REPLY_BYTES_MAX)
+        members = min(result_members, commands.MEMBERS_STORED_MAX)
+        if command.type == "zset":  # each of its two trees has every member and score
+            copies = 2
+            written_bytes = copies * (member_bytes + _SCORE_BYTES * members)
+        else:
+            copies = 1
+            written_bytes = member_bytes
+        compared_members = min(total_members, result_members * len(sizes))
+        bound_us = _time_us((0, total_bytes, compared_members), compares=True)
         rehearsal = None
+        # A rehearsal sees the stored sources, so it tells nothing once an earlier write may have changed them.
         if self._has_deleted_range or any(each in self.written or each in self._pending for each in sources):
             self._work(bound_us)
         else:
@@ -486,8 +508,11 @@ class _Ranges(Estimate):
     def _add_range(
         self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment
     ) -> None:
-        if commands.command_of(call).reads == "range" and _is_large(total := _sum(sizes)):
-            self.is_any_large |= _is_large(_part_read(call, total))
+        if commands.command_of(call).reads != "range":
+            return
+        total = _sum(sizes)
+        if _is_large(total) and _is_large(_part_read(call, total)):
+            self.is_any_large = True
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
@@ -496,24 +521,49 @@ class _Ranges(Estimate):
         super()._add_combination(call, target, sources, txn, store)
 
 
+def _member_bytes(size: _Size) -> int:
+    _, member_bytes, _ = size
+    return member_bytes
+
+
+def _upper_bounds(command: commands.Command, total: _Size, part: _Size, members: int | None) -> tuple[int, int]:
+    """Return the most bytes that a command returns and writes, when its rehearsal was given up.
+
+    Arguments:
+        total, part: the size of its collections, and of what it may read of them.
+        members: how many members it was about to handle, if the rehearsal could tell.
+    """
+    reply_bytes = 0
+    if command.returns == "members":
+        _, part_bytes, part_members = part
+        reply_bytes = min(part_bytes + _RESULT_BYTES * part_members, commands.REPLY_BYTES_MAX)
+    _, handled_bytes, handled_members = part if members is None else _part_of(total, members)
+    changed_bytes = handled_bytes + PAGE_BYTES * handled_members  # each member may lie in another page
+    return reply_bytes, min(_member_bytes(total), changed_bytes)
+
+
 def _is_large(size: _Size) -> bool:
     _, member_bytes, members = size
     return members > _SMALL_RANGE_MEMBERS or member_bytes > _SMALL_RANGE_BYTES
 
 
 def _sum(sizes: Sequence[_Size]) -> _Size:
-    record_bytes = member_bytes = members = 0
-    for size in sizes:
-        record_bytes = record_bytes + size[0]
-        member_bytes = member_bytes + size[1]
-        members = members + size[2]
-    return record_bytes, member_bytes, members
+    all_record_bytes = all_member_bytes = all_members = 0
+    for record_bytes, member_bytes, members in sizes:
+        all_record_bytes += record_bytes
+        all_member_bytes += member_bytes
+        all_members += members
+    return all_record_bytes, all_member_bytes, all_members
 
 
 def _size_of(record: bytes) -> _Size:
-    if record and (members := collections.length_of(record)):
-        return len(record), collections.size_of(record) // (2 if record[TYPE_AT] == ValueType.ZSET else 1), members
-    return pieces.size_of(record) if record else 0, 0, 0
+    if not record:
+        return _MISSING
+    members = collections.length_of(record)
+    if not members:
+        return pieces.size_of(record), 0, 0
+    copies = 2 if record[TYPE_AT] == ValueType.ZSET else 1  # a sorted set stores each member twice
+    return len(record), collections.size_of(record) // copies, members
 
 
 def _moves(command: commands.Command) -> bool:
@@ -535,21 +585,35 @@ def _part_read(call: Call, size: _Size) -> _Size:
         return _part_of(size, len(words) - 1)
     if command.span == "all":
         return size
-    words = words[command.stores == "range" :]
+    if command.stores == "range":
+        words = words[1:]  # without the target, the words are those of the command that only reads
     options = [word.lower() for word in words[3:]]
     _, _, members = size
     with suppress(ValueError, IndexError):  # the command itself will report it
         if command.span == "count":
-            has_count = len(words) > 1 if command.count_at is None else words[-2].lower() == b"count"
-            count = int(words[1 if command.count_at is None else -1]) if has_count else 1
-            return _part_of(size, min(-count, commands.MEMBERS_PER_CALL_MAX) if count < 0 else min(count, members))
+            count = _count_of(command, words)
+            if count < 0:  # random members, which may repeat
+                return _part_of(size, min(-count, commands.MEMBERS_PER_CALL_MAX))
+            return _part_of(size, min(count, members))
         if options.count(b"limit") == 1:
-            offset, count = (int(options[options.index(b"limit") + at]) for at in (1, 2))
-            return size if count < 0 else _part_of(size, min(abs(offset) + count, members))
+            at = options.index(b"limit")
+            offset = int(options[at + 1])
+            count = int(options[at + 2])
+            if count < 0:  # no limit
+                return size
+            return _part_of(size, min(abs(offset) + count, members))
         if command.span == "ranks" and b"byscore" not in options and b"bylex" not in options:
             start, stop = span_of(int(words[1]), int(words[2]), members)
             return _part_of(size, stop - start)
     return size
+
+
+def _count_of(command: commands.Command, words: Sequence[bytes]) -> int:
+    """Return how many members a command asks for. Raises ValueError or IndexError if its words are malformed."""
+    if command.count_at is None:  # such as LPOP key [count]
+        return int(words[1]) if len(words) > 1 else 1
+    has_count = words[-2].lower() == b"count"  # such as LMPOP numkeys key ... LEFT [COUNT count]
+    return int(words[-1]) if has_count else 1
 
 
 def _time_us(size: _Size, *, compares: bool) -> int:
@@ -566,9 +630,8 @@ def is_short_read(call: Call, txn: Any, store: Environment, members_max: int = 2
     """Return whether a ``collection_read`` reads so little that an event loop may wait for it. A kilobyte counts as a member."""
     keys = commands.command_of(call).keys_of(call[3])
     database = store.databases[call[1]]
-    record_bytes, member_bytes, members = _part_read(
-        call, _sum([_size_of(txn.get(key, b"", database)) for key in keys])
-    )
+    sizes = [_size_of(txn.get(key, b"", database)) for key in keys]
+    record_bytes, member_bytes, members = _part_read(call, _sum(sizes))
     return (record_bytes + member_bytes) // 1000 + members <= members_max
 
 
@@ -585,7 +648,10 @@ def _has_range(call: Call) -> bool:
     call = unwrap_once(call)
     if call[0] in commands.OPERATIONS:
         return commands.command_of(call).reads == "range"
-    return call[0] in BLOCKS and any(map(_has_range, call[-1]))
+    if call[0] in BLOCKS:
+        inner_calls = call[-1]
+        return any(map(_has_range, inner_calls))
+    return False
 
 
 def estimate_of(calls: Sequence[Call], context: WriteContext, rehearsal_us: float = REHEARSAL_US) -> Estimate:

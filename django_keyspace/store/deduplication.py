@@ -44,8 +44,6 @@ from django_keyspace.store import pieces
 from django_keyspace.store.replies import size_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from django_keyspace.store.write_transaction import WriteContext
 
 EXPIRY_MS = 3_600_000  # not Final, which the compiler would inline: the simulator shortens it
@@ -215,7 +213,10 @@ def due(txn: Any, environment: Any, now_ms: int, most: int) -> list[bytes]:
     if not txn.stat(environment.sessions)["entries"]:
         return found
     for key, record in txn.cursor(db=environment.sessions):
-        if len(key) == SESSION_ID_BYTES and _HEAD.unpack_from(record)[0] + EXPIRY_MS <= now_ms:
+        if len(key) != SESSION_ID_BYTES:
+            continue  # the record of a large result
+        used_ms, _ = _HEAD.unpack_from(record)
+        if used_ms + EXPIRY_MS <= now_ms:
             found.append(bytes(key))
             if len(found) >= most:
                 break
@@ -378,16 +379,22 @@ def encode(result: Any) -> bytes:
     if kind is float:
         return b"f" + _FLOAT.pack(result)
     if isinstance(result, LocalError):
-        return b"e" + b"".join(_framed([encode(result.code), encode(str(result))]))
+        return b"e" + _encode_parts([result.code, str(result)])
     if kind is dict:
-        return b"d" + b"".join(_framed(encode(part) for item in result.items() for part in item))
-    return (b"t" if kind is tuple else b"l") + b"".join(_framed(map(encode, result)))
+        keys_and_values = [part for item in result.items() for part in item]
+        return b"d" + _encode_parts(keys_and_values)
+    letter = b"t" if kind is tuple else b"l"
+    return letter + _encode_parts(result)
 
 
-def _framed(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _encode_parts(parts: Iterable[Any]) -> bytes:
+    """Encode several results, each after its length."""
+    framed: list[bytes] = []
     for part in parts:
-        yield _LENGTH.pack(len(part))
-        yield part
+        encoded = encode(part)
+        framed.append(_LENGTH.pack(len(encoded)))
+        framed.append(encoded)
+    return b"".join(framed)
 
 
 def decode(content: bytes) -> Any:

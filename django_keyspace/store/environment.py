@@ -123,6 +123,11 @@ class Meta(NamedTuple):
     boot_ms: int
 
 
+def _has_database(txn: Any, name: bytes) -> bool:
+    # LMDB 1.0 stores a name with its trailing zero byte, and 0.9 without.
+    return txn.get(name + b"\0") is not None or txn.get(name) is not None
+
+
 class Environment:
     """An open environment.
 
@@ -351,8 +356,7 @@ class Environment:
         with self.begin_checked() as txn:
             record = txn.get(META_KEY)
             names = [*_INDEXES, *self._database_names().values()]
-            # LMDB 1.0 stores a name with its trailing zero byte, and 0.9 without.
-            has_all = all(txn.get(name + b"\0") is not None or txn.get(name) is not None for name in names)
+            has_all = all(_has_database(txn, name) for name in names)
         if record is None and not self.lmdb.stat()["entries"]:
             # The state file says that this is our store, so its creator was killed early, or the file was emptied.
             raise lmdb.CorruptedError("the file holds nothing")
@@ -600,8 +604,14 @@ class Environment:
 
     def database_bytes(self, txn: Any, database: int) -> int:
         """Estimate the size of a database's pages. If it has pieces or large collections, those of all databases count."""
-        tables = [self.databases[database], *([self.pages] if has_pages(txn, self, database) else [])]
-        return sum(int(stat["leaf_pages"] + stat["overflow_pages"]) for stat in map(txn.stat, tables)) * self.page_bytes
+        tables = [self.databases[database]]
+        if has_pages(txn, self, database):
+            tables.append(self.pages)
+        page_count = 0
+        for table in tables:
+            stat = txn.stat(table)
+            page_count += stat["leaf_pages"] + stat["overflow_pages"]
+        return page_count * self.page_bytes
 
     def _data_bytes_before(self, txn: Any) -> int:
         """Like :meth:`data_bytes`, but from the page counts that the last commit saved in the unnamed database."""
@@ -627,8 +637,13 @@ class Environment:
         entries = {number: int(txn.stat(handle)["entries"]) for number, handle in self.databases.items()}
         numbers = range(self.options.databases)
         raw = txn.raw if isinstance(txn, MaskedTransaction) else txn
-        count = self._visible_counts.count
-        records = [entries[n] and count(raw.cursor(db=self.databases[n]), n, entries[n], now_ms) for n in numbers]
+        records: list[int] = []
+        for number in numbers:
+            visible = 0
+            if entries[number]:
+                cursor = raw.cursor(db=self.databases[number])
+                visible = self._visible_counts.count(cursor, number, entries[number], now_ms)
+            records.append(visible)
         return {
             "path": self.folder.path,
             "durability": self.options.durability,

@@ -76,7 +76,7 @@ def count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
             cursor.set_range(last)
             rest = takewhile(end.__gt__, islice(cursor.iternext(True, False), 1 if number else 0, None))
             return number + len(list(rest)), None
-        number = number + stride
+        number += stride
         last = key
     return number, last
 
@@ -91,8 +91,9 @@ class VisibleCounts:
         """Return how many of a database's entries are not reserved."""
         then_ms, then_entries, reserved = self._latest.get(database, (0, 0, 0))
         # Fast path: every client of a node asks for its status every few seconds.
-        is_recent = abs(now_ms - then_ms) < _REUSE_MS and abs(entries - then_entries) < reserved // 100
-        if reserved <= RESERVED_EXACT_MAX or not is_recent:
+        is_recent = abs(now_ms - then_ms) < _REUSE_MS
+        is_close = abs(entries - then_entries) < reserved // 100  # the earlier count is off by less than 1%
+        if reserved <= RESERVED_EXACT_MAX or not (is_recent and is_close):
             is_any = cursor.set_range(RESERVED_PREFIX)
             reserved = count_keys(cursor, _RESERVED_END, RESERVED_COUNTED_MAX)[0] if is_any else 0
             self._latest[database] = now_ms, entries, reserved

@@ -88,7 +88,10 @@ def is_stub(record: bytes) -> bool:
 
 def size_of(record: bytes) -> int:
     """Return the bytes of any stored record, including its pieces or the pages of a collection. Reads neither."""
-    return HEADER_BYTES + int(_SIZE.unpack_from(record)[0]) if is_stub(record) else size_with_pages(record)
+    if not is_stub(record):
+        return size_with_pages(record)
+    payload_bytes: int = _SIZE.unpack_from(record)[0]
+    return HEADER_BYTES + payload_bytes
 
 
 def fingerprint_of(stub: bytes) -> bytes:
@@ -148,7 +151,10 @@ def split(context: WriteContext, database: int, key: bytes, value: Value) -> Val
 
 
 def _needs_pieces(value: Value) -> bool:
-    return len(value[2]) > WHOLE_BYTES_MAX and value[1] & _KINDS == _EVICTABLE and value[0] not in COLLECTION_TYPES
+    value_type, flags, payload = value
+    if len(payload) <= WHOLE_BYTES_MAX:
+        return False
+    return flags & _KINDS == _EVICTABLE and value_type not in COLLECTION_TYPES
 
 
 def write_rows(cursor: Any, prefix: bytes, data: bytes) -> None:
@@ -160,13 +166,15 @@ def write_rows(cursor: Any, prefix: bytes, data: bytes) -> None:
 def read_rows(txn: Any, table: Any, prefix: bytes, size_bytes: int, header: bytes = b"") -> bytes | None:
     """Return a header followed by the data of :func:`write_rows`, or None if the rows do not add up to its size."""
     cursor = txn.cursor(table)
-    rows = max(-(-size_bytes // PIECE_BYTES), 1)
+    rows = max(-(-size_bytes // PIECE_BYTES), 1)  # rounded up
     last = prefix + _pack_number(rows - 1)
     if not (cursor.set_range(last) and cursor.key() == last):  # a wrong size must not make this read the whole table
         return None
     cursor.set_range(prefix + _pack_number(0))
     data = b"".join([header, *islice(cursor.iternext(False, True), rows)])
-    return data if len(data) == len(header) + size_bytes and cursor.key() == last else None
+    if len(data) != len(header) + size_bytes or cursor.key() != last:
+        return None
+    return data
 
 
 def delete_rows(txn: Any, table: Any, prefix: bytes) -> None:
@@ -183,7 +191,10 @@ def writes_pieces(call: Call) -> bool:
         return call[3] is not None and _needs_pieces(call[3])
     if call[0] == "set_many":
         return any(_needs_pieces(value) for _, value in call[2])
-    return call[0] in BLOCKS and any(map(writes_pieces, call[-1]))
+    if call[0] in BLOCKS:
+        inner_calls = call[-1]
+        return any(map(writes_pieces, inner_calls))
+    return False
 
 
 def has_any(txn: Any, store: Environment) -> bool:

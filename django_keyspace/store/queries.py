@@ -100,7 +100,9 @@ def _with_checked_tags(txn: Any, store: Environment, database: int, record: byte
     if not is_tagged(record):
         return bytes(record)
     keys = tag_keys(record)
-    if not is_current(record, list(map(txn.get, keys, repeat(None), repeat(store.databases[database])))):
+    # Fast path: map() reads the tag records without a loop in Python.
+    found = list(map(txn.get, keys, repeat(None), repeat(store.databases[database])))
+    if not is_current(record, found):
         return bytes(record)  # without the mark that a joined value already has
     if store.usage.scores is not None:
         for key in keys:
@@ -174,10 +176,13 @@ def may_expire_between(
     """Return False if these records look the same at both log times. Gives up on large ones, since a lookup copies them."""
     room_bytes = PAGE_BYTES_MAX
     for database, key in addresses:
-        if (record := txn.get(key, None, store.databases[database])) is not None:
-            (deadline_ms,) = deadline_of(record)
-            if after_ms < deadline_ms <= until_ms or (room_bytes := room_bytes - len(record)) < 0:
-                return True
+        record = txn.get(key, None, store.databases[database])
+        if record is None:
+            continue
+        (deadline_ms,) = deadline_of(record)
+        room_bytes -= len(record)
+        if after_ms < deadline_ms <= until_ms or room_bytes < 0:
+            return True
     return False
 
 
@@ -351,7 +356,9 @@ def _in_time(calls: Sequence[Call]) -> Iterator[Call]:
     """Yield the reads of a batch on a node's event loop. Raises the error at which a client splits the batch."""
     ends_s = thread_time() + BATCH_S_MAX
     for number, call in enumerate(calls):
-        if number and (call[0] != "get" or not number % 256) and thread_time() > ends_s:
+        # The first read always runs, since it cannot be split. A get is so quick that the clock is read only now and then.
+        checks_time = number > 0 and (call[0] != "get" or number % 256 == 0)
+        if checks_time and thread_time() > ends_s:
             raise ValueTooLarge("The batch of reads takes too long. Nothing was changed. Split it into smaller ones.")
         yield call
 
@@ -388,12 +395,15 @@ def changes(
     if not wanted:  # Fast path: the reply to a write needs no pass over the digests.
         return store.changes.identity, revision, now_ms, changed, []
     outdated = {digest_of(key) for key, _ in wanted}.intersection(digests)
-    lacking = [
-        at for at, (key, is_held) in enumerate(wanted) if not is_held or changed is None or digest_of(key) in outdated
-    ]
-    records = (
-        get_many(txn, store, now_ms, database, [*(wanted[at][0] for at in lacking), UNCOUNTED_KEY]) if lacking else []
-    )
+    lacking: list[int] = []
+    for at, (key, is_held) in enumerate(wanted):
+        if not is_held or changed is None or digest_of(key) in outdated:  # with None, any key may have changed
+            lacking.append(at)
+    records: Sequence[bytes | None] = []
+    if lacking:
+        keys = [wanted[at][0] for at in lacking]
+        # The client reports its own hits and misses, so this read must not count.
+        records = get_many(txn, store, now_ms, database, [*keys, UNCOUNTED_KEY])
     return store.changes.identity, revision, now_ms, changed, list(zip(lacking, records, strict=False))
 
 

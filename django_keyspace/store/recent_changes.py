@@ -87,7 +87,9 @@ class RecentChanges:
             revisions.append(revision)
         if len(revisions) > 2 * CHANGES_MAX:
             kept = slice(-CHANGES_MAX, None)
-            lists[database] = _Entries(revisions[-CHANGES_MAX - 1], revisions[kept], digests[kept], keys[kept])
+            last_dropped = revisions[-CHANGES_MAX - 1]
+            # New lists, because readers may be using the old ones.
+            lists[database] = _Entries(last_dropped, revisions[kept], digests[kept], keys[kept])
 
     def commit(self, txn: Any, revision: int, is_only_writer: bool) -> None:
         """Commit a transaction. A gap in the revisions means that another process has written."""

@@ -171,12 +171,14 @@ class ReplicatedStore(WritableStore):
         results: list[list[Any]] = []
         reply_bytes = 0
         for entry in entries:
-            reply_bytes += size_of(results[-1]) if results else 0
+            if results:
+                reply_bytes += size_of(results[-1])
             if reply_bytes + context.written_bytes > _TRANSACTION_BYTES_MAX or is_too_large(context, entry.calls):
                 break
             results.append(self._apply_entry(context, entry))
-            for call in entry.calls:  # each record's page, and that of its deadline
-                context.touched += 2 * (len(call[1]) if call[0] == "evict" else written_keys(call))
+            for call in entry.calls:
+                records = len(call[1]) if call[0] == "evict" else written_keys(call)
+                context.touched += 2 * records  # each record's page, and that of its deadline
         self.dirtied_bytes += context.dirtied_bytes()
         self._commit(context, txn_id, meta.format, meta.flags, self._boot_ms())
         lock.begin.cache_clear()
@@ -333,13 +335,15 @@ class ReplicatedStore(WritableStore):
         growing = [grows(call) and (not is_retry(call) or expands(call)) for call in calls]
         if not any(growing):
             return growing
-        return self.read_transaction(
-            "plan",
-            lambda txn, environment: [
+
+        def without_applied(txn: Any, environment: Environment) -> list[bool]:
+            """A write whose result is kept will not run again, so it needs no space."""
+            return [
                 grown and not deduplication.is_kept(self._seen(txn, environment, 0), call)
                 for grown, call in zip(growing, calls, strict=True)
-            ],
-        )
+            ]
+
+        return self.read_transaction("plan", without_applied)
 
     def due(self, log_ms: int) -> list[Call]:
         """Return the upkeep operations that are due at a log time. Changes nothing.

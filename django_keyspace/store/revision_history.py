@@ -41,8 +41,8 @@ class RevisionHistory:
         """Thin the samples from newest to oldest, which keeps the last one before each pause in the writes."""
         kept = [self._samples[-1]]
         for sample in self._samples[-2::-1]:
-            (kept_ms, _) = kept[-1]
-            (sample_ms, _) = sample
+            kept_ms, _ = kept[-1]
+            sample_ms, _ = sample
             if kept_ms - sample_ms > (now_ms - sample_ms) // _PRECISION:
                 kept.append(sample)
         self._samples = kept[::-1]

@@ -263,9 +263,9 @@ def _compile(re2: Any, pattern: bytes, *, never_nl: bool, captures: bool = False
     try:
         compiled = re2.compile(pattern, options)
     except re2.error as error:
-        reason = (
-            error.args[0].decode(errors="replace") if error.args and isinstance(error.args[0], bytes) else str(error)
-        )
+        reason = str(error)
+        if error.args and isinstance(error.args[0], bytes):  # str() would show b'...'
+            reason = error.args[0].decode(errors="replace")
         raise InvalidArgument(
             f"The regular expression cannot be used: {reason}. Nothing was searched. It takes RE2's syntax, which has no "
             "look-around and no backreferences, and repeats at most 1,000 times."

@@ -45,5 +45,6 @@ def skip_blocks(context: WriteContext, more: int = 0) -> None:
         for key, stored in found:
             value_type, flags, _, _, deadline_ms, _ = unpack_header(stored)
             if value_type == _INTEGER:
-                last = min((_block(stored[HEADER_BYTES:]) + more + 1) * BLOCK_IDS - 1, INT64_MAX)
+                next_block = _block(stored[HEADER_BYTES:]) + more + 1
+                last = min(next_block * BLOCK_IDS - 1, INT64_MAX)
                 context.put(database, key, value_type, flags, b"%d" % last, deadline_ms, stored)

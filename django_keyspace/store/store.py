@@ -190,7 +190,7 @@ class Store(WritableStore):
 
     def _defragment(self, environment: Environment, lock: WriterLock) -> bool:
         """Free adjacent pages if the refused write may have had a large non-evictable value. Return whether to retry."""
-        (txn_id, size_bytes) = self._kept_write
+        txn_id, size_bytes = self._kept_write
         self._kept_write = (0, 0)
         if size_bytes <= WHOLE_BYTES_MAX or txn_id <= environment.lmdb.info()["last_txnid"]:
             return False
@@ -320,15 +320,20 @@ class Store(WritableStore):
         lock = handle.lock
         active = self._active
         ident = get_ident()
-        if context is None or lock is None or ident in active or handle.pid != process_id() or lock.is_mine():
+        if context is None or lock is None or handle.pid != process_id():  # not open in this process yet
+            return _NOT_DONE
+        if ident in active or lock.is_mine():  # a reentrant call, such as that of a signal handler
             return _NOT_DONE
         write_name = name
         if name == "once":
             _, _, _, _, write, _ = arguments
             write_name = write[0]
-        if (0 if write_name == "incr" else _single_bytes(name, arguments)) >= self._admission.room_bytes:
+        size_bytes = 0 if write_name == "incr" else _single_bytes(name, arguments)
+        if size_bytes >= self._admission.room_bytes:
             return _NOT_DONE
-        if self._reads is not READS or not self._maintenance.is_running:
+        if (
+            self._reads is not READS or not self._maintenance.is_running
+        ):  # calls are being counted, or upkeep must start
             return _NOT_DONE
         result = _NOT_DONE
         began_s = monotonic()
@@ -436,7 +441,9 @@ class Store(WritableStore):
         log_ms, boot_ms, now_ms = clock.log_time(log_ms, boot_ms)
         if log_ms < self._floor_ms:
             # Records that a reader in this process saw expire must not reappear.
-            log_ms, now_ms = self._floor_ms, self._floor_ms if now_ms == log_ms else now_ms
+            if now_ms == log_ms:  # they differ only if a test has frozen time
+                now_ms = self._floor_ms
+            log_ms = self._floor_ms
         context = WriteContext(txn, environment, now_ms, revision + 1, flags & META_OVERLAY != 0)
         if expected_id == txn_id:
             context.sessions = self._sessions

@@ -104,7 +104,11 @@ def tag_keys(record: bytes, payload_at: int = HEADER_BYTES) -> list[bytes]:
     length = _HEAD.unpack_from(record, payload_at)[2]
     keys = record[start : start + length].split(_KEY_SEPARATOR, TAGS_MAX)
     # Any client can write such a record, and LMDB raises for an illegal key.
-    return [] if b"" in keys or (length > KEY_BYTES_MAX and max(map(len, keys)) > KEY_BYTES_MAX) else keys
+    if b"" in keys:
+        return []
+    if length > KEY_BYTES_MAX and max(map(len, keys)) > KEY_BYTES_MAX:
+        return []
+    return keys
 
 
 def tag_names(record: bytes) -> list[str]:
@@ -125,7 +129,9 @@ def inner_start(record: bytes) -> int:
 
 def is_current(record: bytes, tag_records: Sequence[Any]) -> bool:
     """Return whether a tagged value is current, given the record or None under each of its :func:`tag_keys`."""
-    return bool(tag_records) and None not in tag_records and record.startswith(_digest(tag_records), HEADER_BYTES + 1)
+    if not tag_records or None in tag_records:
+        return False
+    return record.startswith(_digest(tag_records), HEADER_BYTES + 1)  # the digest follows the format byte
 
 
 def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[bytes]) -> Value:
@@ -139,15 +145,20 @@ def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[byte
 def keys_in(value: Value) -> list[bytes]:
     """Like :func:`tag_keys`, for any value that is about to be stored."""
     value_type, flags, payload = value
-    if value_type != TAGGED or flags & _LEASE or len(payload) < _HEAD.size or payload[0] != _FORMAT:
+    if value_type != TAGGED or flags & _LEASE:
+        return []
+    if len(payload) < _HEAD.size or payload[0] != _FORMAT:
         return []
     return tag_keys(payload, 0)
 
 
 def with_digest(value: Value, tag_records: Sequence[bytes]) -> Value:
     """Return a tagged value that is current while its tags have these records."""
+    _, _, payload = value
     digest = _digest(tag_records)
-    return TAGGED, _EVICTABLE, b"".join((value[2][:1], digest, memoryview(value[2])[1 + len(digest) :]))
+    format_byte = payload[:1]
+    after_digest = memoryview(payload)[1 + len(digest) :]  # a view, so that a large value is copied only once
+    return TAGGED, _EVICTABLE, b"".join((format_byte, digest, after_digest))
 
 
 def logged_hash(key: bytes) -> bytes:
@@ -157,7 +168,10 @@ def logged_hash(key: bytes) -> bytes:
 
 def position_of(log: bytes) -> bytes:
     """Return the first entry, the last entry and the revision of a log."""
-    return log[HEADER_BYTES:ENTRIES_FROM] + log[-ENTRY_BYTES:] + int.to_bytes(revision_of(log)[0], 8)
+    first = log[HEADER_BYTES:ENTRIES_FROM]
+    last = log[-ENTRY_BYTES:]
+    revision: int = revision_of(log)[0]
+    return first + last + revision.to_bytes(8)
 
 
 def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], start: bytes, log: bytes | None) -> bool:
@@ -167,14 +181,17 @@ def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], star
     first = start[:ENTRY_BYTES]
     last = start[ENTRY_BYTES:-8]
     revision = int.from_bytes(start[-8:])
-    if log is None or log[HEADER_BYTES:ENTRIES_FROM] != first:
+    if log is None or log[HEADER_BYTES:ENTRIES_FROM] != first:  # the log of the start is gone
         return True
     # A tag record from before the start has survived, so its tag was not invalidated, however many others were.
     newer = [key for key, record in zip(keys, tag_records, strict=True) if revision_of(record)[0] > revision]
     position = log.find(last, ENTRIES_FROM)
-    if position < 0 or not newer:
-        return bool(newer)
-    logged = {log[at + 4 : at + ENTRY_BYTES] for at in range(position + ENTRY_BYTES, len(log), ENTRY_BYTES)}
+    if not newer:
+        return False
+    if position < 0:  # the log no longer reaches back to the start
+        return True
+    later_entries = range(position + ENTRY_BYTES, len(log), ENTRY_BYTES)
+    logged = {log[at + 4 : at + ENTRY_BYTES] for at in later_entries}  # the hashes, after four random bytes each
     return bool(logged) and not logged.isdisjoint(map(logged_hash, newer))
 
 

@@ -53,6 +53,10 @@ _NOT_DONE: Final[Any] = object()
 _SYNC_FIRST: Final[Any] = object()
 
 
+def _keep_lock() -> None:
+    """Stands in for the release of a lock that the caller holds and keeps."""
+
+
 class WritableStore(BaseStore):
     """A store that this process commits to. A subclass decides what to write, and in which order."""
 
@@ -164,7 +168,7 @@ class WritableStore(BaseStore):
                 continue
             if held is not None:
                 acquire = lock.resume
-                release = lambda: None
+                release = _keep_lock
             elif lock.is_mine():
                 lock.check_reentry()
                 self._sessions = {}  # may hold changes of the outer transaction

@@ -152,9 +152,12 @@ class WriteContext:
             flags, deadline_ms = expiry_by_name.fold(self, database, key, flags, deadline_ms)
         # Fast path: inlines replace() for the usual overwrite, with the same kind of record and an early index entry.
         old_flags, bucket = flags_and_bucket(stored) if stored is not None else (0, 0)
-        if old_flags >= _PAGED and stored is not None and not (flags & _PAGED and stored[HEADER_BYTES:] == payload):
-            pages.free_record(self, database, key, stored)
-        if old_flags & flags & _EVICTABLE and deadline_ms and 0 < bucket <= (deadline_ms >> BUCKET_SHIFT) + 1:
+        if old_flags >= _PAGED and stored is not None:
+            keeps_pages = flags & _PAGED and stored[HEADER_BYTES:] == payload  # only the header changes
+            if not keeps_pages:
+                pages.free_record(self, database, key, stored)
+        stays_evictable = old_flags & flags & _EVICTABLE
+        if stays_evictable and deadline_ms and 0 < bucket <= (deadline_ms >> BUCKET_SHIFT) + 1:
             self.changed = True
         else:
             bucket = self.replace(database, key, flags, deadline_ms, stored)

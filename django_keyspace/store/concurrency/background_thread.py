@@ -65,11 +65,13 @@ class BackgroundThread:
     @property
     def is_starting(self) -> bool:
         """Whether a thread was started that may still begin the work. There can be several, even while one is running."""
-        ignored = threading.current_thread(), self._thread if self.is_running else None
-        return any(
-            isinstance(thread, _JobThread) and thread.job is self and thread not in ignored and thread.is_alive()
-            for thread in threading.enumerate()
-        )
+        running = self._thread if self.is_running else None
+        ignored = threading.current_thread(), running
+        for thread in threading.enumerate():
+            is_ours = isinstance(thread, _JobThread) and thread.job is self
+            if is_ours and thread not in ignored and thread.is_alive():
+                return True
+        return False
 
     def stop(self) -> None:
         """End the thread and wait for it; does not wait in the thread itself."""

@@ -91,8 +91,9 @@ def _wrap_exits() -> None:
     for name in ("_exit", "execv", "execve"):
         original = getattr(os, name)
         wrapper = _after_checkpoints(original)
+        # Pickle looks a function up by these two attributes.
         wrapper.__module__ = "os"
-        wrapper.__qualname__ = name  # where pickle looks it up
+        wrapper.__qualname__ = name
         setattr(os, name, wrapper)
         if original in os.supports_fd:
             os.supports_fd.add(wrapper)

@@ -161,8 +161,9 @@ class Checkpoints:
         """
         self.is_urgent = self.is_due = False
         before = self._latest
-        if self._is_covered() and not self.is_current() and not self._try_to_take():
-            self._folder.mark_dirty()
+        is_behind = self._is_covered() and not self.is_current()
+        if is_behind and not self._try_to_take():
+            self._folder.mark_dirty()  # withdraws the checkpoint
         return self._latest != before
 
     def _try_to_take(self) -> bool:

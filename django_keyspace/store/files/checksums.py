@@ -25,8 +25,9 @@ from django_keyspace.store.files.damaged_file import (
 from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, META_KEY, Flag, content_of
 
 _DAMAGED = "Pages of the store are missing or overwritten."
+# Arithmetic on an IntFlag takes longer than a checksum.
 _PAGED = int(Flag.PAGED)
-_EVICTABLE = int(Flag.EVICTABLE)  # arithmetic on an IntFlag takes longer than a checksum
+_EVICTABLE = int(Flag.EVICTABLE)
 
 
 def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
@@ -44,15 +45,17 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
         kept = 0
         for database, tree in record_trees(catalogue).items():
             for key, record in _all_rows(file, tree):
-                if not record or len(record) < HEADER_BYTES or content_of(record)[2] != crc32(record[HEADER_BYTES:]):
+                if record is None or not _matches_checksum(record):
                     damaged.append((database, key))
                     continue
                 if record[FLAGS_AT] & _PAGED:
                     address = pages.address_of(database, pages.id_of(record))
                     if pieces.is_stub(record):
-                        is_intact = checksums[address] == content_of(pieces.fingerprint_of(record))[2]
+                        _, _, checksum = content_of(pieces.fingerprint_of(record))
+                        is_intact = checksums[address] == checksum
                     else:
                         is_intact = len(record) + sizes[address] == size_of(record)
+                    # Pages that another key owns, or none, are no damage: an earlier release has copied the record alone.
                     if owners.get(address) == key and not is_intact:
                         damaged.append((database, key))
                         continue
@@ -60,6 +63,13 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
     except (lmdb.CorruptedError, struct.error) as error:
         raise DamagedStore(_DAMAGED) from error
     return damaged, kept == kept_counts(catalogue).total()  # a damaged record's own flags prove nothing
+
+
+def _matches_checksum(record: bytes) -> bool:
+    if len(record) < HEADER_BYTES:
+        return False
+    checksum: int = content_of(record)[2]
+    return checksum == crc32(record[HEADER_BYTES:])
 
 
 def _all_rows(file: DamagedFile, tree: bytes) -> Iterator[Row]:

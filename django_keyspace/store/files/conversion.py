@@ -101,15 +101,19 @@ def _copy(folder: str, engine: int, path: str, names: list[bytes], size_bytes: i
 
 def _fitting(folder: str, name: bytes, rows: Iterable[Row]) -> Iterator[Row]:
     """Yield the rows of a database without the evictable records whose keys are too long, and without their deadlines."""
-    is_numbered = name[-1:].isdigit()
+    holds_records = name[-1:].isdigit()
     for key, value in rows:
-        if name == b"overlay" and key.startswith(b"n") and len(key) - _NAME_BYTES > STORED_KEY_BYTES_MAX:
-            raise _too_long(folder, 0, key[_NAME_BYTES:])
-        if is_numbered and len(key) > STORED_KEY_BYTES_MAX:
-            if not value[1] & Flag.EVICTABLE:
-                raise _too_long(folder, MODELS_BASE if name.startswith(b"models") else 0, key)
-        elif name != b"deadlines" or len(key) - ENTRY_BYTES <= STORED_KEY_BYTES_MAX:
-            yield key, value
+        if holds_records and len(key) > STORED_KEY_BYTES_MAX:
+            if value[1] & Flag.EVICTABLE:
+                continue
+            raise _too_long(folder, MODELS_BASE if name.startswith(b"models") else 0, key)
+        if name == b"deadlines" and len(key) - ENTRY_BYTES > STORED_KEY_BYTES_MAX:
+            continue
+        if name == b"overlay" and key.startswith(b"n"):  # an expiry by name, which is never dropped
+            named_key = key[_NAME_BYTES:]
+            if len(named_key) > STORED_KEY_BYTES_MAX:
+                raise _too_long(folder, 0, named_key)
+        yield key, value
 
 
 def _too_long(folder: str, database: int, key: bytes) -> StorageError:

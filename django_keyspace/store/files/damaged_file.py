@@ -110,7 +110,9 @@ class DamagedFile(LmdbFile):
             if kind != _LEAF:
                 found[:1] = keys[:1]  # a branch page does not store its first key
             bounds = [keys[0], *found, keys[1]]
-            is_ours = (kind == _LEAF) == (depth == 1) and depth > 0 and bounds == sorted(bounds)
+            # A page that was reused for something else rarely has both the expected kind and the expected keys.
+            is_expected_kind = depth == 1 if kind == _LEAF else depth > 1
+            is_ours = is_expected_kind and bounds == sorted(bounds)
         except lmdb.CorruptedError:
             is_ours = False
         if not is_ours or number in seen:
@@ -141,8 +143,9 @@ class DamagedFile(LmdbFile):
                 yield self._rows(page, self._nodes(page))
 
     def _ignore_meta_page(self) -> None:
+        # The meta page may be older than other pages.
         self.last_page = self._pages_there
-        self.transaction = _NO_PAGE  # it may be older than other pages
+        self.transaction = _NO_PAGE
 
     def _all_leaves(self, skipped: set[int]) -> Iterator[bytes]:
         for number in range(_METAS, self._pages_there):
@@ -205,12 +208,15 @@ class DamagedFile(LmdbFile):
             *_, depth, root = _DATABASE.unpack(database)
             pages: set[int] = set()
             rows = chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, pages))
-            if sum(value is not None for _, value in rows) != entries_of(database) or not used.isdisjoint(pages):
+            readable = sum(value is not None for _, value in rows)  # the walk also fills ``pages``
+            if readable != entries_of(database) or not used.isdisjoint(pages):
                 return False
             used |= pages
         for root in (self._main_root, self._free_root):  # each commit writes both
             if self._layout.has_transactions and root != _NO_PAGE:
-                if _OVERFLOW_LINK.unpack_from(self._page(root)[1])[1] != self.transaction:
+                _, page = self._page(root)
+                _, written_in = _OVERFLOW_LINK.unpack_from(page)
+                if written_in != self.transaction:
                     return False
         return not gaps
 
@@ -220,10 +226,13 @@ class DamagedFile(LmdbFile):
             with contextlib.suppress(lmdb.CorruptedError):
                 nodes = self._nodes(page)
                 keys = [node[0] for node in nodes]
-                states = {
-                    is_intact(key, page[at : at + size]) for key, flags, at, size in nodes if not flags & _IN_OVERFLOW
-                }
-                if True in states and (False in states or keys != sorted(set(keys))):
+                states = set()
+                for key, flags, at, size in nodes:
+                    if not flags & _IN_OVERFLOW:
+                        states.add(is_intact(key, page[at : at + size]))
+                if True not in states:
+                    continue  # it may be a leaf of an index, whose rows are no records
+                if False in states or keys != sorted(set(keys)):
                     return True
         return False
 
@@ -236,11 +245,14 @@ class DamagedFile(LmdbFile):
 
 def record_trees(catalogue: dict[bytes, bytes]) -> dict[int, bytes]:
     """Return the catalogue's entry for each database that has records, by its number."""
-    return {
-        int(match[2]) % MODELS_BASE + (MODELS_BASE if match[1] == b"models" else 0): record
-        for name, record in catalogue.items()
-        if (match := _DATABASE_NAME(name)) and entries_of(record)
-    }
+    trees = {}
+    for name, record in catalogue.items():
+        match = _DATABASE_NAME(name)
+        if match and entries_of(record):
+            kind, digits = match.groups()
+            base = MODELS_BASE if kind == b"models" else 0
+            trees[base + int(digits) % MODELS_BASE] = record
+    return trees
 
 
 def kept_counts(catalogue: dict[bytes, bytes]) -> Counter[int]:
@@ -249,7 +261,8 @@ def kept_counts(catalogue: dict[bytes, bytes]) -> Counter[int]:
     for base, name in zip((0, MODELS_BASE), _KEPT_KEYS, strict=True):
         data = catalogue.get(name, b"")
         for index in range(len(data) // 8):
-            counts[base + index] = int.from_bytes(data[8 * index : 8 * index + 8], "little")
+            start = 8 * index
+            counts[base + index] = int.from_bytes(data[start : start + 8], "little")
     return +counts
 
 

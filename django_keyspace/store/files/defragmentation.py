@@ -141,7 +141,10 @@ class _Attempt:
     def _choose(self, owners: list[Row | None], wanted_pages: int) -> list[range]:
         """Return the longest ranges without an unmovable row. Later ones are better, since LMDB fills low pages first."""
         is_fixed = bytes(row is not None and row[0] > self._movable_pages for row in owners)
-        gaps = [range(*gap.span())[-wanted_pages:] for gap in re.finditer(b"\0+", is_fixed)]
+        gaps = []
+        for match in re.finditer(b"\0+", is_fixed):  # each run of pages that are free or movable
+            run = range(*match.span())
+            gaps.append(run[-wanted_pages:])
         chosen = []
         for gap in sorted(gaps, key=lambda gap: (len(gap), gap.start), reverse=True):
             if wanted_pages > 0:
@@ -153,7 +156,9 @@ class _Attempt:
         rows = set()
 
         def note(first: int, length: int, row: Row) -> None:
-            if row[0] <= self._movable_pages and (first in pages or first + length - 1 in pages):
+            row_pages, _, _ = row
+            last = first + length - 1
+            if row_pages <= self._movable_pages and (first in pages or last in pages):
                 rows.add(row)
 
         self._walk(note)
@@ -203,7 +208,10 @@ def _rewrite(rows: list[Row], context: WriteContext) -> None:
     tables = _tables_by_name(context.environment)
     txn = context.txn.raw if isinstance(context.txn, MaskedTransaction) else context.txn
     for _, name, key in rows:
-        if name in tables and (value := txn.get(key, None, tables[name])) is not None:
+        if name not in tables:
+            continue
+        value = txn.get(key, None, tables[name])
+        if value is not None:
             txn.put(key, value, db=tables[name])
             context.written_bytes += len(value)
     context.changed = True

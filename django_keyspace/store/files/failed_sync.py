@@ -26,7 +26,10 @@ def write_anew(path: str) -> None:
     writer = PacedWriter(descriptor)
     try:
         for position, end in data_ranges(descriptor):
-            while position < end and (data := pread(descriptor, min(_PIECE_BYTES, end - position), position)):
+            while position < end:
+                data = pread(descriptor, min(_PIECE_BYTES, end - position), position)
+                if not data:  # the file ends earlier
+                    break
                 writer.write_at(position, data)
                 position += len(data)
         sync_file(descriptor)

@@ -98,8 +98,11 @@ def give_to_owner(path: str) -> None:
     owner = _owner_to_be(path)
     with contextlib.suppress(OSError):  # a file system without owners, or there is no such file
         found = os.lstat(path)
-        if owner is not None and found.st_uid != owner[0] and (found.st_nlink == 1 or stat.S_ISDIR(found.st_mode)):
-            change_owner(path, *owner)
+        has_one_name = found.st_nlink == 1 or stat.S_ISDIR(found.st_mode)  # a folder's links count its subfolders
+        if owner is not None and has_one_name:
+            user, group = owner
+            if found.st_uid != user:
+                change_owner(path, user, group)
         is_own = found.st_uid == user_id() or owner is not None
         if is_own and stat.S_ISREG(found.st_mode) and found.st_nlink == 1 and _is_shared(path):
             change_mode(path, stat.S_IMODE(found.st_mode) | _FOR_THE_GROUP)

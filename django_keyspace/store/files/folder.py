@@ -234,7 +234,9 @@ class Folder:
             state = self._read_state(has_data=False) if os.path.exists(self.file(DATA_FILE)) else None
         except StorageError:
             return False  # prepare() reports it
-        if state is None or not state.made or not state.boot_id or state.boot_id != self._boot_now():
+        if state is None or not state.made:
+            return False
+        if not state.boot_id or state.boot_id != self._boot_now():
             return False
         self.state = state
         return True
@@ -242,7 +244,9 @@ class Folder:
     def needs_only_sync(self) -> bool:
         """Return whether a sync is all that the store needs to become clean. After a reboot or a failed sync, it is not."""
         state = self.refresh()
-        return not state.clean and state.boot_id == self._boot_now() and not self.has_failed_sync()
+        if state.clean or state.boot_id != self._boot_now():
+            return False
+        return not self.has_failed_sync()
 
     def _has_outlived_its_writes(self, then: str, now: str) -> bool:
         """Return whether the machine seems to have stayed up since the last write, although the boot ids differ.

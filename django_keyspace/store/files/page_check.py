@@ -90,9 +90,11 @@ def preset_page_size(path: str) -> None:
 def write_roots(path: str, roots: bytes) -> None:
     """Durably roll back a data file that no process has open to an earlier state. Raises OSError."""
     _, version, free, *_ = _META.unpack(roots)
+    page_bytes, *_ = _DATABASE.unpack(free)
+    header_bytes = _LAYOUTS[version].header.size
     with open(path, "r+b", buffering=0) as file:
         for number in range(_METAS):
-            pwrite(file.fileno(), roots, number * _DATABASE.unpack(free)[0] + _LAYOUTS[version].header.size)
+            pwrite(file.fileno(), roots, number * page_bytes + header_bytes)
         sync_file(file.fileno())
 
 
@@ -132,17 +134,22 @@ class LmdbFile:
         os.close(self._file)
 
     def _latest_roots(self) -> bytes:
+        """Return the roots of the newer meta page, and learn the file's layout and page size from the first."""
         start = self._read(0, 64)
         version = next((version for version, layout in _LAYOUTS.items() if _has_magic(start, layout)), None)
         if version is None:
             raise lmdb.CorruptedError("the first page is not LMDB's")
         self._layout = _LAYOUTS[version]
         first = self._read(self._layout.header.size, _META.size)
-        self.page_bytes: int = _DATABASE.unpack(_META.unpack(first)[2])[0]
-        both = first, self.read_roots(1)
-        if any(_META.unpack(roots)[:2] != (_MAGIC, version) for roots in both) or self.page_bytes < 256:
-            raise lmdb.CorruptedError("the meta pages are not LMDB's")
-        return max(both, key=lambda roots: int(_META.unpack(roots)[5]))
+        _, _, free, *_ = _META.unpack(first)
+        self.page_bytes: int = _DATABASE.unpack(free)[0]
+        by_transaction: dict[int, bytes] = {}
+        for roots in (first, self.read_roots(1)):
+            magic, its_version, *_, transaction = _META.unpack(roots)
+            if magic != _MAGIC or its_version != version or self.page_bytes < 256:
+                raise lmdb.CorruptedError("the meta pages are not LMDB's")
+            by_transaction.setdefault(transaction, roots)
+        return by_transaction[max(by_transaction)]
 
     def _use(self, roots: bytes) -> None:
         _, version, free, main, self.last_page, self.transaction = _META.unpack(roots)
@@ -281,8 +288,9 @@ class LmdbFile:
         *_, lower, upper = self._layout.header.unpack_from(page)
         start = self._layout.header.size
         offset = self._layout.offset
-        count = (lower + offset - start) // 2
-        if count < 0 or lower > upper or upper + offset > len(page):
+        count = (lower + offset - start) // 2  # two bytes for each position, from the header to the free space
+        has_valid_free_space = lower <= upper and upper + offset <= len(page)
+        if count < 0 or not has_valid_free_space:
             raise lmdb.CorruptedError("a page's index is damaged")
         positions = struct.unpack_from(f"={count}H", page, start)
         if max(positions, default=0) + offset + _NODE.size > len(page):

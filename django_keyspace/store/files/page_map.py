@@ -37,7 +37,11 @@ class PageMap(LmdbFile):
 
     def _walk(self, number: int, table: bytes, note: Note, after: int) -> Row:
         """Walk a subtree, and return its row that is the easiest to rewrite. That moves all pages above the row, too."""
-        if number == _NO_PAGE or (after >= 0 and self.engine and self._written_in(number) <= after):
+        if number == _NO_PAGE:
+            return FIXED
+        # A write copies all pages above the one that it changes, so nothing below an old page is new.
+        # LMDB 0.9 (engine 0) does not record when a page was written.
+        if after >= 0 and self.engine and self._written_in(number) <= after:
             return FIXED
         kind, page = self._page(number)
         if kind == _BRANCH:

@@ -62,10 +62,10 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
                 touched = context.touched  # each piece counts as a record
                 context.account_drop(database, key, record)
                 found = cursor.delete()
-                visits_left = visits_left - _VISITS_PER_DELETE * (context.touched - touched)
+                visits_left -= _VISITS_PER_DELETE * (context.touched - touched)
             else:
                 found = cursor.next()
-                visits_left = visits_left - 1
+                visits_left -= 1
     txn.delete(PROGRESS_KEY)
     return None
 

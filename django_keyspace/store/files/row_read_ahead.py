@@ -57,12 +57,16 @@ class RowReadAhead(LmdbFile):
 
     def _children_with(self, page: bytes, prefixes: Sequence[bytes]) -> list[int]:
         """Return the children of a branch page whose range may hold a key with one of the prefixes."""
-        _, *bounds = [key[: len(prefixes[0])] for key, _, _, _ in self._nodes(page)]
-        return [
-            child
-            for child, low, high in zip(self._children(page), [b"", *bounds], [*bounds, prefixes[-1]], strict=True)
-            if (at := bisect_left(prefixes, low)) < len(prefixes) and prefixes[at] <= high
-        ]
+        length = len(prefixes[0])
+        _, *bounds = [key[:length] for key, _, _, _ in self._nodes(page)]  # a branch page does not store its first key
+        lows = [b"", *bounds]
+        highs = [*bounds, prefixes[-1]]
+        children = []
+        for child, low, high in zip(self._children(page), lows, highs, strict=True):
+            at = bisect_left(prefixes, low)
+            if at < len(prefixes) and prefixes[at] <= high:
+                children.append(child)
+        return children
 
     def _request_pages(self, numbers: list[int]) -> None:
         done = 0

@@ -101,7 +101,8 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
         checkpoint = None
         is_synced = False
         with contextlib.suppress(DamagedStore):  # the state file is unreadable
-            is_synced = bool(old.refresh().clean) and not old.lacks_state() and not old.has_failed_sync()
+            if old.refresh().clean:
+                is_synced = not old.lacks_state() and not old.has_failed_sync()
             checkpoint = old.trusted_checkpoint(math.inf)
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
             map_bytes = 3 * os.path.getsize(old.file(DATA_FILE))
@@ -225,7 +226,9 @@ class _Salvage:
                     self._file.unattributed.add(key)
                     self._report.database_unknown |= len(self._homes(key)) > 1
                 rows += 1
-            if (rows != entries_of(tree) and not gaps) or (gaps and not self._is_synced):
+            # Gaps bound the damage only in a synced file. Without gaps, a wrong count is the only sign of it.
+            is_suspect = not self._is_synced if gaps else rows != entries_of(tree)
+            if is_suspect:
                 gaps[:] = [ALL_KEYS]  # the tree may point to stale pages
 
     def _may_hold(self, database: int, key: bytes) -> bool:
@@ -235,16 +238,20 @@ class _Salvage:
         """Return the databases to which a non-evictable record may belong. A page does not name its database."""
         return [number for number in self._keepers if (number >= MODELS_BASE) == bool(_MODEL_KEY(key))]
 
+    def _is_in_gap(self, database: int, key: bytes) -> bool:
+        """Return whether a key belongs to a part of a database's tree that could not be read."""
+        return any(low <= key < high for low, high in self._gaps.get(database, ()))
+
     def _unlinked(self) -> Iterator[Found]:
         for rows in self._file.scan(skips_free=self._is_synced):
             for key, record in rows:
-                if record is None or not _is_intact(key, record) or record[FLAGS_AT] & Flag.EVICTABLE:
+                if record is None or not _is_intact(key, record):
                     continue
-                kind = self._homes(key)
-                homes = [
-                    number for number in kind if any(low <= key < high for low, high in self._gaps.get(number, ()))
-                ]
-                if len(homes) == 1 and (self._is_synced or len(kind) == 1):
+                if record[FLAGS_AT] & Flag.EVICTABLE:
+                    continue
+                candidates = self._homes(key)
+                homes = [number for number in candidates if self._is_in_gap(number, key)]
+                if len(homes) == 1 and (self._is_synced or len(candidates) == 1):
                     yield homes[0], key, record
                 elif homes:
                     self._file.unattributed.add(key)
@@ -280,7 +287,9 @@ class _Salvage:
                 has_more = False
                 for row, data in pages:
                     txn.put(row, data, db=environment.deadlines)
-                    if has_more := (written_bytes := written_bytes + len(data)) > _COMMIT_BYTES:
+                    written_bytes += len(data)
+                    if written_bytes > _COMMIT_BYTES:
+                        has_more = True
                         break
         with environment.begin(write=True) as txn:
             context = WriteContext(txn, environment, 0, 0)
@@ -298,4 +307,5 @@ def _is_intact(key: bytes, record: bytes) -> bool:
     if not _is_key(key) or len(record) < HEADER_BYTES:
         return False
     value_type, _, checksum, revision, _, _ = unpack_header(record)
-    return value_type in _TYPES and 0 < revision < 2**53 and checksum == crc32(record[HEADER_BYTES:])
+    is_plausible = value_type in _TYPES and 0 < revision < 2**53  # any bytes of the file may be passed as a record
+    return is_plausible and checksum == crc32(record[HEADER_BYTES:])

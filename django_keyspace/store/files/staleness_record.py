@@ -58,7 +58,10 @@ class Freshness(NamedTuple):
 
 def unpack(data: bytes) -> Freshness | None:
     """Parse a record. Return None if it is torn or invalid."""
-    if len(data) != RECORD_BYTES or _SUM.unpack_from(data, _RECORD.size)[0] != crc32(data[: _RECORD.size]):
+    if len(data) != RECORD_BYTES:
+        return None
+    (checksum,) = _SUM.unpack_from(data, _RECORD.size)
+    if checksum != crc32(data[: _RECORD.size]):
         return None
     magic, *fields = _RECORD.unpack_from(data)
     return Freshness(*fields) if magic == _MAGIC else None

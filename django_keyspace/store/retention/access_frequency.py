@@ -53,7 +53,9 @@ _SHARED_SCORE_MAX: Final = _HEADROOM + 2 * HALF_LIFE
 """The highest score that nodes exchange, measured from one half-life before the present."""
 _LARGER_MAX: Final = 8
 """A table merges another node's scores only if it is at most this many times larger than that node's."""
-_GAINS: Final = tuple(round(HALF_LIFE * math.log2(1 + 2 ** (-ticks / HALF_LIFE))) for ticks in range(6 * HALF_LIFE))
+_WEIGHTS: Final = tuple(2 ** (-ticks / HALF_LIFE) for ticks in range(6 * HALF_LIFE))
+"""The weight that a use has left after this many ticks."""
+_GAINS: Final = tuple(round(HALF_LIFE * math.log2(1 + weight)) for weight in _WEIGHTS)
 """How much a use raises the greater of a score and the present, indexed by the distance between them."""
 _BEGINNING: Final = 1024
 """The present in a new table. Unused slots are 0."""
@@ -72,7 +74,8 @@ _SCORE_BYTES: Final = _SCORE.size
 
 _MARK_BYTES: Final = 2
 _SLOT_BYTES: Final = _SCORE_BYTES + 2 * _MARK_BYTES
-_MARKS: Final = tuple(sum(1 << bit for bit in bits) for bits in combinations(range(16), 3))
+_MARK_BITS: Final = tuple(1 << bit for bit in range(8 * _MARK_BYTES))
+_MARKS: Final = tuple(sum(bits) for bits in combinations(_MARK_BITS, 3))
 """The marks that a key can have. Its hash modulo :data:`_MARK_KINDS` selects one."""
 _MARK_KINDS: Final = 557
 _MARKS_SENT_BELOW: Final = 32
@@ -189,8 +192,10 @@ class Usage:
         hashed = crc32(key, database)
         place = hashed & mask
         mark = _MARKS[hashed % _MARK_KINDS]
-        is_marked: bool = marks[place] & mark == mark or marks[place + mask + 1] & mark == mark
-        return is_marked
+        if marks[place] & mark == mark:
+            return True
+        is_in_second_table: bool = marks[place + mask + 1] & mark == mark
+        return is_in_second_table
 
     def new_after(self, revision: int, records: int) -> int:
         """Return the revision after which records are too new to be judged by their reads.
@@ -271,7 +276,7 @@ class Usage:
         if self._tables is None or not scores:
             return
         figures = self._figures
-        (table, mask, marks) = self._tables
+        table, mask, marks = self._tables
         figures[_EVICTED] += len(scores)
         present = table[-1] - _HEADROOM
         median = sorted(scores)[len(scores) // 2]
@@ -349,8 +354,8 @@ class Usage:
         hits = self.hits - self._reported[0]
         misses = self.misses - self._reported[1]
         if shared is not None:
-            hits = hits + shared[_HITS]
-            misses = misses + shared[_MISSES]
+            hits += shared[_HITS]
+            misses += shared[_MISSES]
         return {
             "hits": hits,
             "misses": misses,
@@ -371,7 +376,7 @@ class Usage:
             self._make(0, 0)
         figures = self._figures  # another thread may close the store meanwhile
         if figures is not None:
-            (hits, misses) = self._reported
+            hits, misses = self._reported
             self._reported = (self.hits, self.misses)
             figures[_HITS] += self._reported[0] - hits
             figures[_MISSES] += self._reported[1] - misses
@@ -413,17 +418,20 @@ class Usage:
         try:
             stat = os.fstat(descriptor)
             table_bytes = stat.st_size - _PAGE_BYTES
-            if table_bytes < 0 or table_bytes % _SLOT_BYTES or table_bytes & (table_bytes - 1) or has_holes(stat):
+            is_power_of_two = not table_bytes & (table_bytes - 1)  # or 0, before the store begins to fill
+            is_valid_size = table_bytes >= 0 and table_bytes % _SLOT_BYTES == 0 and is_power_of_two
+            if not is_valid_size or has_holes(stat):
                 raise ValueError("its size is wrong, or blocks are missing")
             mapped = memoryview(map_file(descriptor, stat.st_size))
         finally:
             os.close(descriptor)
         table = mapped.cast("I")
         figures = mapped[table_bytes:].cast("Q")
-        if figures[0] not in (_FORMAT_1, _FORMAT_2) or not _HEADROOM < table[-1] < _PRESENT_MAX:
+        file_format = figures[0]
+        if file_format not in (_FORMAT_1, _FORMAT_2) or not _HEADROOM < table[-1] < _PRESENT_MAX:
             raise ValueError("it is damaged")
         self._figures = figures
-        scores = table_bytes // _SLOT_BYTES if figures[0] == _FORMAT_2 else 0
+        scores = table_bytes // _SLOT_BYTES if file_format == _FORMAT_2 else 0
         self._format_1 = mapped if table_bytes and not scores else None
         self.scores = (table, scores - 1) if scores else None
         self._tables = (table, scores - 1, mapped[scores * _SCORE_BYTES : table_bytes].cast("H")) if scores else None
@@ -438,7 +446,7 @@ class Usage:
             figures[_HITS:_MOMENTS] = self._figures[_HITS:_MOMENTS]
         last_page = _FIGURES.pack(*figures).ljust(_PAGE_BYTES - _SCORE_BYTES, b"\0")
         known = b""
-        last_page = last_page + _SCORE.pack(_BEGINNING + _HEADROOM)
+        last_page += _SCORE.pack(_BEGINNING + _HEADROOM)
         if self._format_1 is not None:
             known = bytes(self._format_1[:-_PAGE_BYTES])
             last_page = last_page[:8] + self._format_1[8 - _PAGE_BYTES :]
@@ -478,7 +486,8 @@ def _raise_score(table: Any, place: int) -> None:
     score = table[place]
     present = table[-1] - _HEADROOM
     distance = abs(score - present)
-    table[place] = max(score, present) + (_GAINS[distance] if distance < len(_GAINS) else 0)
+    gain = _GAINS[distance] if distance < len(_GAINS) else 0
+    table[place] = max(score, present) + gain
 
 
 def _merge_marks(ours: memoryview, their_bytes: int, offset: int, theirs: bytes) -> None:
@@ -487,7 +496,8 @@ def _merge_marks(ours: memoryview, their_bytes: int, offset: int, theirs: bytes)
         for here in range((offset + start) % len(ours), len(ours), their_bytes):
             piece = theirs[start : start + len(ours) - here]
             span = slice(here, here + len(piece))
-            ours[span] = (int.from_bytes(ours[span]) | int.from_bytes(piece)).to_bytes(len(piece))
+            merged = int.from_bytes(ours[span]) | int.from_bytes(piece)  # one large integer combines all bytes at once
+            ours[span] = merged.to_bytes(len(piece))
 
 
 def _write(path: str, start: bytes, zeros: int, end: bytes) -> None:

@@ -126,8 +126,8 @@ class Admission:
             None, or the error for each growing operation: there is no room, and nothing may be evicted. Or :data:`COMMIT_FIRST`.
         """
         context.evictor = self._evictor
-        limit = self._limit
-        incoming = 0  # another thread may lower the limit meanwhile; that applies to the next write
+        limit = self._limit  # another thread may lower the limit meanwhile; that applies to the next write
+        incoming = 0
         for call in calls:
             if call[0] == "set":  # Fast path: payload_bytes_of(), without the call
                 _, _, _, (_, _, payload), _, _ = call
@@ -205,10 +205,10 @@ class Admission:
         Returns:
             The addresses to ``evict`` before the operations, and the result of :meth:`admit`.
         """
-        incoming = max(
-            sum(map(incoming_bytes, calls)) + self._expansion_bytes(context, calls), context.environment.page_bytes
-        )
-        if refuse_bytes < self._max_bytes and 2 * incoming > refuse_bytes and any(map(grows, calls)):
+        incoming = sum(map(incoming_bytes, calls)) + self._expansion_bytes(context, calls)
+        incoming = max(incoming, context.environment.page_bytes)
+        is_short_of_disk = refuse_bytes < self._max_bytes
+        if is_short_of_disk and 2 * incoming > refuse_bytes and any(map(grows, calls)):
             # Besides its space in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
             return [], NoSpace(
                 f"The cluster has room for {refuse_bytes:,} bytes of data, and a single write may take only half of that. "
@@ -232,7 +232,7 @@ class Admission:
             self._planned_ms = now_ms
             self._planned_revision = context.environment.read_meta(context.txn).revision
         refusal = self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
-        if refusal is not None and refuse_bytes < self._max_bytes:
+        if refusal is not None and is_short_of_disk:
             refusal = NoSpace(
                 f"The cluster has room for {refuse_bytes:,} bytes of data, less than max_bytes, and nothing more may be "
                 "evicted. Nothing was written. Delete records, or free disk space on the members: see keyspace_status."
@@ -317,9 +317,10 @@ class Admission:
         """
         # Each record touches one page, and its deadline entry another page that it shares with many.
         changed = sum(map(written_keys, calls)) * context.environment.page_bytes * 3 // 2
-        target = max(
-            _fill_before(self._limit + self._limit // 7 - incoming * 3 // 2, changed), (self._limit - incoming) // 4
-        )
+        file_bytes = self._limit + self._limit // 7  # the file may be somewhat larger than the limit of its data
+        room = file_bytes - incoming * 3 // 2  # the pages of new records are only two thirds full
+        lowest_target = (self._limit - incoming) // 4  # one write must not empty the store
+        target = max(_fill_before(room, changed), lowest_target)
         if used > target and self._rounds_ahead < _ROUNDS_AHEAD_MAX:
             step = min(used - target, max(self._limit >> 7, _STEP_BYTES))
             if self.evict_some(context, step, step // _RECORD_BYTES_LEAST):
@@ -369,7 +370,10 @@ def _fill_before(room: int, changed: int) -> int:
     while high - low > _STEP_BYTES:
         middle = (low + high) // 2
         copies = middle * (1 - exp(-changed / middle))  # some records share a page
-        low, high = (low, middle) if middle + copies > room else (middle, high)
+        if middle + copies > room:
+            high = middle
+        else:
+            low = middle
     return low
 
 
@@ -378,7 +382,12 @@ def culls(call: Call) -> bool:
     name = call[0]
     if name == "once":
         return culls(unwrap_once(call))
-    return name in BLOCKS and ((name == "batch" and is_culling_write(call[-1])) or any(map(culls, call[-1])))
+    if name not in BLOCKS:
+        return False
+    inner_calls = call[-1]
+    if name == "batch" and is_culling_write(inner_calls):
+        return True
+    return any(map(culls, inner_calls))
 
 
 def grows(call: Call) -> bool:
@@ -402,7 +411,8 @@ def incoming_bytes(call: Call) -> int:
     name = call[0]
     if name == "set_many":
         _, _, pairs, _ = call
-        return sum(map(len, map(_PAYLOAD, map(_VALUE, pairs)))) + _BESIDES_BYTES * len(pairs)
+        payloads = map(_PAYLOAD, map(_VALUE, pairs))  # Fast path: no loop in Python
+        return sum(map(len, payloads)) + _BESIDES_BYTES * len(pairs)
     if name in BLOCKS:
         return sum(incoming_bytes(inner) for inner in call[-1])
     if name == "once":

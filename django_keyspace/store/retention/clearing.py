@@ -136,8 +136,10 @@ def _delete_slice(
     """
     with orderer.exclusive(wait_s) as write_many:
         found, next_key = _evictable_from(store, database, key, most, SLICE_RECORDS)
-        if cast("object", orderer) is store and ((lock := store.handle.lock) is None or lock.overtaken):
-            return 0, key  # a signal handler has written, so read the slice again
+        if cast("object", orderer) is store:  # a folder, which orders its writes by its own lock
+            lock = store.handle.lock
+            if lock is None or lock.overtaken:
+                return 0, key  # a signal handler has written, so read the slice again
         if found:
             (answer,) = write_many([("delete_many", database, found)])
             if isinstance(answer, KeyspaceError):

@@ -36,7 +36,13 @@ if TYPE_CHECKING:
 
 Address = tuple[int, bytes]
 Worth = tuple[int, int, int, int]
-"""Tier, value per byte (from the score in ``access_frequency.py``), revision relative to the store's, and size in bytes."""
+"""Tier, value per byte (from the score in ``access_frequency.py``), revision relative to the store's, and size in bytes.
+
+It is a plain tuple, because one is made for each record that the hand visits. The next constants are positions in it.
+"""
+_TIER: Final = 0
+_REVISION: Final = 2
+_SIZE: Final = 3
 
 _IDLE, _NEW, _READ, _SMALL = range(4)
 _RECENT_TICKS: Final = HALF_LIFE
@@ -185,18 +191,27 @@ class Evictor:
         txn = context.txn
         handle = context.databases[database]
         kept = context.environment.kept_records(txn, database) + context.kept.get(database, 0)
-        records: int = txn.stat(handle)["entries"] - kept + len(added) - sum(number == database for number, _ in gone)
+        records: int = txn.stat(handle)["entries"] - kept
+        records += len(added)
+        records -= sum(number == database for number, _ in gone)
+
+        def is_new(key: bytes) -> bool:
+            if key in added:
+                return False
+            return (database, key) in gone or txn.get(key, None, handle) is None
+
         chosen: list[Address] = []
         if records + len(keys) > records_max:
-            new = sum(
-                key not in added and ((database, key) in gone or txn.get(key, None, handle) is None) for key in keys
-            )
-            if new and records + new > records_max:
-                wanted = max(records // frequency if frequency else records, records + new - records_max)
+            new = sum(map(is_new, keys))
+            excess = records + new - records_max
+            if new and excess > 0:
+                share = records // frequency if frequency else records  # as with Django's CULL_FREQUENCY, 0 means all
+                wanted = max(share, excess)
                 rows = [
                     key for key in self._ranked(context, database) if key not in added and (database, key) not in gone
                 ]
-                chosen = [(database, key) for key in [*rows, *added][:wanted]]
+                candidates = [*rows, *added]  # what is about to be added goes last
+                chosen = [(database, key) for key in candidates[:wanted]]
         if ahead is not None:
             ahead.note(txn, handle, database, keys, chosen)
         return chosen
@@ -210,14 +225,16 @@ class Evictor:
             worth = weigh(key, record)
             if worth is not None:
                 (deadline_ms,) = deadline_of(record)
-                rows.append((not 0 < deadline_ms <= context.log_time_ms, worth, key))
+                has_expired = 0 < deadline_ms <= context.log_time_ms
+                rows.append((not has_expired, worth, key))
         # A limit on the number of records makes small ones cost as much as others, so only the newest are protected.
-        small_bytes = sum(worth[3] for _, worth, _ in rows) // (_SMALL_SHARE * len(rows) or 1)
-        small = [(worth[2], at) for at, (_, worth, _) in enumerate(rows) if worth[3] <= small_bytes]
+        total_bytes = sum(worth[_SIZE] for _, worth, _ in rows)
+        small_bytes = total_bytes // (_SMALL_SHARE * len(rows) or 1)
+        small = [(worth[_REVISION], at) for at, (_, worth, _) in enumerate(rows) if worth[_SIZE] <= small_bytes]
         for _, at in nlargest(len(rows) // _SMALL_SHARE, small):
-            is_live, worth, key = rows[at]
-            if worth[1] != UNKNOWN:
-                rows[at] = is_live, (_SMALL, *worth[1:]), key
+            is_live, (_, value, revision, size_bytes), key = rows[at]
+            if value != UNKNOWN:
+                rows[at] = is_live, (_SMALL, value, revision, size_bytes), key
         rows.sort()
         return [key for _, _, key in rows]
 
@@ -247,16 +264,19 @@ class Evictor:
                 is_over = self._has_victim and self._rows_scanned >= self._ends_at_row
                 if is_over or self._rows_scanned - rows >= _STRETCH_ROWS_MAX:
                     return
-            ranked = sorted((worth, address) for address, worth in passed.items() if worth[0] <= tier)
+            ranked = sorted((worth, address) for address, worth in passed.items() if worth[_TIER] <= tier)
             if tier == _IDLE and ranked:  # the threshold is too low for what the store holds now
                 self._worths.clear()
                 self._worths.extend(worth for worth, _ in ranked[:_WORTHS_KEPT])
                 self._least = _quantile(self._worths)
             for worth, address in ranked:
-                if worth[0] == _READ and not is_short:
+                if worth[_TIER] == _READ and not is_short:
                     self._short_until = self._rounds + _SHORT_ROUNDS
                 if tier != _IDLE or worth <= self._least:
-                    yield address, worth[3] if worth[3] >= len(_SPANS) else context.environment.footprint(worth[3])
+                    size_bytes = worth[_SIZE]
+                    if size_bytes < len(_SPANS):  # the worth of a larger record holds its footprint already
+                        size_bytes = context.environment.footprint(size_bytes)
+                    yield address, size_bytes
 
     def _stretch(
         self, context: WriteContext, passed: dict[Address, Worth]
@@ -280,14 +300,16 @@ class Evictor:
         for key, record in cursor if cursor.set_range(self._key or b"\0") else ():
             worth = weigh(key, record)
             barren += 1
-            if pages := (len(record) + page_bytes // 2) // page_bytes:
+            pages = (len(record) + page_bytes // 2) // page_bytes
+            if pages:
                 self._pages_read += pages
-                barren += pages * _ROWS_PER_PAGE if self._pages_read > _PAGES_READ_MAX else 0
+                if self._pages_read > _PAGES_READ_MAX:
+                    barren += pages * _ROWS_PER_PAGE
             if worth is not None:
                 address = database, key
                 passed[address] = worth
                 self._rows_scanned += 1
-                if self._rows_scanned % self._stride == 0 and worth[0] == _IDLE:
+                if self._rows_scanned % self._stride == 0 and worth[_TIER] == _IDLE:
                     self._worths.append(worth)
                 if worth <= least:
                     if not has_found:
@@ -364,8 +386,10 @@ class Evictor:
             if key.startswith(TAG_PREFIX):  # a tag record should last as long as its value, and not much longer
                 weight = value_bytes_of(record)
                 weight = footprint(weight) if weight > large else weight
-            if score >= -TICKS and (weight <= small_bytes or (weight <= _CODE_BYTES and latest_after < revision)):
-                tier = _SMALL
+            if score >= -TICKS:  # it was used within the last turnover
+                is_latest_code = weight <= _CODE_BYTES and latest_after < revision
+                if weight <= small_bytes or is_latest_code:
+                    tier = _SMALL
             span = int(_SCALE * log2(weight)) if weight > large else _SPANS[weight]
             return tier, -rarity - span, revision - latest, size_bytes
 
@@ -377,7 +401,10 @@ def _rarity(score: int) -> int:
 
     An idle record loses value with the cube root of its age: most keys that are used once are rarely used at any age.
     """
-    return int(_SCALE * (log2(1 - score / HALF_LIFE) / 3 if score < 0 else -score / HALF_LIFE))
+    if score >= 0:
+        return int(_SCALE * (-score / HALF_LIFE))
+    age = 1 - score / HALF_LIFE
+    return int(_SCALE * (log2(age) / 3))
 
 
 _RARITIES: Final = tuple(_rarity(-ticks) for ticks in range(1024))
@@ -391,9 +418,13 @@ def _quantile(worths: Collection[Worth]) -> Worth:
     A quarter is enough if a few large records make it up. Choosing more strictly among small ones would rewrite more pages.
     """
     ranked = sorted(worths)
-    sums = list(accumulate(worth[3] for worth in ranked))
-    quarter = bisect_left(sums, sums[-1] // 4)
-    return ranked[quarter if _FEW * quarter <= len(ranked) else bisect_left(sums, sums[-1] // 2)]
+    sums = list(accumulate(worth[_SIZE] for worth in ranked))
+    total_bytes = sums[-1]
+    quarter = bisect_left(sums, total_bytes // 4)
+    if _FEW * quarter <= len(ranked):
+        return ranked[quarter]
+    half = bisect_left(sums, total_bytes // 2)
+    return ranked[half]
 
 
 def _extent(context: WriteContext, databases: Sequence[int]) -> tuple[int, int]:
@@ -460,7 +491,8 @@ def seek_at_random(cursor: Any, generator: random.Random) -> bool:
 def _key_between(low: bytes, high: bytes, generator: random.Random) -> bytes:
     """Return a random key between two keys: their common prefix, followed by eight bytes between their remainders."""
     common = 0
-    while common < len(low) and common < len(high) and low[common] == high[common]:
+    shorter = min(len(low), len(high))
+    while common < shorter and low[common] == high[common]:
         common += 1
     least = int.from_bytes(low[common : common + 8].ljust(8, b"\0"), "big")
     most = int.from_bytes(high[common : common + 8].ljust(8, b"\xff"), "big")

@@ -87,10 +87,14 @@ def calls_by_key(call: Any, is_missing: IsMissing) -> Iterator[tuple[int, bytes,
         _, _, _, _, wanted, (_, _, used_keys) = call
         keys = [*(key for key, _ in wanted), *used_keys]
     if type(database) is not int or any(type(key) is not bytes for key in keys):
+        return  # a node counts a call before it checks it
+    if not keys:
         return
-    may_miss = name in _LOOKUPS and bool(keys) and (name == "changes" or not keys[-1].startswith(RESERVED_PREFIX))
+    # As for the hit ratio, a read that ends with a reserved key is the package's own.
+    may_miss = name in _LOOKUPS and (name == "changes" or not keys[-1].startswith(RESERVED_PREFIX))
     for key in keys:
-        yield database, key, name in CHANGES, may_miss and 0 < len(key) <= KEY_BYTES_MAX and is_missing(database, key)
+        misses = may_miss and 0 < len(key) <= KEY_BYTES_MAX and is_missing(database, key)
+        yield database, key, name in CHANGES, misses
 
 
 def _is_missing(txn: Any, environment: Environment, now_ms: int, database: int, key: bytes) -> bool:
@@ -118,7 +122,10 @@ def is_missing_in(store: BaseStore, database: int, key: bytes) -> bool:
 
 def _stand_in(database: int, key: bytes) -> tuple[int, bytes]:
     """Return the key that counts for all others with this prefix, once :data:`KEYS_MAX` keys are counted."""
-    return database, (key.partition(b"\0")[0] + b"\0" if database >= MODELS_BASE else prefix_of(key)) + OTHERS
+    if database < MODELS_BASE:
+        return database, prefix_of(key) + OTHERS
+    first_part, _, _ = key.partition(b"\0")  # in a database of models, a zero byte ends the prefix
+    return database, first_part + b"\0" + OTHERS
 
 
 def count_call(counts: Counts, call: Any, is_missing: IsMissing) -> None:
@@ -152,16 +159,27 @@ def report(contents: list[dict[str, Any]], counts: Counts) -> list[dict[str, Any
     for (database, key), figures in counts.items():
         _add(groups, group_of(database, key), figures)
     rows = {(row["database"], row["prefix"]): row for row in contents}
-    for database, prefix in sorted(groups.keys() - rows.keys(), key=lambda where: -sum(groups[where])):
-        where = (database, prefix if len(rows) < len(contents) + GROUPS_MAX else OTHERS)
+    without_records = groups.keys() - rows.keys()
+    for database, prefix in sorted(without_records, key=lambda where: -sum(groups[where])):
+        has_room = len(rows) < len(contents) + GROUPS_MAX
+        where = (database, prefix if has_room else OTHERS)
         if where[1] != prefix:
             _add(groups, where, groups[database, prefix])
         empty = {"keys": 0, "bytes": 0, "largest_bytes": 0, "largest_key": b""}
         rows.setdefault(where, {"database": database, "prefix": where[1], **empty})
-    counted = [row | dict(zip(COUNTED, groups.get(where, (0, 0, 0)), strict=True)) for where, row in rows.items()]
-    hottest = sorted(counts.items(), key=lambda item: -sum(item[1][:2]))[:HOTTEST]
-    names = ("database", "key", *COUNTED)
-    return [{"contents": counted}, *(dict(zip(names, (*where, *figures), strict=True)) for where, figures in hottest)]
+    counted = [row | _named(groups.get(where, (0, 0, 0))) for where, row in rows.items()]
+    hottest = sorted(counts, key=lambda where: _calls(counts[where]), reverse=True)[:HOTTEST]
+    key_rows = [{"database": database, "key": key, **_named(counts[database, key])} for database, key in hottest]
+    return [{"contents": counted}, *key_rows]
+
+
+def _named(figures: Sequence[int]) -> dict[str, int]:
+    return dict(zip(COUNTED, figures, strict=True))
+
+
+def _calls(figures: Sequence[int]) -> int:
+    reads, writes, _ = figures  # the misses are among the reads
+    return reads + writes
 
 
 # --- The processes that use the folder ------------------------------------------------------------------------------------
@@ -322,10 +340,15 @@ def _add_counts(found: Counts, counts: Sequence[int], keys: bytes) -> None:
     while position + _KEY_HEAD.size <= len(keys):
         place, database, length = _KEY_HEAD.unpack_from(keys, position)
         position += _KEY_HEAD.size + length
-        if position <= len(keys) and 2 * place + 1 < len(counts):
-            misses = counts[_MISSES_FROM + place] if _MISSES_FROM + place < len(counts) else 0
-            figures = counts[2 * place] + misses, counts[2 * place + 1], misses
-            _add(found, (database, keys[position - length : position]), figures)
+        hits_at = 2 * place
+        writes_at = hits_at + 1
+        misses_at = _MISSES_FROM + place
+        if position > len(keys) or writes_at >= len(counts):
+            continue  # the entry is incomplete
+        misses = counts[misses_at] if misses_at < len(counts) else 0  # the file of an earlier release has none
+        reads = counts[hits_at] + misses
+        key = keys[position - length : position]
+        _add(found, (database, key), (reads, counts[writes_at], misses))
 
 
 def between(before: Counts, after: Counts) -> Counts:

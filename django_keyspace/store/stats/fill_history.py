@@ -58,7 +58,9 @@ def add(folder: str, figures: dict[str, Any]) -> None:
         folder: the store's folder.
         figures: the result of the operation ``status``.
     """
-    line = _LINE.pack(time_ns() // 1_000_000, *(int(figures.get(name) or 0) for name in FIELDS[1:]))
+    now_ms = time_ns() // 1_000_000
+    numbers = [int(figures.get(name) or 0) for name in FIELDS[1:]]
+    line = _LINE.pack(now_ms, *numbers)
     path = os.path.join(folder, HISTORY_FILE)
     with contextlib.suppress(OSError):
         if os.path.exists(path) and os.path.getsize(path) >= 2 * KEPT * _LINE.size:
@@ -89,5 +91,7 @@ def read(folder: str) -> list[dict[str, int]]:
             data = file.read()
     except OSError:
         return []
-    data = data[: len(data) // _LINE.size * _LINE.size][-KEPT * _LINE.size :]
+    end = len(data) - len(data) % _LINE.size  # without an incomplete last line
+    start = max(end - KEPT * _LINE.size, 0)
+    data = data[start:end]
     return [dict(zip(FIELDS, line, strict=True)) for line in _LINE.iter_unpack(data)]

@@ -120,7 +120,8 @@ class _SharedTable:
 
 def _table_bytes(txn: Any, table: Any) -> int:
     stat = txn.stat(table)
-    return int((stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"])
+    pages = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
+    return int(pages * stat["psize"])
 
 
 def _collections(txn: Any, environment: Environment, database: int) -> Iterator[tuple[bytes, float]]:
@@ -139,7 +140,10 @@ def _collections(txn: Any, environment: Environment, database: int) -> Iterator[
             if record is None:
                 break
             if len(records) == _OWNERS_PER_GROUP:
-                weight = 1 if is_stub(record) else 2**56 / int.from_bytes(row[len(prefix) :])
+                if not is_stub(record):
+                    # Hashes are spread evenly, so the rest of this id tells which share of the group has been read.
+                    rest_of_id = int.from_bytes(row[len(prefix) :])
+                    weight = 2**56 / rest_of_id
                 break
             records.append(record)
         yield from ((record, weight) for record in records if length_of(record))
@@ -155,8 +159,13 @@ def _sizes(txn: Any, environment: Environment, table: Any, counts: tuple[int, in
         size = _Size(environment.footprint(len(key) + len(record)), deadline_bytes)
         samples[bool(record[FLAGS_AT] & _EVICTABLE)][key] = size
     for count, sample in zip(counts, samples, strict=True):
-        sizes = (sample or samples[0] or samples[1]).values() or [_Size(0, 0)]
-        yield _Size(count * fmean(size.records for size in sizes), count * fmean(size.deadlines for size in sizes))
+        # If the sample has no record of this kind, the other kind stands in for it.
+        sizes = list((sample or samples[0] or samples[1]).values())
+        if not sizes:
+            sizes = [_Size(0, 0)]
+        record_bytes = fmean(size.records for size in sizes)
+        index_bytes = fmean(size.deadlines for size in sizes)
+        yield _Size(count * record_bytes, count * index_bytes)
 
 
 def _sample(cursor: Any) -> Iterator[tuple[bytes, bytes]]:

@@ -46,7 +46,9 @@ def prefix_of(key: bytes) -> bytes:
         for head in _DJANGO:
             if parts[2].startswith(head):
                 return _SEPARATOR.join((*parts[:2], head))
-    return _SEPARATOR.join((*parts[:-1], b"")) if len(parts) > 1 else b""
+    if len(parts) == 1:
+        return b""
+    return _SEPARATOR.join(parts[:-1]) + _SEPARATOR
 
 
 def model_of(key: bytes) -> bytes:
