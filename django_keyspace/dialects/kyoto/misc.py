@@ -74,14 +74,21 @@ class MiscCommands:
         )
 
     def _out(self, arguments: Words) -> Steps[None]:
-        if not (arguments[0] and (yield from ops.delete(self._database, _key(arguments[0])))):
+        key = arguments[0]
+        if not key:  # an empty key names no record
+            raise Refused(_NO_RECORD)
+        was_deleted = yield from ops.delete(self._database, _key(key))
+        if not was_deleted:
             raise Refused(_NO_RECORD)
 
     def _outlist(self, arguments: Words) -> Steps[None]:
         yield from records.delete_many((self._database, key) for key in _keys(arguments))
 
     def _get(self, arguments: Words) -> Steps[Words]:
-        record = arguments[0] and (yield from ops.get(self._database, _key(arguments[0])))
+        key = arguments[0]
+        if not key:
+            raise Refused(_NO_RECORD)
+        record = yield from ops.get(self._database, _key(key))
         if not record:
             raise Refused(_NO_RECORD)
         return [self._encoding.decode(record)]
@@ -157,8 +164,10 @@ def _start(arguments: Words) -> bytes:
 
 def _number(arguments: Words, index: int) -> int:
     """Return an integer argument, or -1 if it is missing or empty."""
+    if index >= len(arguments) or not arguments[index]:
+        return -1
     try:
-        return int(arguments[index] or -1) if index < len(arguments) else -1
+        return int(arguments[index])
     except ValueError:
         raise InvalidArgument(f"{arguments[index]!r:.40} is not an integer.") from None
 

@@ -90,7 +90,11 @@ def chunks(items: list[T], size: int = BATCH_OPERATIONS_MAX) -> Iterable[list[T]
 def _count_atomically(calls: list[Call]) -> Steps[int]:
     total = 0
     for some in chunks(calls):
-        total += (yield some[0]) if len(some) == 1 else sum((yield from ops.atomic((), some))[1])
+        if len(some) == 1:  # one call is atomic without a block
+            total += yield some[0]
+        else:
+            _, results = yield from ops.atomic((), some)
+            total += sum(results)
     return total
 
 
@@ -124,7 +128,9 @@ def get_records(database: int, keys: list[bytes]) -> Steps[list[bytes | None]]:
         if len(keys) == 1:
             raise
     middle = len(keys) // 2
-    return (yield from get_records(database, keys[:middle])) + (yield from get_records(database, keys[middle:]))
+    first_half = yield from get_records(database, keys[:middle])
+    second_half = yield from get_records(database, keys[middle:])
+    return first_half + second_half
 
 
 def get_many(database: int, keys: Sequence[bytes]) -> Steps[list[Row]]:

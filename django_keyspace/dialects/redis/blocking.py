@@ -94,7 +94,9 @@ def _blocking_pop(name: str, context: Context, arguments: Sequence[bytes]) -> St
         found: Any = yield from COMMANDS[name].steps(context, [key, b"1"])
         return None if found is NULL_ARRAY or not found else [key, *flattened(found)]
 
-    return _wait(context, "zset" if name[0] == "z" else "list", arguments[:-1], pop, arguments[-1], NULL_ARRAY)
+    kind = "zset" if name.startswith("z") else "list"
+    *keys, timeout = arguments
+    return _wait(context, kind, keys, pop, timeout, NULL_ARRAY)
 
 
 for _name, _pop in _POPS.items():

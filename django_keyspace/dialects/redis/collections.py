@@ -17,8 +17,11 @@ _COUNT_MIN: Final = INT64_MIN // 2
 
 
 def _run(row: collections.Command, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    if row.name in collections.RANDOM and arguments[1:] and is_integer(arguments[1]) and int(arguments[1]) < _COUNT_MIN:
-        raise ErrorReply("ERR value is out of range" + ", must be positive" * row.writes)
+    if row.name in collections.RANDOM and len(arguments) > 1:
+        count = arguments[1]
+        if is_integer(count) and int(count) < _COUNT_MIN:
+            hint = ", must be positive" if row.writes else ""
+            raise ErrorReply(f"ERR value is out of range{hint}")
     words = list(arguments)
     if row.count_at is not None:  # the table's positions do not cover these keys
         words = with_stored_keys(words, slice(row.count_at + 1, len(row.keys_of(words)) + 1))

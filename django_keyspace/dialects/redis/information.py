@@ -87,7 +87,8 @@ def _authenticate(session: Session, user: bytes, password: bytes) -> None:
     secret = session.secret
     if secret is None or session.service is None:
         return
-    if user != b"default" or not any(compare_digest(password, one) for one in secrets_of(secret)):
+    is_accepted = user == b"default" and any(compare_digest(password, one) for one in secrets_of(secret))
+    if not is_accepted:
         session.is_leaving = True  # disconnect, as the node does with its native clients
         session.service.metrics.errors[AuthenticationFailed.code] += 1
         raise ErrorReply("WRONGPASS invalid username-password pair or user is disabled.")
@@ -103,7 +104,9 @@ def auth(session: Session, arguments: Sequence[bytes]) -> object:
             "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration "
             "is correct?"
         )
-    _authenticate(session, arguments[0] if len(arguments) == 2 else b"default", arguments[-1])
+    user = arguments[0] if len(arguments) == 2 else b"default"
+    password = arguments[-1]
+    _authenticate(session, user, password)
     return OK
 
 
@@ -117,10 +120,16 @@ def hello(session: Session, arguments: Sequence[bytes]) -> object:
         version = int(arguments[0])
     words = iter(arguments[1:])
     for word in map(bytes.upper, words):
-        if word == b"AUTH" and (user := next(words, None)) is not None and (password := next(words, None)) is not None:
+        if word == b"AUTH":
+            user = next(words, None)
+            password = next(words, None)
+            if user is None or password is None:
+                raise syntax_error()
             _authenticate(session, user, password)
-        elif word == b"SETNAME" and (name := next(words, None)) is not None:
-            pass
+        elif word == b"SETNAME":
+            name = next(words, None)
+            if name is None:
+                raise syntax_error()
         else:
             raise syntax_error()
     if not session.is_authenticated:
@@ -142,7 +151,8 @@ def hello(session: Session, arguments: Sequence[bytes]) -> object:
 
 
 def _name(text: bytes) -> str:
-    if not all(33 <= byte <= 126 for byte in text) or len(text) > 1000:
+    is_visible_ascii = all(33 <= byte <= 126 for byte in text)
+    if not is_visible_ascii or len(text) > 1000:
         raise ErrorReply("ERR Client names cannot contain spaces, newlines or special characters.")
     return text.decode()
 
@@ -224,9 +234,14 @@ def command_(session: Session, arguments: Sequence[bytes]) -> object:
 
 
 def _row(row: Command) -> list[Any]:
-    writes = row.kind in ("write", "change") or (row.kind == "multistep" and row.keys[0])
-    flags = ["write"] if writes else ["readonly"] if row.kind in ("read", "multistep") else []
-    return [row.name, row.arity, [Status(flag) for flag in flags], *row.keys, [], [], [], []]
+    """Return a command's entry in the reply of ``COMMAND``."""
+    first_key, _, _ = row.keys
+    flags = []
+    if row.kind in ("write", "change") or (row.kind == "multistep" and first_key):
+        flags.append(Status("write"))
+    elif row.kind in ("read", "multistep"):
+        flags.append(Status("readonly"))
+    return [row.name, row.arity, flags, *row.keys, [], [], [], []]
 
 
 @command("info", -1, "server")

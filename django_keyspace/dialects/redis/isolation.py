@@ -46,14 +46,16 @@ class RedisDatabase(OriginalsDatabase):
     ) -> list[object] | None:
         """Like :meth:`exec`, with ``EVALSHA`` for the scripts in ``sources``."""
         self._flags = flags
-        if not all(self._holds(number, (kind.decode(), *rest)) for number, (kind, *rest) in conditions):
-            return None
-        return read_budget().collect(
-            self._evaluate(sources.get(request[1]), request[1:])
-            if request[0] == b"evalsha"
-            else self._command(request, keeps_types=True)
-            for request in requests
-        )
+        for database, (kind, *arguments) in conditions:
+            if not self._holds(database, (kind.decode(), *arguments)):
+                return None
+
+        def run(request: list[bytes]) -> object:
+            if request[0] == b"evalsha":
+                return self._evaluate(sources.get(request[1]), request[1:])
+            return self._command(request, keeps_types=True)
+
+        return read_budget().collect(run(request) for request in requests)
 
     def _evaluate(self, source: bytes | None, arguments: list[bytes]) -> object:
         """Run a script of a transaction. If it fails, only its own writes are undone."""

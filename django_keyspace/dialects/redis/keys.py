@@ -20,7 +20,7 @@ from django_keyspace.dialects.redis.table import (
 )
 from django_keyspace.dialects.redis.values import integer_of
 from django_keyspace.exceptions import ValueTooLarge
-from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX, ops
+from django_keyspace.operations import AFTER, DEADLINE_MS_MAX, INT64_MIN, KEY_BYTES_MAX, PAGE_ROWS_MAX, Expire, ops
 from django_keyspace.operations.collections import ADD_COMMANDS, MEMBERS_PER_CALL_MAX, collection_call
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys
@@ -101,8 +101,12 @@ def copy(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     if (context.database, key) == (database, new_key):
         raise ErrorReply("ERR source and destination objects are the same")
     record = yield from context.read_for_update(key)
-    if record is None or (not replaces and (yield from ops.exists(database, new_key))):
+    if record is None:
         return 0
+    if not replaces:
+        is_taken = yield from ops.exists(database, new_key)
+        if is_taken:
+            return 0
     (deadline_ms,) = deadline_of(record)
     flags = record[FLAGS_AT] & ~int(Flag.OVERLAID | Flag.PAGED)
     expire = ("at", deadline_ms) if deadline_ms else None
@@ -139,8 +143,13 @@ def _expire(name: str, context: Context, arguments: Sequence[bytes]) -> Steps[ob
         new_ms = time_ms if is_absolute else context.now_ms() + time_ms
         if record is None or not _allows(conditions, deadline_of(record)[0], new_ms):
             return 0
-    expire = 0 if time_ms <= 0 else ("at", time_ms) if is_absolute else time_ms
-    return int((yield from ops.touch(context.database, key, expire)))
+    expire: Expire = time_ms
+    if time_ms <= 0:  # deletes the key
+        expire = 0
+    elif is_absolute:
+        expire = "at", time_ms
+    has_existed = yield from ops.touch(context.database, key, expire)
+    return int(has_existed)
 
 
 def _conditions(words: Sequence[bytes]) -> set[bytes]:
@@ -191,7 +200,10 @@ def ttl(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 @command("pexpiretime", 2, "read", ONE_KEY)
 def pexpiretime(context: Context, arguments: Sequence[bytes]) -> Steps[int]:
     record = yield from ops.get(context.database, arguments[0])
-    return -2 if record is None else deadline_of(record)[0] or -1
+    if record is None:
+        return -2
+    deadline_ms: int = deadline_of(record)[0]
+    return deadline_ms or -1  # -1 says that the key never expires
 
 
 @command("expiretime", 2, "read", ONE_KEY)
@@ -241,8 +253,10 @@ def _pattern(text: bytes) -> Pattern:
 @command("scan", -2, "read")
 def scan(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     cursor, *options = arguments
-    if not cursor.isdigit() or len(cursor) > 20 or len(options) % 2:
-        raise ErrorReply("ERR invalid cursor") if not len(options) % 2 else syntax_error()
+    if len(options) % 2:
+        raise syntax_error()
+    if not cursor.isdigit() or len(cursor) > 20:  # a 64-bit number has at most 20 digits
+        raise ErrorReply("ERR invalid cursor")
     pattern = ANY
     rows = ROWS_DEFAULT
     wanted = None
@@ -287,7 +301,8 @@ def dbsize(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 
 def _check_flush_mode(arguments: Sequence[bytes]) -> None:
-    if arguments and (len(arguments) > 1 or arguments[0].upper() not in (b"ASYNC", b"SYNC")):
+    modes = [word.upper() for word in arguments]
+    if modes not in ([], [b"ASYNC"], [b"SYNC"]):
         raise syntax_error()
 
 
@@ -311,7 +326,9 @@ def memory(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     """``MEMORY USAGE``: the stored size of a record."""
     if arguments[0].upper() != b"USAGE" or len(arguments) not in (2, 4):
         raise ErrorReply("ERR unknown subcommand or wrong number of arguments for 'memory'. Use MEMORY USAGE key.")
-    record = yield from ops.get(context.database, arguments[1])
+    key = arguments[1]
+    record = yield from ops.get(context.database, key)
     if record is None:
         return None
-    return len(arguments[1]) + (size_of(record) if record[TYPE_AT] in COLLECTION_TYPES else len(record))
+    record_bytes = size_of(record) if record[TYPE_AT] in COLLECTION_TYPES else len(record)
+    return len(key) + record_bytes

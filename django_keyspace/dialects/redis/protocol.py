@@ -192,11 +192,13 @@ class RequestReader:
         text = line[1:]
         if text == b"-1" and what == "multibulk":
             return 0
-        if not text.isdigit() or len(text) > _LINE_BYTES_MAX or int(text) > highest:
+        is_number = text.isdigit() and len(text) <= _LINE_BYTES_MAX
+        length = int(text) if is_number else None
+        if length is None or length > highest:
             raise ProtocolError(f"invalid {what} length")
-        if self.is_restricted and int(text) > restricted_highest:
+        if self.is_restricted and length > restricted_highest:
             raise ProtocolError(f"unauthenticated {what} length")
-        return int(text)
+        return length
 
 
 _WORD: Final = re.compile(
@@ -226,7 +228,9 @@ def split_line(line: bytes) -> RedisRequest:
 
 def _unescaped(found: re.Match[bytes]) -> bytes:
     word = found[1]
-    return bytes([int(word[1:], 16)]) if len(word) == 3 else _ESCAPES.get(word, word)
+    if len(word) == 3:  # x and two hexadecimal digits
+        return bytes([int(word[1:], 16)])
+    return _ESCAPES.get(word, word)
 
 
 def encode(reply: Any, version: int) -> bytes:

@@ -114,8 +114,11 @@ def reply_from_lua(value: object) -> object:
         if field in (b"double", b"null"):
             return float(text) if text else NULL_ARRAY
         return (Status if field == b"ok" else ErrorReply)(text.decode(errors="replace"))
-    if isinstance(value, list) and value and isinstance(value[0], dict) and b"array" in value[0]:
-        return _ARRAYS[value[0][b"array"]](map(reply_from_lua, value[1:]))
+    if isinstance(value, list) and value:
+        marker = value[0]  # a first item such as {"array": kind} names the type of the reply
+        if isinstance(marker, dict) and b"array" in marker:
+            reply_type = _ARRAYS[marker[b"array"]]
+            return reply_type(map(reply_from_lua, value[1:]))
     if isinstance(value, list | dict):
         return [reply_from_lua(item) for item in value]
     return None if value is False else value

@@ -80,8 +80,10 @@ def _options(words: Sequence[bytes], *allowed: bytes) -> tuple[set[bytes], tuple
             expiry = name, time
         elif name not in allowed:
             raise syntax_error()
-    if len(names) > 1 and (names >= {b"NX", b"XX"} or len(names - {b"NX", b"XX", b"GET"}) > 1):
-        raise syntax_error()
+    if len(names) > 1:
+        expiry_names = names - {b"NX", b"XX", b"GET"}
+        if names >= {b"NX", b"XX"} or len(expiry_names) > 1:  # options that contradict each other
+            raise syntax_error()
     return names, expiry
 
 
@@ -95,8 +97,16 @@ def _swap_string(context: Context, key: bytes, write: Call) -> Steps[bytes | Non
 def set_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, data, *words = arguments
     options, expiry = _options(words, b"NX", b"XX", b"GET", b"KEEPTTL")
-    expire = expire_of(*expiry, "set") if expiry else KEEP if b"KEEPTTL" in options else None
-    presence = "absent" if b"NX" in options else "present" if b"XX" in options else "always"
+    expire: Expire = None
+    if expiry:
+        expire = expire_of(*expiry, "set")
+    elif b"KEEPTTL" in options:
+        expire = KEEP
+    presence = "always"
+    if b"NX" in options:
+        presence = "absent"
+    elif b"XX" in options:
+        presence = "present"
     call = ("set", context.database, key, value_of(data, context.flags), expire, presence)
     if b"GET" in options:
         return (yield from _swap_string(context, key, call))
@@ -172,11 +182,10 @@ def getex(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 def _replacing(context: Context, record: bytes | None, value: Value) -> Value:
     """Return a modified value, which stays protected from eviction if the old one was."""
     value_type, _, payload = value
-    return (
-        value_type,
-        context.flags if record is None else unpack_header(record)[1] & (EVICTABLE | int(Flag.LEASE)),
-        payload,
-    )
+    if record is None:
+        return value_type, context.flags, payload
+    _, old_flags, *_ = unpack_header(record)
+    return value_type, old_flags & (EVICTABLE | int(Flag.LEASE)), payload
 
 
 def _modify(context: Context, key: bytes, default: bytes, change: Callable[[bytes], Value]) -> Steps[bytes]:
@@ -226,7 +235,7 @@ def decrby(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("incrbyfloat", 3, "multistep", ONE_KEY)
 def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    (key, delta) = arguments
+    key, delta = arguments
     database = context.database
     record = yield from ops.get(database, key)
     old = context.data_of(record)
@@ -246,8 +255,9 @@ def append(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     key, suffix = arguments
     try:
         return (yield from ops.append(context.database, key, piece_of(suffix, context.flags), None))
-    except WrongType:
-        return len((yield from _modify(context, key, b"", lambda old: piece_of(old + suffix))))
+    except WrongType:  # such as a number, which Redis treats as a string
+        joined = yield from _modify(context, key, b"", lambda old: piece_of(old + suffix))
+        return len(joined)
 
 
 @command("setrange", 4, "change", ONE_KEY)
@@ -263,6 +273,8 @@ def setrange(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
         raise ErrorReply("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
 
     def overwrite(old: bytes) -> Value:
-        return value_of(old[:offset].ljust(offset, b"\0") + part + old[offset + len(part) :])
+        before = old[:offset].ljust(offset, b"\0")
+        after = old[offset + len(part) :]
+        return value_of(before + part + after)
 
     return len((yield from _modify(context, key, b"", overwrite)))

@@ -111,13 +111,16 @@ class Command:
 
     def accepts(self, request: RedisRequest) -> bool:
         """Return True if the request has a valid number of arguments."""
-        return len(request) == self.arity if self.arity > 0 else len(request) >= -self.arity
+        if self.arity > 0:
+            return len(request) == self.arity
+        return len(request) >= -self.arity  # a negative arity is a minimum
 
     def steps(self, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
         """Run the command, and return its reply."""
         first, last, step = self.keys
         # Fast path: most commands have one short key.
-        if first and (last != 1 or len(arguments[0]) > KEY_BYTES_MAX) and not self.returns_key:
+        may_have_long_key = first and (last != 1 or len(arguments[0]) > KEY_BYTES_MAX)
+        if may_have_long_key and not self.returns_key:
             end = last if last > 0 else len(arguments) + last + 1
             arguments = with_stored_keys(arguments, slice(first - 1, end, step))
         reply = self.function(context, arguments)
