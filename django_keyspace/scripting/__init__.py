@@ -48,7 +48,11 @@ def script_call(
     """
     if isinstance(arguments, str | bytes):
         raise InvalidArgument("A script's arguments must be a mapping or a list, not a string. Nothing was changed.")
-    given: Any = {} if arguments is None else dict(arguments) if isinstance(arguments, Mapping) else list(arguments)
+    given: Any = {}
+    if isinstance(arguments, Mapping):
+        given = dict(arguments)
+    elif arguments is not None:
+        given = list(arguments)
     encoded = encode(given)
     return ("script", database, prefix, list(sources), library, function, encoded, value_type, flags, time_ms)
 

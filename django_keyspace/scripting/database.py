@@ -173,9 +173,13 @@ class ScriptDatabase(Steppable):
 
     def _lua(self, record: bytes | None) -> Any:
         """Convert a record to a Lua value."""
-        if record is None or record[TYPE_AT] == ValueType.PLACEHOLDER or record[TYPE_AT] in COLLECTION_TYPES:
+        if record is None:
             return None
-        return _NATIVE.get(record[TYPE_AT], bytes)(self._payload(record))
+        value_type = record[TYPE_AT]
+        if value_type == ValueType.PLACEHOLDER or value_type in COLLECTION_TYPES:  # it holds no plain value
+            return None
+        convert = _NATIVE.get(value_type, bytes)
+        return convert(self._payload(record))
 
     def _payload(self, record: bytes) -> bytes:
         flags = unpack_header(record)[1]
@@ -292,7 +296,9 @@ class ScriptDatabase(Steppable):
     def ttl(self, key: Any) -> float | None:
         """Return the seconds until a key expires, -1 if it never does, or nil if it is missing."""
         left_ms = self._read("ttl", self._key(key))
-        return None if left_ms is None else -1 if left_ms < 0 else left_ms / 1000
+        if left_ms is None:
+            return None
+        return -1 if left_ms < 0 else left_ms / 1000
 
     def touch(self, key: Any, expire: Any = None) -> bool:
         """Set a key's expiry. Returns whether the key exists."""
@@ -340,7 +346,9 @@ class ScriptDatabase(Steppable):
         wanted = {self._key(key): key for key in _list("keys", keys)}
         records = self._read("get_many", list(wanted))
         rows = zip(wanted.values(), records, strict=True)
-        return dict(read_budget().collect((key, self._lua(record)) for key, record in rows if record is not None))
+        # A generator, so that the budget can stop the conversion before the values fill the memory.
+        found = ((key, self._lua(record)) for key, record in rows if record is not None)
+        return dict(read_budget().collect(found))
 
     def set_bulk(self, values: Any, expire: Any = None, kind: Any = None) -> int:
         """Store a table of values. Returns how many."""
@@ -402,8 +410,9 @@ def _reads_too_much(limit_bytes: float) -> ScriptLimit:
 
 def methods_of(kind: type) -> dict[str, Callable[..., Any]]:
     """Return the methods of a class that Lua may call: all public ones, except those that are for the host."""
-    own = {"answer", "conditions", "methods", "builtins", "lua_builtins", "run_script", "log_lines"}
-    return {name: method for name, method in vars(kind).items() if not name.startswith("_") and name not in own}
+    for_the_host = {"answer", "conditions", "methods", "builtins", "lua_builtins", "run_script", "log_lines"}
+    public = {name: method for name, method in vars(kind).items() if not name.startswith("_")}
+    return {name: method for name, method in public.items() if name not in for_the_host}
 
 
 ScriptDatabase.methods = methods_of(ScriptDatabase)
@@ -415,13 +424,19 @@ def _lua_name(value: Any) -> str:
     return names.get(type(value), "a table")
 
 
+def _is_finite_number(value: Any) -> bool:
+    if isinstance(value, bool):  # an int in Python, but no number in Lua
+        return False
+    return isinstance(value, int | float) and math.isfinite(value)
+
+
 def expire_of(seconds: Any) -> Expire:
     """Convert a script's expiry: nil for never, "keep", seconds from now, or if negative, seconds since the epoch."""
     if seconds is None:
         return None
     if seconds == b"keep":
         return KEEP
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds):
+    if not _is_finite_number(seconds):
         raise InvalidArgument('an expiry must be a number of seconds, "keep" or nil')
     milliseconds = round(abs(seconds) * 1000)
     if milliseconds > DEADLINE_MS_MAX:
@@ -440,15 +455,17 @@ def integer_of(number: Any, default: int) -> int:
         return default
     if isinstance(number, float) and number.is_integer():
         number = int(number)
-    if isinstance(number, bool) or not isinstance(number, int) or not INT64_MIN <= number <= INT64_MAX:
+    is_integer = isinstance(number, int) and not isinstance(number, bool)
+    if not is_integer or not INT64_MIN <= number <= INT64_MAX:
         raise InvalidArgument("expected an integer")
-    return number
+    integer: int = number
+    return integer
 
 
 def float_of(number: Any, default: float) -> float:
     if number is None:
         return default
-    if isinstance(number, bool) or not isinstance(number, int | float) or not math.isfinite(number):
+    if not _is_finite_number(number):
         raise InvalidArgument("expected a finite number")
     return float(number)
 

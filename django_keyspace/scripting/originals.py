@@ -100,7 +100,7 @@ class OriginalsDatabase(ScriptDatabase):
         """Keep a line for the log."""
         if len(self.lines) < LINES_MAX:
             line = text.decode(errors="replace")[:LINE_CHARACTERS_MAX]
-            printable = "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in line)
+            printable = "".join(map(_printable, line))
             self.lines.append((_LEVELS.get(kind, logging.INFO), printable))
 
     # ------------------------------------------------------------------------------------------- records
@@ -236,3 +236,8 @@ def _moment(expires_s: Any) -> Expire:
 def _kept(expires_s: Any) -> Any:
     """Convert an expiry for operations that keep the existing one by default."""
     return None if expires_s == b"keep" else ("set", _moment(expires_s))
+
+
+def _printable(letter: str) -> str:
+    """Return a character, or its escape sequence, so that a script cannot forge lines of the log."""
+    return letter if letter.isprintable() else repr(letter)[1:-1]

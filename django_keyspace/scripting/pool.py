@@ -240,7 +240,9 @@ class WorkerPool:
                 if len(self._all) + self._starting < self._workers_max:
                     self._starting += 1
                     break
-                if not self._changed.wait(max(deadline_s - steady_s(), 0)) and steady_s() >= deadline_s:
+                left_s = max(deadline_s - steady_s(), 0)
+                was_notified = self._changed.wait(left_s)
+                if not was_notified and steady_s() >= deadline_s:  # wait() counts by another clock
                     raise ScriptTimeout(
                         f"The script timed out while all {self._workers_max} workers were busy. Nothing was changed."
                     )

@@ -146,7 +146,13 @@ class ScriptRunner:
         (answer,) = write_many([block if write_id is None else wrap_once(write_id, block, result)])
         if isinstance(answer, KeyspaceError):
             raise answer
-        if (write_id is None and not answer[0]) or (write_id is not None and answer is None):
+        if write_id is None:
+            is_committed, _ = answer
+            if not is_committed:
+                return None
+        elif (
+            answer is None
+        ):  # with a write id, the answer is the result that the store has kept, or None after a conflict
             return None
         self._keep(database)
         return result if write_id is None else answer

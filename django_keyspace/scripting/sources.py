@@ -26,9 +26,13 @@ def read_sources(paths: Iterable[Any]) -> list[Source]:
     for path in paths:
         path = os.fspath(path)
         if os.path.isdir(path):
-            # macOS writes a hidden ._name.lua beside each file on other filesystems.
-            names = sorted(name for name in os.listdir(path) if name.lower().endswith(".lua") and name[0] != ".")
+            names = sorted(name for name in os.listdir(path) if _is_script(name))
             sources += read_sources([os.path.join(path, name) for name in names])
         else:
             sources.append((os.path.basename(path)[:100], read_text(path, "The script", FILE_BYTES_MAX)))
     return sources
+
+
+def _is_script(file_name: str) -> bool:
+    # macOS writes a hidden ._name.lua beside each file on other filesystems.
+    return file_name.lower().endswith(".lua") and not file_name.startswith(".")

@@ -92,7 +92,10 @@ class StashView:
         """Store bytes, or delete the key for None. Returns whether the key existed."""
         old = self.get(key)
         self.changes[key] = data
-        self._grown_bytes += (0 if data is None else size_of(key, data)) - (0 if old is None else size_of(key, old))
+        if old is not None:
+            self._grown_bytes -= size_of(key, old)
+        if data is not None:
+            self._grown_bytes += size_of(key, data)
         if data is not None and self._stash.used_bytes + self._grown_bytes > STASH_BYTES_MAX:
             raise ScriptLimit(f"The stash would hold more than {STASH_BYTES_MAX:,} bytes. Nothing was changed.")
         return old is not None

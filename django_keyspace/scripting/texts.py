@@ -124,6 +124,7 @@ def replaced(text: bytes, pattern: bytes, other: bytes) -> bytes:
 
 
 def _part(found: Any, part: bytes) -> bytes:
+    """Return what one part of a replacement stands for: the match, a group, an escaped character or itself."""
     if part == b"&":
         return bytes(found.group(0))
     if part[:1] != b"\\":
@@ -131,4 +132,6 @@ def _part(found: Any, part: bytes) -> bytes:
     if not part[1:].isdigit():
         return part[1:]
     number = int(part[1:])
-    return bytes(found.group(number) or b"") if number <= len(found.groups()) else b""
+    if number > len(found.groups()):
+        return b""
+    return bytes(found.group(number) or b"")

@@ -204,8 +204,11 @@ class ViewTransaction:
             return
         if spans:
             last_low, last_high = spans[-1]
-            if (not last_high or low <= last_high) and (not high or high >= last_low):  # it extends the previous span
-                spans[-1] = min(low, last_low), max(high, last_high) if high and last_high else b""
+            starts_before_its_end = not last_high or low <= last_high
+            ends_after_its_start = not high or high >= last_low
+            if starts_before_its_end and ends_after_its_start:  # it overlaps the previous span
+                joined_high = max(high, last_high) if high and last_high else b""
+                spans[-1] = min(low, last_low), joined_high
                 return
         spans.append((low, high))
 
@@ -225,11 +228,16 @@ class ViewTransaction:
         found: list[tuple[int, Condition]] = []
         for key in sorted(self._seen[id(watched)]):
             at = bisect_right(starts, key) - 1
-            if at >= 0 and (not spans[at][1] or key <= spans[at][1]):
-                continue
+            if at >= 0:
+                _, high = spans[at]
+                if not high or key <= high:
+                    continue  # the span's condition covers it
             record = self.base.get(key, None, watched)
-            is_live = record is not None and (not deadline_of(record)[0] or deadline_of(record)[0] > now_ms)
-            found.append((database, ("revision", key, revision_of(record)[0]) if is_live else ("absent", key)))
+            if record is None or 0 < deadline_of(record)[0] <= now_ms:
+                found.append((database, ("absent", key)))
+            else:
+                (revision,) = revision_of(record)
+                found.append((database, ("revision", key, revision)))
         for low, high in spans:
             digest = range_digest(self.base, environment, now_ms, database, low, high)
             found.append((database, ("range", low, high, digest)))
@@ -282,7 +290,12 @@ class ViewCursor:
 
     def _iterate(self, step: Callable[[], bool], keys: bool, values: bool) -> Iterator[Any]:
         while self._key is not None:
-            yield (self._key, self.value()) if keys and values else self._key if keys else self.value()
+            if keys and values:
+                yield self._key, self.value()
+            elif keys:
+                yield self._key
+            else:
+                yield self.value()
             step()
 
     def pop(self, key: bytes) -> bytes | None:
@@ -340,10 +353,14 @@ def _step(cursor: Any, key: bytes | None, forward: bool, inclusive: bool) -> byt
 
 def _nearest(keys: Sequence[bytes], key: bytes | None, forward: bool, inclusive: bool) -> bytes | None:
     """Return the changed key that is next to ``key``."""
-    if forward:
-        at = 0 if key is None else bisect_left(keys, key) if inclusive else bisect_right(keys, key)
+    if key is None:
+        at = 0 if forward else len(keys) - 1
+    elif not forward:
+        at = bisect_left(keys, key) - 1
+    elif inclusive:
+        at = bisect_left(keys, key)
     else:
-        at = (len(keys) if key is None else bisect_left(keys, key)) - 1
+        at = bisect_right(keys, key)
     return keys[at] if 0 <= at < len(keys) else None
 
 

@@ -259,7 +259,8 @@ def filter_system_calls(control: Any) -> None:
         return
     column, architecture = known
     prlimit = _PRLIMIT64[column]
-    refused = [number for numbers in _REFUSED_CALLS.values() if (number := numbers[column]) is not None]
+    numbers_here = [numbers[column] for numbers in _REFUSED_CALLS.values()]
+    refused = [number for number in numbers_here if number is not None]  # some architectures lack a call
     # Classic BPF over struct seccomp_data: the number of the call is at 0, the architecture at 4, the second argument at 24.
     load = 0x20
     equal = 0x15
