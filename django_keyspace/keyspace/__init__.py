@@ -204,7 +204,8 @@ class Client(Conversation):
         Arguments:
             exptime: seconds. Zero or less deletes the key at once.
         """
-        if type(exptime) not in (int, float) or not abs(exptime) <= DEADLINE_MS_MAX // 1000:
+        is_number = type(exptime) in (int, float)
+        if not (is_number and abs(exptime) <= DEADLINE_MS_MAX // 1000):  # the comparison also refuses NaN
             raise InvalidArgument(f"An expiry must be a number of seconds, not {exptime!r:.80}. Nothing was changed.")
         return "set_expiry", self._database, to_key("key", key), max(int(exptime * 1000), 0)
 

@@ -129,7 +129,8 @@ def _do(execute: Execute, piece: Sequence[Call], reads: bool, database: int, ans
 def _may_help_to_split(piece: Sequence[Call], error: KeyspaceError) -> bool:
     """Return True if a piece that had no effect can be split. Raises UnknownOutcome if it may have had an effect."""
     if isinstance(error, NoSpace):
-        return not all(is_pair(call) or OPERATIONS[call[0]].grows for call in piece)  # some of them need no space
+        all_need_space = all(is_pair(call) or OPERATIONS[call[0]].grows for call in piece)
+        return not all_need_space
     if isinstance(error, ValueTooLarge) and any(call[0] in _RETURNS for call in piece):
         raise UnknownOutcome(
             f"The reply to {len(piece)} commands was too large. They may have been applied. Use smaller batches."

@@ -116,12 +116,19 @@ def _sparing_objects(execute: Callable[..., Any], calls: Sequence[Call]) -> list
     removes = [call for call in calls if call[0] == "remove"]
     if not removes:
         return list(calls)
-    written = {key for call in calls if call[0] != "remove" for key in named_keys(call) or ()}
+    written: set[bytes] = set()  # what is stored under these keys now may not be what the remove finds
+    for call in calls:
+        if call[0] != "remove":
+            written.update(named_keys(call) or ())
     keys = [key for _, _, key in removes]
     _, database, _ = removes[0]
     records = zip(keys, execute("get_many", database, [*keys, UNCOUNTED_KEY]), strict=False)
     spared = {key for key, record in records if record and not _is_plain(record)} - written
-    return [("get", *call[1:]) if call[0] == "remove" and call[2] in spared else call for call in calls]
+    changed = []
+    for call in calls:
+        is_spared = call[0] == "remove" and call[2] in spared
+        changed.append(("get", *call[1:]) if is_spared else call)
+    return changed
 
 
 def execute_write(execute: Callable[..., Any], limit_bytes: int, name: str, *arguments: Any) -> Any:

@@ -200,7 +200,8 @@ def _folder(location: str) -> str:
 
 def _endpoints(nodes: Any) -> tuple[Endpoint, ...]:
     """Return the addresses in a list: ``host:port``, or the path of a node's Unix socket."""
-    if not isinstance(nodes, list | tuple) or not nodes or not all(isinstance(node, str) and node for node in nodes):
+    is_list_of_text = isinstance(nodes, list | tuple) and all(isinstance(node, str) and node for node in nodes)
+    if not is_list_of_text or not nodes:
         raise ConfigurationError(
             f"nodes must be a list of addresses such as ['127.0.0.1:7080'], or one folder, not {nodes!r:.200}."
         )

@@ -50,7 +50,9 @@ def encode_key(key: Any) -> bytes:
 def _other_key(key: Any) -> bytes:
     if key is None:
         raise MissingKeyArgument("A key cannot be None. Nothing was changed.")
-    return bytes(key) if isinstance(key, bytearray | memoryview | bytes) else encode_key(str(key))
+    if isinstance(key, bytearray | memoryview | bytes):
+        return bytes(key)
+    return encode_key(str(key))
 
 
 class EmptyKey(InvalidKey):

@@ -249,18 +249,24 @@ class Client(Steppable):
         yield from modify(database, key, lambda old: self._joined(old, value, width) if old else value, expire)
 
     def _joined(self, record: bytes, addition: Value, width: int | None = None) -> Value:
+        """Return a record's value with an addition at its end, cut to the last ``width`` bytes."""
         value_type, payload = stored_form(record, self._serializer.limit_bytes)
-        if value_type not in TEXTUAL_TYPES or addition[0] not in TEXTUAL_TYPES:
+        added_type, flags, added = addition
+        if value_type not in TEXTUAL_TYPES or added_type not in TEXTUAL_TYPES:
             raise as_kt_error(
                 WrongType("Only text and bytes can be appended to, not serialized values. Nothing was changed.")
             )
-        payload = payload + addition[2]
-        payload = self._serializer.checked(payload if width is None else payload[max(len(payload) - width, 0) :])
+        payload += added
+        if width is not None:
+            surplus = max(len(payload) - width, 0)
+            payload = payload[surplus:]
+        payload = self._serializer.checked(payload)
         try:
             payload.decode()
-        except UnicodeDecodeError:
-            return _BYTES, addition[1], payload
-        return (_BYTES if value_type == addition[0] == _BYTES else _TEXT), addition[1], payload
+        except UnicodeDecodeError:  # binary data, or the cut has split a character
+            return _BYTES, flags, payload
+        are_both_bytes = value_type == added_type == _BYTES
+        return (_BYTES if are_both_bytes else _TEXT), flags, payload
 
     def _length(self, database: int, key: Any) -> int | None:
         stored = self._get_bytes(database, key)  # the operation ``length`` would count compressed bytes
@@ -290,6 +296,7 @@ class Client(Steppable):
         else:
             answered = self._user_keys(full)
         rows = zip(answered, records, strict=True)
+        # Fast path: one comprehension, since this runs for each key. A placeholder only reserves its key.
         return {key: decode(record) for key, record in rows if record is not None and record[TYPE_AT] != PLACEHOLDER}
 
     def _set_bulk(self, database: int, data: Mapping[Any, Any], expire: Expire, encode_values: bool = True) -> int:

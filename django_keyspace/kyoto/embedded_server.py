@@ -299,12 +299,13 @@ class _Server(Generic[_Client]):
 def _data_folder(databases: Sequence[str]) -> str | None:
     """Return the folder of a server with these databases, None for one in memory."""
     # The original servers take options after the name: casket.kct#bnum=1000
-    paths = sorted({name.partition("#")[0] for name in databases} - set(MEMORY))
+    names = {name.partition("#")[0] for name in databases}
+    paths = sorted(names - set(MEMORY))
     if not databases or not all(databases):
         raise ImproperlyConfigured("database must be '*' or '%' for one in memory, or a folder.")
     if not paths:
         return None
-    if len(paths) > 1 or len(paths) < len({name.partition("#")[0] for name in databases}):
+    if len(names) > 1:  # several folders, or a folder beside a database in memory
         raise ImproperlyConfigured(
             f"A server keeps all databases in one folder, but several were given: {', '.join(databases)}. Pass "
             "one folder, and select databases by number: client.set(key, value, db=1)."

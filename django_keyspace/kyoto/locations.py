@@ -51,8 +51,8 @@ def timeout_ms_of(timeout: Any) -> int:
     """
     if timeout is None:
         return TIMEOUT_MS_DEFAULT
-    is_number = isinstance(timeout, int | float) and not isinstance(timeout, bool) and math.isfinite(timeout)
-    if not is_number or not 0.001 <= timeout <= 24 * 3600:
+    is_number = isinstance(timeout, int | float) and not isinstance(timeout, bool)
+    if not is_number or not math.isfinite(timeout) or not 0.001 <= timeout <= 24 * 3600:
         raise as_kt_error(
             ConfigurationError(f"timeout must be seconds, from 0.001 to 86400, or None for 5 s; not {timeout!r:.40}.")
         )

@@ -161,16 +161,22 @@ class Queue:
         return self._remove(data, n, forward=False)
 
     def _remove(self, data: Any, n: int | None, forward: bool) -> int:
+        """Delete up to ``n`` items that equal ``data``; all if ``n`` is None or negative. Returns how many were deleted."""
         limit = None if n is None or checked_integer("n", n, -1) < 0 else n
         removed = 0
         scan = RangeScan(self._database, self._prefix, forward=forward, with_values=True, page_rows=_SEARCH_ROWS)
         for call in scan:
-            matches = (
-                row for row in scan.take(self._client._run_read(*call)) if self._client._same_value(row[1], data)
-            )
-            while rows := list(islice(matches, None if limit is None else limit - removed)):
-                # If another consumer has taken one of them, delete the others one by one.
-                removed += len(rows) if self._delete(rows) else sum(self._delete([row]) for row in rows)
+            page = scan.take(self._client._run_read(*call))
+            matches = (row for row in page if self._client._same_value(row[1], data))
+            while True:
+                wanted = None if limit is None else limit - removed
+                rows = list(islice(matches, wanted))
+                if not rows:
+                    break
+                if self._delete(rows):
+                    removed += len(rows)
+                else:  # another consumer has taken one of them, so delete the others one by one
+                    removed += sum(self._delete([row]) for row in rows)
             if removed == limit:
                 break
         return removed

@@ -111,7 +111,11 @@ def run_kyoto(
 
 
 def _named(answer: dict[Any, Any] | None) -> dict[bytes, Any]:
-    return {lua_text(key.encode() if isinstance(key, str) else key): value for key, value in (answer or {}).items()}
+    named = {}
+    for key, value in (answer or {}).items():
+        lua_key = key.encode() if isinstance(key, str) else key
+        named[lua_text(lua_key)] = value
+    return named
 
 
 def run_tokyo(client: Client, database: int, name: str, key: Any, value: bytes) -> bytes:

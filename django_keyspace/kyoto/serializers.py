@@ -262,7 +262,8 @@ class BinarySerializer(Serializer):
         try:
             encoded = list(map(str.encode, values))
         except (TypeError, UnicodeEncodeError):  # not all text, or text for which encode() raises the error
-            if set(map(type, values)) != {bytes} or max(map(len, values)) > self.limit_bytes:
+            are_bytes = set(map(type, values)) == {bytes}
+            if not are_bytes or max(map(len, values)) > self.limit_bytes:
                 return [self.encode(value) for value in values]
             return list(zip(repeat(_BYTES), repeat(0), values))
         if encoded and max(map(len, encoded)) > self.limit_bytes:
@@ -275,6 +276,7 @@ class BinarySerializer(Serializer):
     def decode(self, record: bytes) -> Any:
         value_type, flags, checksum, _, _, _ = unpack_header(record)
         payload = record[HEADER_BYTES:]
+        # Fast path: an intact, plain payload needs no call of stored_form(), which unpacks or refuses the others.
         if value_type == PLACEHOLDER or flags & (_COMPRESSED | _SIGNED) or crc32(payload) != checksum:
             payload = stored_form(record, self.limit_bytes)[1]
         try:
@@ -389,7 +391,8 @@ def _keys_of(secret: Secret) -> Callable[[], tuple[bytes, ...]] | None:
     """Return the source of a client's signing keys: its own secret, or Django's; None if there is neither."""
     if secret is not None:
         secrets = [secret] if isinstance(secret, str | bytes) else list(secret)
-        if not secrets or not all(isinstance(one, str | bytes) and one for one in secrets):
+        are_usable = all(isinstance(one, str | bytes) and one for one in secrets)
+        if not secrets or not are_usable:
             raise ImproperlyConfigured(
                 "pickle_secret must be text or bytes, not empty, or a list of them: the first one signs."
             )

@@ -188,9 +188,13 @@ class KyotoTycoon(Client):
         """Compare pickles by value, since equal objects may pickle differently, and swap by the revision."""
         while True:
             record = self._run_read("get", database, key)
-            if record is None or unpack_header(record)[0] != _PICKLE or self._decode(record) != old_val:
+            if record is None:
                 return False
-            if self._run_write("cas", database, unchanged(key, record), value, expire)[0]:
+            value_type, *_ = unpack_header(record)
+            if value_type != _PICKLE or self._decode(record) != old_val:
+                return False
+            is_swapped, *_ = self._run_write("cas", database, unchanged(key, record), value, expire)
+            if is_swapped:
                 return True
 
     def incr(
