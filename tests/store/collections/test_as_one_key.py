@@ -21,8 +21,8 @@ from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.record import HEADER_BYTES
 from tests.store.clocks import Clocks
 from tests.store.collections.helpers import check_pages, fill, page_rows, run
+from tests.store.earlier_process import ask, old, source  # noqa: F401
 from tests.store.files.helpers import cut_power, make
-from tests.store.files.test_earlier_releases import ask, old, source  # noqa: F401
 from tests.store.helpers import MIB, put, small_options, val
 
 ENDS: dict[str, Callable[[Store], Any]] = {

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import mmap
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import lmdb
@@ -13,24 +10,14 @@ import pytest
 
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import ForeignStore, StorageError
-from django_keyspace.store import Store, environment
-from django_keyspace.store.files import conversion, page_check
+from django_keyspace.store import Store
+from django_keyspace.store.files import conversion
 from django_keyspace.store.files.folder import DATA_FILE, NEW_SUFFIX
 from django_keyspace.store.files.page_check import LmdbFile
-from tests.store.files.helpers import cut_power, make, next_id
+from tests.store.files.helpers import as_on_windows, cut_power, make, next_id
 from tests.store.helpers import counted, got, put
 
 pytestmark = pytest.mark.skipif(IS_WINDOWS, reason="needs both engines")
-
-
-@contextmanager
-def as_on_windows() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(environment, "LMDB_ENGINE", 0)
-        patch.setattr(conversion, "LMDB_ENGINE", 0)
-        patch.setattr(page_check, "LMDB_PAGE_BYTES", mmap.PAGESIZE)
-        patch.setattr(conversion, "STORED_KEY_BYTES_MAX", 500)
-        yield
 
 
 def engine_of(folder: Path) -> int:

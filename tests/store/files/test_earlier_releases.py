@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,22 +11,14 @@ import pytest
 from django_keyspace.exceptions import UncleanStore
 from django_keyspace.store.files import startup
 from django_keyspace.store.replicated import ReplicatedStore
-from tests.earlier_releases import RELEASES, release_source
+from tests.earlier_releases import RELEASES
 from tests.store import logged
+from tests.store.earlier_process import ask
+from tests.store.earlier_process import old as old
+from tests.store.earlier_process import source as source
 from tests.store.files.helpers import cut_power, make
 from tests.store.helpers import MIB, got, page_rows, put, val
 
-PROGRAM = """
-import sys
-from django_keyspace.store import Store, StoreOptions
-store = Store(sys.argv[1], StoreOptions(databases=2))
-store._maintenance.start = lambda: None
-for line in sys.stdin:
-    try:
-        print(eval(line), flush=True)
-    except Exception as error:
-        print(type(error).__name__, flush=True)
-"""
 CACHE = """
 from django.conf import settings
 from django_keyspace.backend import KeyspaceCache
@@ -41,24 +31,6 @@ from django_keyspace.store.replicated import ReplicatedStore
 member = ReplicatedStore(sys.argv[1] + "/theirs", StoreOptions("none", databases=2, replicated=True))
 """
 INCR = ("incr", 0, b"n", 1, 0, None, 4)
-
-
-@pytest.fixture(scope="module", params=RELEASES)
-def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return release_source(request.param, tmp_path_factory.mktemp("release"))
-
-
-@pytest.fixture
-def old(source: Path, tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    environment = os.environ | {"PYTHONPATH": str(source)}
-    with subprocess.Popen([sys.executable, "-c", PROGRAM, tmp_path], cwd=source, env=environment, **pipes) as process:
-        yield process
-
-
-def ask(process: subprocess.Popen[str], expression: str) -> str:
-    print(expression, file=process.stdin, flush=True)
-    return process.stdout.readline().strip()
 
 
 @pytest.mark.slow

@@ -16,8 +16,7 @@ from django_keyspace.store.files.compaction import compact
 from tests.kv.samples import Note
 from tests.management.conftest import alias_at, run
 from tests.node.journal.helpers import append, open_journal
-from tests.store.files.helpers import cut_power, make
-from tests.store.files.test_conversion import as_on_windows
+from tests.store.files.helpers import as_on_windows, cut_power, make
 from tests.store.helpers import put
 
 pytestmark = pytest.mark.skipif(SYSTEM != "Linux", reason="other systems have other calls")
