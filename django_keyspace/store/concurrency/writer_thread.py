@@ -87,8 +87,9 @@ class WriterThread(BackgroundThread):
     def _gather(self, first: _Submission) -> list[_Submission]:
         """Return what is queued, up to the limits of a group."""
         group = [first]
-        calls = len(first[0])
-        size_bytes = sum(map(incoming_bytes, first[0]))
+        first_calls = first[0]
+        calls = len(first_calls)
+        size_bytes = sum(map(incoming_bytes, first_calls))
         # A group larger than the store would never fit, even if each of its operations does.
         group_bytes_max = min(GROUP_BYTES_MAX, self._store.options.max_bytes >> 5)
         while calls < GROUP_CALLS_MAX and size_bytes < group_bytes_max and not self._queue.empty():

@@ -86,6 +86,7 @@ _WRITTEN_MAX: Final = 48
 
 _FORMAT_1: Final = int.from_bytes(b"keyspc1\0", "little")
 _FORMAT_2: Final = int.from_bytes(b"keyspc2\0", "little")
+# Positions in the last page, which holds eight-byte numbers after the magic number.
 _HITS = 1
 _MISSES = 2
 _EVICTED = 3
@@ -93,11 +94,9 @@ _IDLE_MS = 4
 _GRACE_ENDS = 5
 _NEW_AFTER = 6
 _NEW_AFTER_NEXT = 7
+_ADDED = 8  # the number of records ever added, as of the last step
 _MOMENTS = 16
-"""Positions in the last page, which holds eight-byte numbers after the magic number."""
-_ADDED = 8
-_STEPS = slice(9, _MOMENTS)
-"""Further positions: the number of records ever added, as of the last step, and the revisions of the last steps."""
+_STEPS = slice(9, _MOMENTS)  # the revisions of the last steps
 _MOMENTS_KEPT: Final = 256
 """For this many recent ticks, the file keeps the log time at which the tick began."""
 _FIGURES: Final = struct.Struct(f"={_MOMENTS + _MOMENTS_KEPT}Q")
@@ -351,8 +350,9 @@ class Usage:
     def figures(self) -> UsageStats:
         """Return the reads and evictions by all processes of the store."""
         shared = self._figures
-        hits = self.hits - self._reported[0]
-        misses = self.misses - self._reported[1]
+        reported_hits, reported_misses = self._reported
+        hits = self.hits - reported_hits
+        misses = self.misses - reported_misses
         if shared is not None:
             hits += shared[_HITS]
             misses += shared[_MISSES]
@@ -376,8 +376,8 @@ class Usage:
             self._make(0, 0)
         figures = self._figures  # another thread may close the store meanwhile
         if figures is not None:
-            hits, misses = self._reported
-            self._reported = (self.hits, self.misses)
+            # One statement, so that two threads never report the same reads.
+            (hits, misses), self._reported = self._reported, (self.hits, self.misses)
             figures[_HITS] += self._reported[0] - hits
             figures[_MISSES] += self._reported[1] - misses
 
