@@ -19,10 +19,10 @@ from django_keyspace.store.replies import ReplyBudget
 from django_keyspace.store.search import compile_for_texts
 
 TEXT_BYTES_MAX: Final = 16 * 2**20
+# The values of wbits that select each of zlib's formats.
 _RAW = -15
 _ZLIB = 15
 _GZIP = 31
-"""``zlib``'s ``wbits`` values for the three compressed formats."""
 
 
 def _too_long(limit_bytes: float) -> ScriptLimit:

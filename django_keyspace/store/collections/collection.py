@@ -56,6 +56,7 @@ SET = int(ValueType.SET)
 ZSET = int(ValueType.ZSET)
 LIST = int(ValueType.LIST)
 _HEAD: Final = struct.Struct("<8sBQQQI")
+# Positions among the fields of _HEAD.
 _FORMAT_FIELD: Final = 1
 _LENGTH_FIELD: Final = 2
 _PAGE_BYTES_FIELD: Final = 3

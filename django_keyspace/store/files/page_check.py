@@ -47,8 +47,9 @@ _INTEGER_KEYS: Final = 0x08
 _KINDS: Final = 0x6F
 """The bits of a page's flags that give its type."""
 _IN_OVERFLOW = 0x01
+"""The flag of a leaf node whose value is in overflow pages."""
 _IS_DATABASE = 0x02
-"""Flags of a leaf node: its value is in overflow pages; it is a database's record."""
+"""The flag of a leaf node that is a database's record."""
 
 
 class _Layout(NamedTuple):
