@@ -29,6 +29,7 @@ from tests.kv.scan_limits import READERS, shrink_pages, use_reader
 from tests.waiting import await_condition
 
 SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "6").split("-")))
+ZONES = ["America/Chicago", "Asia/Kolkata", "UTC", "Europe/Berlin", "Pacific/Honolulu"]
 ERRORS = (
     IntegrityError,
     DatabaseError,
@@ -126,7 +127,8 @@ LONG = [pytest.mark.exhaustive, pytest.mark.slow]
 
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=[] if seed == 1 else LONG) for seed in SEEDS])
 @pytest.mark.slow
-def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, settings: Any, seed: int) -> None:
+    settings.TIME_ZONE = ZONES[seed % len(ZONES)]
     if seed % 2:
         shrink_pages(monkeypatch)
     use_reader(monkeypatch, Ours, READERS[seed // 2 % 3])
