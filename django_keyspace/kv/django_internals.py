@@ -31,6 +31,8 @@ from django_keyspace.kv.errors import NotSupported, QueryError
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
+    from django_keyspace.kv.queries.terms import Readings
+
     Field = models.Field[Any, Any]
     # Type checkers must not treat these as the ORM's classes: django-stubs would look for tables.
     _DjangoMetaclass = type
@@ -41,6 +43,8 @@ else:
 
 EXCLUDES_LISTED_NONE: Final = django.VERSION >= (6, 1)
 """Whether ``exclude(field__in=[None, ...])`` leaves out the objects with None."""
+AGGREGATE_KEEPS_ORDER: Final = hasattr(Query, "orderby_issubset_groupby")
+"""Whether ``aggregate()`` sees the groups that ``order_by()`` adds, as it does from Django 6.1."""
 
 # ------------------------------------------------------------------------------------------------- expressions
 
@@ -105,7 +109,7 @@ def _parts_of(item: Any) -> Node:
     if cls in (KeyTransform, KeyTextTransform):
         inner = item.lhs  # in a key path, only the last key returns text
         return Node(
-            "key",
+            "key text" if cls is KeyTextTransform else "key",
             [KeyTransform(inner.key_name, inner.lhs) if type(inner) is KeyTextTransform else inner],
             item.key_name,
         )
@@ -127,7 +131,7 @@ def is_database_default(value: object) -> bool:
     return isinstance(value, sql.DatabaseDefault)
 
 
-def subquery_reader(queryset: Any, single: bool) -> Callable[[], Steps[list[Any]]]:
+def subquery_reader(queryset: Any, single: bool) -> Callable[[Readings | None], Steps[list[Any]]]:
     """Return steps that read the only column of a query set of either kind, or its keys.
 
     Arguments:
@@ -146,9 +150,11 @@ def subquery_reader(queryset: Any, single: bool) -> Callable[[], Steps[list[Any]
     return functools.partial(_read_values, queryset.values_list(names[0], flat=True))
 
 
-def _read_values(queryset: Any) -> Steps[list[Any]]:
+def _read_values(queryset: Any, readings: Readings | None) -> Steps[list[Any]]:
     if issubclass(type(queryset), QuerySetBase):
-        values = yield RunOn(queryset._own_storage(), queryset._all())
+        # The ORM drops the order of a subquery, and with it the groups that the order would add.
+        query = queryset._query if queryset._query.group_by is None else queryset._query.unordered()
+        values = yield RunOn(queryset._own_storage(), queryset._all(query, readings))
     else:
         values = yield CallBlocking(functools.partial(list, queryset.all()))
     return list(values)
@@ -209,7 +215,7 @@ class QuerySetBase(_DjangoQuerySet):
 
     def resolve_expression(self: Any, *args: object, **kwargs: object) -> Iterable[Any]:
         """Return the values for ``__in`` in a query of the ORM."""
-        return _SubqueryValues(self._run(subquery_reader(self, single=False)()))
+        return _SubqueryValues(self._run(subquery_reader(self, single=False)(None)))
 
     resolve_expression.queryset_only = True  # type: ignore[attr-defined]
 

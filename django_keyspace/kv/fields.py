@@ -55,7 +55,7 @@ from django_keyspace.kv.field_hooks import (
     FieldHooks,
     overrides,
 )
-from django_keyspace.kv.queries.functions import text_of
+from django_keyspace.kv.queries.functions import in_utc, text_of
 from django_keyspace.kv.queries.terms import Json
 from django_keyspace.operations import INT64_MAX, INT64_MIN
 
@@ -74,7 +74,7 @@ def _load_datetime(text: str) -> datetime.datetime:
     if (value.tzinfo is None) is settings.USE_TZ:  # written under the other setting, or by a DateField
         if "T" not in text and settings.USE_TZ:
             return value.replace(tzinfo=datetime.UTC)  # as a database converts dates and text
-        value = timezone.make_aware(value) if value.tzinfo is None else timezone.make_naive(value)
+        value = in_utc(timezone.make_aware(value)) if value.tzinfo is None else timezone.make_naive(value)
     return value
 
 
@@ -423,7 +423,7 @@ class FieldPlan:
             # Django's get_prep_value() warns, as in a table.
             value = timezone.make_aware(value) if self.is_custom else self.field.get_prep_value(value)
         # During a repeated DST hour, Python never considers datetimes in different zones equal.
-        return value.astimezone(datetime.UTC) if 1 < value.year < 9999 else value
+        return in_utc(value)
 
     def _rounded(self, value: Decimal) -> Decimal:
         field: Any = self.field
@@ -439,7 +439,7 @@ class FieldPlan:
         try:
             if _is_json(value):
                 return value
-            return json.loads(json.dumps(value, cls=field.encoder), cls=field.decoder)
+            return json.loads(json.dumps(value, cls=field.encoder))
         except (TypeError, ValueError, RecursionError) as error:
             raise self.refusal(value, str(error)) from error
 

@@ -14,8 +14,9 @@ from django.db.models.functions import Trunc
 
 from django_keyspace._utils.units import checked_integer
 from django_keyspace.backend.sync_async.effects import CallMethod
-from django_keyspace.kv.django_internals import QuerySetBase
+from django_keyspace.kv.django_internals import AGGREGATE_KEEPS_ORDER, QuerySetBase
 from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError, warn_if_database
+from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.persistence import bulk_writes
 from django_keyspace.kv.persistence.indexed_writes import UNSET, attempts, partial_write, written_models
 from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, PartialSave, Storage
@@ -23,7 +24,7 @@ from django_keyspace.kv.queries import functions
 from django_keyspace.kv.queries.lookups import NOTHING, SEPARATOR, joined
 from django_keyspace.kv.queries.query import Query
 from django_keyspace.kv.queries.results import Results
-from django_keyspace.kv.queries.terms import Function
+from django_keyspace.kv.queries.terms import Function, Readings
 from django_keyspace.kv.twins import model_twins
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steppable, Steps
@@ -380,11 +381,12 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     # ------------------------------------------------------------------------------------------- all results
 
-    def __start(self, query: Query) -> Steps[Results]:
-        return Results.start(self._own_storage(), query)
+    def __start(self, query: Query, readings: Readings | None = None) -> Steps[Results]:
+        return Results.start(self._own_storage(), query, readings)
 
-    def _all(self, query: Query | None = None) -> Steps[list[T]]:
-        return (yield from (yield from self.__start(query or self._query)).next_chunk(math.inf))
+    def _all(self, query: Query | None = None, readings: Readings | None = None) -> Steps[list[T]]:
+        results = yield from self.__start(query or self._query, readings)
+        return (yield from results.next_chunk(math.inf))
 
     def _fetch(self) -> list[T]:
         if self._answers is None:
@@ -554,7 +556,10 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         if self._answers is not None:
             return len(self._answers)
-        return (yield from (yield from self.__start(self._query.unordered())).count())
+        # An order can divide groups, and a paginator needs the number of rows that it will get.
+        query = self._query.unordered() if self._query.group_by is None else self._query
+        results = yield from self.__start(query)
+        return (yield from results.count())
 
     count, acount = model_twins(_count)
 
@@ -596,8 +601,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Example:
             Visit.objects.aggregate(Max("pages"), total=Sum("pages"))  # -> {'pages__max': 8, 'total': 12}
         """
-        results = yield from self.__start(self._query.unordered())
-        return (yield from results.aggregate(_by_name("aggregate", aggregates, named)))
+        keeps_order = AGGREGATE_KEEPS_ORDER and self._query.group_by is not None
+        query = self._query if keeps_order else self._query.unordered()
+        return (yield from Results.aggregate(self._own_storage(), query, _by_name("aggregate", aggregates, named)))
 
     aggregate, aaggregate = model_twins(_aggregate)
 
@@ -772,8 +778,12 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             Visit.objects.filter(city="London").update(pages=F("pages") + 1)  # -> 2
         """
         storage, query = self._own_storage(), self.__to_write("update")
+        readings: Readings = {}
+        for name, value in changes.items():
+            if is_expression(value):
+                changes[name] = yield from query.resolver.assignment(storage.changeable(name), value).bound(readings)
         checked = yield from storage.changes(changes, query.annotations, refuse_parts=True)
-        results = yield from self.__start(query)
+        results = yield from self.__start(query, readings)
         # Read all objects first: a change could move one to where the query would find it again.
         found = (yield from results.cursor.all()) if checked else []
         self._answers = None

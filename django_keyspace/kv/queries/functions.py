@@ -10,7 +10,7 @@ import operator
 import random
 import uuid
 from collections.abc import Callable, Iterable
-from decimal import ROUND_HALF_UP, Decimal
+from decimal import ROUND_HALF_UP, Context, Decimal
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -24,14 +24,16 @@ from django_keyspace.kv.queries import limits
 from django_keyspace.kv.queries.terms import NUMBERS, Json
 
 DATES: Final = (REAL.date, REAL.datetime)
+_WIDE: Final = Context(prec=1_000)
+"""As many digits as a decimal has on PostgreSQL. The default context has 28."""
 
 
 def text_of(value: object) -> str:
-    """Return a value as a database would cast it to text."""
+    """Return a value as a database would cast it to text. A datetime is in UTC, unless ``Trunc`` has made it local."""
     if isinstance(value, str):
         return value
     if isinstance(value, REAL.datetime):
-        return str((value.astimezone(datetime.UTC) if value.tzinfo else value).replace(tzinfo=None))
+        return str(value.replace(tzinfo=None))
     if isinstance(value, dict | list | bool | Json):
         return json.dumps(json_value(value), ensure_ascii=False)
     return str(value)
@@ -68,9 +70,16 @@ def cast(kind: type, value: Any) -> object:
     if kind in DATES or kind is datetime.time:
         moment = REAL.datetime.fromisoformat(text_of(value))
         if kind is REAL.datetime:
-            return moment.replace(tzinfo=datetime.UTC) if settings.USE_TZ and not moment.tzinfo else moment
+            return in_utc(moment) if moment.tzinfo else clock_as_utc(moment)
         return moment.date() if kind is REAL.date else moment.time()
     raise TypeError(f"it cannot be converted to {kind.__name__}")
+
+
+def fitted(limit: int, value: Decimal | str) -> Decimal | str:
+    """Round a decimal to some places, or cut text to some length, as ``Cast`` does on PostgreSQL."""
+    if isinstance(value, str):
+        return value[:limit]
+    return value.quantize(Decimal(1).scaleb(-limit), ROUND_HALF_UP, _WIDE)
 
 
 def common_kind(what: object, kinds: Iterable[type]) -> type:
@@ -99,6 +108,11 @@ def _divide(left: Any, right: Any) -> object:
 
 def _remainder(left: Any, right: Any) -> object:
     return abs(left) % abs(right) * (-1 if left < 0 else 1) if right else None
+
+
+def time_between(end: datetime.time, start: datetime.time) -> datetime.timedelta:
+    """Subtract two times of one day."""
+    return REAL.datetime.combine(REAL.date.min, end) - REAL.datetime.combine(REAL.date.min, start)
 
 
 OPERATORS: Final[dict[str, Callable[[Any, Any], object]]] = {
@@ -131,6 +145,8 @@ def operand_kinds(sign: str, left: type, right: type) -> tuple[type, type, type]
         return span, moment, moment
     if sign == "-" and left in DATES and right in DATES:
         return moment, moment, span
+    if sign == "-" and left is right is datetime.time:
+        return left, right, span
     if sign in "*/" and left is span and right in NUMBERS:
         return span, float, span
     if sign == "*" and left in NUMBERS and right is span:
@@ -141,6 +157,16 @@ def operand_kinds(sign: str, left: type, right: type) -> tuple[type, type, type]
 
 
 # ------------------------------------------------------------------------------------------------- dates
+
+
+def in_utc(moment: datetime.datetime) -> datetime.datetime:
+    """Return an aware datetime in UTC. In the first and the last year, that might overflow."""
+    return moment.astimezone(datetime.UTC) if 1 < moment.year < 9999 else moment
+
+
+def clock_as_utc(moment: datetime.datetime) -> datetime.datetime:
+    """Return the datetime at which a clock in UTC shows the same. That is how a database reads one without a zone."""
+    return moment.replace(tzinfo=datetime.UTC) if settings.USE_TZ else moment
 
 
 def _local(value: Any, zone: datetime.tzinfo) -> Any:
@@ -165,30 +191,40 @@ def extract(part: str, value: object, zone: datetime.tzinfo) -> int:
     return _PARTS[part](local) if part in _PARTS else int(getattr(local, part))
 
 
+def _as_kind(kind: type, moment: datetime.datetime) -> object:
+    if kind is REAL.datetime:
+        return moment
+    return moment.date() if kind is REAL.date else moment.time().replace(fold=0)
+
+
 @functools.lru_cache(maxsize=4096)
 def _first_of(kind: type, zone: ZoneInfo, year: int, month: int, day: int) -> object:
     """Fast path for ``Trunc``: the results of a period are one object, which is made and hashed once."""
-    moment = REAL.datetime(year, month, day, tzinfo=zone)
-    return moment if kind is REAL.datetime else moment.date() if kind is REAL.date else moment.time()
+    return _as_kind(kind, REAL.datetime(year, month, day, tzinfo=zone))
 
 
 def truncate(part: str, kind: type, value: Any, zone: datetime.tzinfo) -> object:
-    """``Trunc``."""
+    """``Trunc``. A datetime stays in the zone, so that a cast gives its local date."""
     moment = _local(value, zone)
     if part in ("year", "month", "day") and type(moment) is REAL.datetime and type(moment.tzinfo) is ZoneInfo:
-        month, day = 1 if part == "year" else moment.month, moment.day if part == "day" else 1
+        month = 1 if part == "year" else moment.month
+        day = moment.day if part == "day" else 1
         return _first_of(kind, moment.tzinfo, moment.year, month, day)
     if isinstance(value, datetime.time):
         moment = REAL.datetime.combine(REAL.date.min, value)
     elif not isinstance(value, REAL.datetime):
         moment = REAL.datetime.combine(value, datetime.time(), zone if settings.USE_TZ else None)
     if part == "week":
-        moment, part = moment - datetime.timedelta(days=moment.weekday()), "day"
+        moment -= datetime.timedelta(days=moment.weekday())
+        part = "day"
     elif part == "quarter":
-        moment, part = moment.replace(month=moment.month - (moment.month - 1) % 3, day=1), "month"
+        moment = moment.replace(month=moment.month - (moment.month - 1) % 3, day=1)
+        part = "month"
     if part not in ("date", "time"):
-        moment = moment.replace(fold=0, **dict(list(_LEAST.items())[list(_LEAST).index(part) + 1 :]))
-    return moment if kind is REAL.datetime else moment.date() if kind is REAL.date else moment.time()
+        units = list(_LEAST)
+        smaller_units = units[units.index(part) + 1 :]
+        moment = moment.replace(fold=0, **{unit: _LEAST[unit] for unit in smaller_units})
+    return _as_kind(kind, moment)
 
 
 def now() -> datetime.datetime:

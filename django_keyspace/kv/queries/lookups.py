@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.kv.errors import QueryError as QueryError
-from django_keyspace.kv.queries.functions import text_of
+from django_keyspace.kv.queries.functions import json_value, text_of
 from django_keyspace.kv.queries.terms import NUMBERS, Row, Term, has_none, identity
 
 if TYPE_CHECKING:
@@ -76,6 +76,8 @@ def _holds(whole: object, part: object) -> bool:
 
 
 def _json_contains(whole: object, part: object) -> bool:
+    whole = json_value(whole)
+    part = json_value(part)
     # As in PostgreSQL, a list also contains its scalars, but only at the top level.
     return _holds(whole, [part] if isinstance(whole, list) and not isinstance(part, list | dict) else part)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 from django.db.models import Q
@@ -11,10 +11,11 @@ from django_keyspace.kv.aggregates import reductions_of
 from django_keyspace.kv.django_internals import QueryBase
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.expressions import is_expression
+from django_keyspace.kv.queries import grouping
 from django_keyspace.kv.queries.limits import resolved
-from django_keyspace.kv.queries.lookups import EVERYTHING, is_impossible, joined, operands
-from django_keyspace.kv.queries.resolver import Resolver
-from django_keyspace.kv.queries.terms import Order, Term
+from django_keyspace.kv.queries.lookups import EVERYTHING, is_impossible, joined
+from django_keyspace.kv.queries.resolver import Resolver, is_truncation
+from django_keyspace.kv.queries.terms import Function, Order, Term, fields_of
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
@@ -31,7 +32,7 @@ class Query(QueryBase):
         hidden: the annotations that ``alias()`` made.
         columns: what ``values()`` selects; None for objects.
         shape: the type of a result: "object", "dict", "tuple", "named" or "flat".
-        group_by: None unless there are aggregates among the annotations.
+        group_by: what was selected when the last aggregate was added; None without aggregates. See :meth:`group_keys`.
         deferred, loads_only: the names of ``defer()``, or of ``only()``.
     """
 
@@ -111,19 +112,47 @@ class Query(QueryBase):
 
     def filtered(self, tree: Q) -> Self:
         """Return the query with a further condition."""
-        parts = operands(resolved(Resolver(self.model, self.annotations, filters=True).condition, tree))
+        condition = resolved(Resolver(self.model, self.annotations, filters=True).condition, tree)
+        parts = grouping.required_parts(condition)
         having = [part for part in parts if reductions_of([part])]
+        where = [_simplified(part) for part in parts if part not in having]
+        query = self.replace(where=joined(self.where, *where))
         if not having:
-            return self.replace(where=joined(self.where, *parts))
-        where = [part for part in parts if part not in having]
-        return self._grouped().replace(where=joined(self.where, *where), having=joined(self.having, *having))
+            return query
+        query = query.replace(having=joined(self.having, *having))
+        return query._grouped() if query.group_by is None else query
 
     def _grouped(self) -> Self:
-        if self.group_by is not None:
-            return self
+        """Group by what is selected now. As in the ORM, that replaces any earlier grouping."""
+        meta = self.model._meta
         if self.columns is None:
-            return self.replace(group_by=tuple(map(self.resolver.reference, self.model._meta.key_names)))
-        return self.replace(group_by=tuple(term for _, term in self.columns if not reductions_of([term])))
+            return self.replace(group_by=tuple(map(self.resolver.reference, meta.key_names)))
+        return self.replace(group_by=tuple(grouping.keys_of_columns(meta, (term for _, term in self.columns))))
+
+    def group_keys(self, order: Order) -> list[Term]:
+        """Return the terms in which the objects of one result agree. As in SQL, the order takes part."""
+        meta = self.model._meta
+        visible = self.visible(order)
+        if self.group_by is None:
+            return grouping.without_repeats(visible)
+        keys = list(self.group_by)
+        for term in (*visible, self.having):
+            if term not in self.group_by:
+                keys += grouping.keys_of(meta, term)
+        return grouping.without_repeats(keys)
+
+    def visible(self, order: Order) -> list[Term]:
+        """Return the terms that ``distinct()`` compares: those selected, and those of an order that is not random."""
+        sorted_by = [sort.term for sort in order if fields_of([sort.term]) or reductions_of([sort.term])]
+        return [term for _, term in self.selected()] + sorted_by
+
+    def with_columns_for(self, aggregates: Iterable[Term]) -> Self:
+        """Also select the fields that ``aggregate()`` reads. As in the ORM, they then divide groups and distinct rows."""
+        if self.columns is None or not self.merges_rows:
+            return self
+        selected = [term for _, term in self.columns]
+        added = [column for term in aggregates for column in grouping.columns_outside(self.model._meta, term, selected)]
+        return self.replace(columns=(*self.columns, *((str(column), column) for column in added)))
 
     def annotated(self, expressions: Mapping[str, object], select: bool = True) -> Self:
         """Return the query with further annotations."""
@@ -135,6 +164,8 @@ class Query(QueryBase):
             if name in taken:
                 raise QueryError(f"The annotation {name!r} conflicts with a field of {self.model._meta.label}.")
             terms.append(term := resolved(query.resolver.term, expression))
+            if any(reductions_of(each.children) for each in reductions_of([term])):
+                raise QueryError(f"The annotation {name!r} is an aggregate of an aggregate. Use aggregate() for that.")
             query = query.replace(
                 annotations={**query.annotations, name: term},
                 hidden=query.hidden - {name} if select else query.hidden | {name},
@@ -152,7 +183,7 @@ class Query(QueryBase):
         """Return the query with rows of some fields and annotations as its results; without names, of all."""
         names = names or [
             *self.model._meta.field_names,
-            *(name for name in self.annotations if name not in self.hidden),
+            *(name for name, _ in self.selected() if name in self.annotations),
         ]
         for name in names:
             if not isinstance(name, str) or name in self.hidden:
@@ -166,3 +197,11 @@ class Query(QueryBase):
         meta = self.model._meta
         names = frozenset(meta.plans) - self.deferred if self.loads_only and self.deferred else self.deferred
         return names.difference(meta.key_names)
+
+
+def _simplified(condition: Term) -> Term:
+    """Fast path for ``dates()``: a period is None only if its datetime is, and an index can tell that."""
+    match condition:
+        case Function(name="isnull", children=(period, wanted)) if is_truncation(period):
+            return Function("isnull", condition.compute, bool, period.children[0], wanted, strict=False)
+    return condition

@@ -60,12 +60,18 @@ if TYPE_CHECKING:
 
 _ROUNDING: Final = {"gt": math.floor, "lte": math.floor, "gte": math.ceil, "lt": math.ceil}
 """For a fraction as a bound of integers: ``n > 1.5`` is ``n > 1``, and ``n >= 1.5`` is ``n >= 2``."""
-_KEEP_FIELD: Final = frozenset({"Coalesce", "NullIf", "Greatest", "Least", "Abs", "Round", "Lower", "Upper", "Trim"})
+_KEEP_FIELD: Final = frozenset(
+    {"Coalesce", "NullIf", "Greatest", "Least"}
+    | {"Abs", "Ceil", "Floor", "Round", "Sign"}
+    | {"Lower", "Upper", "Trim", "LTrim", "RTrim", "Concat", "Replace", "Reverse"}
+)
 """The functions whose result has the field of their first argument."""
+_FIELDS_WITH_OPTIONS: Final = (models.DecimalField, models.JSONField, models.GenericIPAddressField)
+"""Django's fields that convert an operand in their own way, such as by ``max_digits`` or an ``encoder``."""
 
 
 class Declared(Function):
-    """An expression whose ``output_field`` is a custom field, or (without a plan) replaces one."""
+    """An expression whose ``output_field`` converts values in its own way, or (without a plan) replaces such a field."""
 
     def __init__(self, plan: FieldPlan | None, term: Term) -> None:
         super().__init__("output", partial(functions.cast, object), term.kind, term)
@@ -107,7 +113,10 @@ class Resolver:
         return Column(plan.name, plan.kind), parts[1:]
 
     def _plan(self, term: Term) -> FieldPlan:
-        return self.model._meta.plans[term.name] if isinstance(term, Column) else STOCK_PLANS[_output_kind(term)]
+        """Return the plan that has a term's lookups, and converts the values that it is compared with."""
+        if isinstance(term, Column):
+            return self.model._meta.plans[term.name]
+        return self._output_plan(term) or STOCK_PLANS[_output_kind(term)]
 
     def _transformed(self, term: Term, names: Sequence[str]) -> Term:
         for name in names:
@@ -123,27 +132,26 @@ class Resolver:
 
     def output(self, term: Term) -> Term:
         """Return a term for the value that users see, after a custom field's ``from_db_value``."""
-        if (plan := self._output_plan(term)) is not None:
-            return Function("load", plan.from_column, object, term, strict=False)
+        plan = self._output_plan(term)
+        if term.kind is Json and _is_key(term):
+            plan = None  # from_db_value() could not tell a part of a document from a whole one
+        if plan is not None and plan.is_custom:
+            return Function("load", plan.from_column, object, _without_json_null(term), strict=False)
         if term.kind is Json:
-            return Function("load", functions.json_value, Json, term)
+            return _without_json_null(term)
         return _converted(term, _output_kind(term))
 
     def _output_plan(self, term: Term) -> FieldPlan | None:
-        """Return the plan of the custom field that the ORM would take as a term's ``output_field``."""
-        if isinstance(term, Column):
-            return plan if (plan := self._plan(term)).is_custom else None
-        if isinstance(term, Reduction):
-            keeps_field = term.kind is term.children[0].kind and not isinstance(term.aggregate, aggregates.Count)
-            sources = term.children if keeps_field else ()
-        elif isinstance(term, Choice):
-            sources = (*term.children[1::2], term.children[-1])
-        elif isinstance(term, Declared):
+        """Return the plan of the ORM's ``output_field`` for a term, if that field converts values in its own way."""
+        if isinstance(term, Declared):
             return term.plan
-        else:
-            sources = term.children if isinstance(term, Function) and term.name in _KEEP_FIELD else ()
-        first = next((each for each in sources if not isinstance(each, Constant) or each.value is not None), None)
-        return None if first is None else self._output_plan(first)
+        if isinstance(term, Column):
+            plan = self._plan(term)
+            return plan if _has_own_conversion(plan) else None
+        for source in _field_sources(term):
+            if not isinstance(source, Constant) or source.value is not None:  # a plain None has no field
+                return self._output_plan(source)
+        return None
 
     def sort(self, item: Any) -> Sort:
         """Resolve an argument of ``order_by``."""
@@ -163,6 +171,8 @@ class Resolver:
 
     def assignment(self, plan: FieldPlan, expression: object) -> Term:
         """Resolve an expression that is assigned to a field. The term gives an argument for ``plan.stored``."""
+        if isinstance(expression, Term):  # a result of this method, which the caller has bound
+            return expression
         term = limits.resolved(Resolver(self.model, self.annotations, saves=True).term, expression)
         if reductions_of([term]):
             raise QueryError(f"{plan.label} cannot be set to the aggregate {expression!r:.80}.")
@@ -193,25 +203,36 @@ class Resolver:
         node = django_internals.node_of(item)
         if node.output_field is None:
             return self._composed(item, node, None)
-        plan = make_plan(node.output_field, self.model._meta.orm_hooks)
-        if node.role == "value" and not is_expression(item.value):
-            is_saved = self.saves and plan.is_custom and item.value is not None
-            value = plan.column(plan.stored(item.value)) if is_saved else plan.prepared(item.value)
-            term: Term = Constant(value, plan.kind)
-        elif not {(term := self._composed(item, node, plan.kind)).kind, plan.kind} <= {*NUMBERS} or node.role == "cast":
-            term = _converted(term, plan.kind)
-        elif plan.kind is not _output_kind(term):
-            term = Function("output", partial(functions.cast, object), term.kind, term)
-            term.output_kind = plan.kind
-        converts = plan.is_custom and type(plan.field) is not models.Field
-        return Declared(plan if converts else None, term) if converts or self._output_plan(term) else term
+        return self._with_output_field(item, node, make_plan(node.output_field, self.model._meta.orm_hooks))
 
-    def _composed(self, item: Any, node: django_internals.Node, declared: type | None) -> Term:
+    def _with_output_field(self, item: Any, node: django_internals.Node, plan: FieldPlan) -> Term:
+        """Resolve an expression that names its ``output_field``."""
+        if node.role == "value" and not is_expression(item.value):
+            term: Term = Constant(self._column_value(plan, item.value), plan.kind)
+        elif node.role == "cast":
+            term = _cast(self._composed(item, node, plan), plan)
+        else:
+            term = _with_output_kind(self._composed(item, node, plan), plan.kind)
+        if _has_own_conversion(plan):
+            return Declared(plan, term)
+        return term if self._output_plan(term) is None else Declared(None, term)
+
+    def _column_value(self, plan: FieldPlan, value: object) -> object:
+        """Convert the argument of ``Value`` by its field."""
+        if value is None and plan.kind is Json:
+            return Json.NULL
+        if value is not None and self.saves and plan.is_custom:
+            return plan.column(plan.stored(value))
+        return plan.prepared(value)
+
+    def _composed(self, item: Any, node: django_internals.Node, plan: FieldPlan | None) -> Term:
         if node.role == "lookup":
-            plain = Resolver(self.model, self.annotations)
-            return plain._compared(self.term(item.lhs), node.name, item.rhs)
+            return self._lookup(item, node.name)
         parts = [self.term(source) for source in node.sources]
+        declared = None if plan is None else plan.kind
         match node.role:
+            case "wrapper" if isinstance(node.sources[0], Q):
+                return Declared(None, parts[0])  # a query groups by its result, and not by the fields in it
             case "value" | "wrapper" | "cast":
                 return parts[0]
             case "not":
@@ -222,21 +243,39 @@ class Resolver:
                 kind = _working_kind(item, [*parts[1::2], parts[-1]], declared)
                 parts[1::2] = [_converted(part, kind) for part in parts[1::2]]
                 return Choice(kind, *parts[:-1], _converted(parts[-1], kind))
-            case "key":
-                return Function(f"key {node.name}", partial(functions.json_item, node.name), Json, parts[0])
+            case "key" | "key text":
+                member = Function(f"key {node.name}", partial(functions.json_item, node.name), Json, parts[0])
+                return member if node.role == "key" else _without_json_null(member)
             case "extract" | "trunc":
                 return _date_function(node, parts[0], item.tzinfo, declared)
             case "now":
                 return Current(functions.now, REAL.datetime)
             case "aggregate":
-                value, condition, default = parts
-                if item.filter is not None:
-                    value = Choice(value.kind, _boolean(condition), value, Constant(None))
-                total = Reduction(aggregates.BY_NAME[node.name](str(value), distinct=item.distinct), value)
-                return total if item.default is None else _called(db.Coalesce, [total, _converted(default, total.kind)])
+                return self._aggregate(item, node.name, parts, plan)
         if node.function in functions.FUNCTIONS:
             return _called(node.function, parts, declared)
         raise django_internals.unsupported(item)
+
+    def _lookup(self, item: Any, name: str) -> Term:
+        """Resolve a lookup that is used as an expression, such as ``GreaterThan``."""
+        left = self.term(item.lhs)
+        if not is_expression(item.rhs) and self._plan(left).is_custom:
+            left = Declared(None, left)  # its constructor has already passed the value to get_prep_value()
+        return Resolver(self.model, self.annotations)._compared(left, name, item.rhs)
+
+    def _aggregate(self, item: Any, name: str, parts: list[Term], plan: FieldPlan | None) -> Term:
+        value, condition, default = parts
+        if item.filter is not None:
+            value = Choice(value.kind, _boolean(condition), value, Constant(None))
+        total = Reduction(aggregates.BY_NAME[name](str(value), distinct=item.distinct), value)
+        if item.default is None:
+            return total
+        if not is_expression(item.default):
+            plan = plan or self._plan(total)
+            default = Constant(plan.prepared(item.default), plan.kind)
+        if not {total.kind, default.kind} <= {*NUMBERS}:
+            default = _converted(default, total.kind)
+        return _called(db.Coalesce, [total, default])
 
     # ------------------------------------------------------------------------------------------- conditions
 
@@ -278,7 +317,8 @@ class Resolver:
             return test
         # As in the ORM, exclude() keeps the objects in which a compared field is None.
         columns = [base, self.term(value)] if type(value) is models.F else [base]
-        return joined(test, *(Condition(each.name, "isnull", False) for each in columns if isinstance(each, Column)))
+        nullable = [each.name for each in columns if isinstance(each, Column) and self._plan(each).field.null]
+        return joined(test, *(Condition(name, "isnull", False) for name in nullable))
 
     def _composite_key(self, values: object) -> Term:
         meta = self.model._meta
@@ -297,12 +337,11 @@ class Resolver:
             return Subquery(read, partial(self._with_results, left, lookup), (left,))
         if lookup == "exact" and self._other_forms(left, value):
             lookup, value = "in", [value]
+        if _is_key(left) and lookup in TEXT_LOOKUPS and lookup != "contains" and value is not None:
+            left = _without_json_null(left)  # these lookups see the text of a key, and null has none
         if lookup == "isnull":
             if type(value) is not bool:
                 raise _wrong_value(left, lookup, value, "True or False")
-            if isinstance(left, Function) and getattr(left.compute, "func", None) is functions.truncate:
-                # Fast path for dates(): a period is None only if its datetime is.
-                return Function(lookup, tests[lookup], bool, left.children[0], Constant(value), strict=False)
         elif lookup == "range":
             pair = _listed(left, lookup, value)
             if len(pair) != 2:
@@ -319,13 +358,7 @@ class Resolver:
             if not value:
                 return NOTHING
         elif is_expression(value):
-            right = self.term(value)
-            if lookup not in TEXT_LOOKUPS and Json not in (left.kind, right.kind):
-                if isinstance(right, Constant) and right.kind is str and left.kind is not str:
-                    return self._compared(left, lookup, right.value)
-                kind = common_kind(f"{left}{SEPARATOR}{lookup}={right}", (left.kind, right.kind))
-                left, right = _converted(left, kind), _converted(right, kind)
-            return Function(lookup, tests[lookup], bool, left, right)
+            return self._compared_with_term(left, lookup, self.term(value))
         elif (value := self._prepared(left, lookup, value)) is None:
             if lookup not in ("exact", "iexact"):
                 raise _wrong_value(left, lookup, value, "a value (use isnull to find None)")
@@ -335,6 +368,18 @@ class Resolver:
         if isinstance(left, Column) and (lookup == "isnull" or (self.filters and left.kind is not Json)):
             return Condition(left.name, lookup, value)
         return Function(lookup, tests[lookup], bool, left, Constant(value), strict=lookup != "isnull")
+
+    def _compared_with_term(self, left: Term, lookup: str, right: Term) -> Term:
+        test = (JSON_LOOKUPS if left.kind is Json else LOOKUPS)[lookup]
+        if lookup == "exact" and isinstance(left, Column) and _is_json_null(right):
+            return self._compared(left, "isnull", True)  # a whole document that is null is stored as None
+        if lookup in TEXT_LOOKUPS or Json in (left.kind, right.kind):
+            return Function(lookup, test, bool, left, right)
+        if isinstance(right, Constant) and right.kind is str and left.kind is not str:
+            return self._compared(left, lookup, right.value)
+        kind = common_kind(f"{left}{SEPARATOR}{lookup}={right}", (left.kind, right.kind))
+        left, right = _on_one_clock(left, right)
+        return Function(lookup, test, bool, _converted(left, kind), _converted(right, kind))
 
     def _with_results(self, left: Term, lookup: str, values: list[Any]) -> Term:
         """Build the condition for the results of a subquery. None among them makes a miss unknown, as in SQL."""
@@ -362,7 +407,55 @@ class Resolver:
         if plan.kind is int and isinstance(value, float | Decimal) and not plan.is_custom and value == value:
             value = max(-(2**200), min(value, 2**200))  # an infinite or huge bound has no integer
             value = _ROUNDING.get(lookup, math.trunc)(value)
+        elif isinstance(plan.field, models.IntegerField) and isinstance(value, float) and lookup in ("gte", "lt"):
+            value = (
+                math.ceil(value) if math.isfinite(value) else value
+            )  # the ORM does this before a custom field's hooks
         return plan.prepared(value)
+
+
+def _has_own_conversion(plan: FieldPlan) -> bool:
+    """Return True if the plan in ``STOCK_PLANS`` cannot stand in for a field."""
+    if plan.is_custom:
+        return type(plan.field) is not models.Field
+    return isinstance(plan.field, _FIELDS_WITH_OPTIONS)
+
+
+def _field_sources(term: Term) -> Sequence[Term]:
+    """Return the parts of a term from which it inherits its ``output_field``. The first that has one counts."""
+    if isinstance(term, Choice):
+        return (*term.children[1::2], term.children[-1])
+    if isinstance(term, Reduction):
+        if isinstance(term.aggregate, aggregates.Avg) and term.children[0].kind in (int, Decimal):
+            return ()  # the ORM makes a new FloatField or DecimalField
+        return () if isinstance(term.aggregate, aggregates.Count) else term.children
+    if _is_key(term) or is_truncation(term):
+        source = term.children[0]
+        return (source,) if source.kind is term.kind else ()
+    return term.children if isinstance(term, Function) and term.name in _KEEP_FIELD else ()
+
+
+def _computes(term: Term, function: object) -> bool:
+    return isinstance(term, Function) and isinstance(term.compute, partial) and term.compute.func is function
+
+
+def is_truncation(term: Term) -> bool:
+    """Return True for a ``Trunc``. Its first child is what it truncates."""
+    return _computes(term, functions.truncate)
+
+
+def _is_key(term: Term) -> bool:
+    return _computes(term, functions.json_item)
+
+
+def _is_json_null(term: Term) -> bool:
+    value = term.children[0] if isinstance(term, Declared) else term
+    return isinstance(value, Constant) and value.value is Json.NULL
+
+
+def _without_json_null(term: Term) -> Term:
+    """Return a term that gives None for JSON's null."""
+    return Function("value", functions.json_value, Json, term) if term.kind is Json else term
 
 
 def _is_empty(item: object) -> bool:
@@ -398,6 +491,36 @@ def _converted(term: Term, kind: type) -> Term:
     return term if kind in (term.kind, object) else Function(kind.__name__, partial(functions.cast, kind), kind, term)
 
 
+def _cast(term: Term, plan: FieldPlan) -> Term:
+    term = _converted(term, plan.kind)
+    limit: int | None = None
+    if plan.kind is Decimal and isinstance(plan.field, models.DecimalField):
+        limit = plan.field.decimal_places
+    elif plan.kind is str and isinstance(plan.field, models.CharField):
+        limit = plan.field.max_length
+    return term if limit is None else Function("fit", partial(functions.fitted, limit), plan.kind, term)
+
+
+def _with_output_kind(term: Term, kind: type) -> Term:
+    """Give a term the kind of its ``output_field``. As in SQL, a number is converted only once it is a result."""
+    if term.kind not in NUMBERS or kind not in NUMBERS:
+        return _converted(term, kind)
+    if kind is _output_kind(term):
+        return term
+    marked = Function("output", partial(functions.cast, object), term.kind, term)
+    marked.output_kind = kind
+    return marked
+
+
+def _on_one_clock(left: Term, right: Term) -> tuple[Term, Term]:
+    """Prepare a date and a datetime to meet. A date counts as midnight in UTC, so a local ``Trunc`` must do so too."""
+    if left.kind is REAL.datetime and right.kind is REAL.date:
+        return Function("clock", functions.clock_as_utc, left.kind, left), right
+    if left.kind is REAL.date and right.kind is REAL.datetime:
+        return left, Function("clock", functions.clock_as_utc, right.kind, right)
+    return left, right
+
+
 def _operand(term: Term, kind: type) -> Term:
     """Convert an operand to the kind of the others. It still counts as its own kind for the result's ``output_field``."""
     converted = _converted(term, kind)
@@ -408,8 +531,10 @@ def _operand(term: Term, kind: type) -> Term:
 
 def _combined(sign: str, left: Term, right: Term) -> Term:
     first, second, kind = functions.operand_kinds(sign, left.kind, right.kind)
+    compute = functions.time_between if first is second is datetime.time else functions.OPERATORS[sign]
+    left, right = _on_one_clock(left, right)
     both = _operand(left, first), _operand(right, second)
-    return _converted(Function(sign, functions.OPERATORS[sign], float if sign == "^" else kind, *both), kind)
+    return _converted(Function(sign, compute, float if sign == "^" else kind, *both), kind)
 
 
 def _called(function: type, parts: list[Term], declared: type | None = None) -> Term:
@@ -419,6 +544,8 @@ def _called(function: type, parts: list[Term], declared: type | None = None) -> 
     kinds = kinds or (_working_kind(function.__name__, parts, declared),) * len(parts)
     arguments = [_converted(part, kind) for part, kind in zip(parts, kinds, strict=False)]
     term = Function(function.__name__, compute, result or arguments[0].kind, *arguments, strict=strict)
+    if function is db.Mod and term.kind is int:
+        term.output_kind = float  # the ORM gives it a FloatField
     return _converted(term, Decimal) if term.kind is float and any(part.kind is Decimal for part in parts) else term
 
 
@@ -447,6 +574,8 @@ def _date_function(
     if node.role == "extract":
         return Function(node.name, partial(functions.extract, node.name), int, value, where)
     kind = {"date": REAL.date, "time": datetime.time}.get(node.name, declared or value.kind)
+    if kind not in (*DATES, datetime.time) or value.kind not in (kind, REAL.datetime):
+        raise QueryError(f"{value} ({value.kind.__name__}) cannot be truncated to {kind.__name__}. Use Cast().")
     return Function(node.name, partial(functions.truncate, node.name, kind), kind, value, where)
 
 

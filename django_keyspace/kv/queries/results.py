@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections import namedtuple
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django_keyspace.kv.aggregates import Count, Max, Min, Reduction, Totals, loose_fields, reductions_of
 from django_keyspace.kv.errors import QueryError
@@ -13,11 +13,11 @@ from django_keyspace.kv.queries.batches import Batch
 from django_keyspace.kv.queries.cursor import Cursor
 from django_keyspace.kv.queries.groups import Runs
 from django_keyspace.kv.queries.limits import check_size, resolved, too_deep
-from django_keyspace.kv.queries.lookups import Condition, joined
+from django_keyspace.kv.queries.lookups import Condition, is_impossible, joined
 from django_keyspace.kv.queries.periods import with_date_ranges
 from django_keyspace.kv.queries.query import Query
 from django_keyspace.kv.queries.scan_warning import warn_of_scan
-from django_keyspace.kv.queries.terms import Column, Constant, Order, Row, Sort, Term, fields_of, identity
+from django_keyspace.kv.queries.terms import Column, Constant, Order, Readings, Row, Sort, Term, fields_of, identity
 from django_keyspace.kv.records import Found
 from django_keyspace.operations.steps import Steps
 
@@ -26,16 +26,33 @@ if TYPE_CHECKING:
 
 Rows = list[tuple[Row, Found]]
 """Rows, each with the record that it was read from; for a group, with its first record, if any was read."""
+_NO_RECORD: Final[Found] = (b"", b"")
 
 
-def _bound(terms: Iterable[Term]) -> Steps[list[Term]]:
-    found = []
+def _bound(terms: Iterable[Term], readings: Readings) -> Steps[dict[Term, Term]]:
+    """Bind each term once. One that is both selected and ordered by stays one object, so grouping computes it once."""
+    bound = {}
     try:
         for term in terms:
-            found.append((yield from term.bound()))
+            if term not in bound:
+                bound[term] = yield from term.bound(readings)
     except RecursionError:  # subqueries in subqueries
         raise too_deep() from None
-    return found
+    return bound
+
+
+class _Merging(NamedTuple):
+    """How a query makes one result of several objects.
+
+    Attributes:
+        keys: the terms in which the objects of a group agree.
+        having: the condition on groups.
+        visible: the terms that ``distinct()`` compares.
+    """
+
+    keys: list[Term]
+    having: Term
+    visible: list[Term]
 
 
 class Results:
@@ -45,8 +62,15 @@ class Results:
         where: the query's condition, bound.
     """
 
-    def __init__(self, storage: Storage, query: Query, where: Term, order: Order, selected: list[Term]) -> None:
-        self._storage, self._query, self.where, self._order, self._selected = storage, query, where, order, selected
+    def __init__(
+        self, storage: Storage, query: Query, where: Term, order: Order, selected: list[Term], merging: _Merging | None
+    ) -> None:
+        self._storage = storage
+        self._query = query
+        self.where = where
+        self._order = order
+        self._selected = selected
+        self._merging = merging
         self._is_done = False
         if query.merges_rows:
             self.cursor = Cursor(storage, where)
@@ -54,16 +78,39 @@ class Results:
             self.cursor = Cursor(storage, where, order, query.low, query.high)
 
     @classmethod
-    def start(cls, storage: Storage, query: Query) -> Steps[Results]:
+    def start(cls, storage: Storage, query: Query, readings: Readings | None = None) -> Steps[Results]:
         """Run a query's subqueries, and get ready to read."""
-        order, shown = query.order(), [term for _, term in query.selected()]
-        # A term that is both selected and ordered by stays one object, so that grouping computes it once.
-        terms = list(dict.fromkeys([*(sort.term for sort in order), *shown]))
-        bound = dict(zip(terms, (yield from _bound(terms)), strict=True))
-        order, selected = tuple(sort._replace(term=bound[sort.term]) for sort in order), [bound[term] for term in shown]
+        order = query.order()
+        selected = [term for _, term in query.selected()]
+        keys = query.group_keys(order) if query.merges_rows else []
         check_size(query.where)  # & and | combine query sets without the resolver
-        (where,) = yield from _bound([query.where])
-        return cls(storage, query, with_date_ranges(storage.meta, where), order, selected)
+        terms = [*(sort.term for sort in order), *selected, *keys, query.where, query.having]
+        bound = yield from _bound(terms, {} if readings is None else readings)
+
+        merging = None
+        if query.merges_rows:
+            visible = [bound[term] for term in query.visible(order)]
+            merging = _Merging([bound[key] for key in keys], bound[query.having], visible)
+        where = with_date_ranges(storage.meta, bound[query.where])
+        order = tuple(sort._replace(term=bound[sort.term]) for sort in order)
+        return cls(storage, query, where, order, [bound[term] for term in selected], merging)
+
+    @classmethod
+    def aggregate(cls, storage: Storage, query: Query, expressions: Mapping[str, object]) -> Steps[dict[str, Any]]:
+        """Compute aggregates over all results of a query."""
+        resolver = query.resolver
+        terms = {name: resolved(resolver.term, expression) for name, expression in expressions.items()}
+        annotated = {each.slot for each in reductions_of(query.annotations.values())}
+        for name, term in terms.items():
+            slots = {each.slot for each in reductions_of([term])}
+            if not slots or slots & annotated or loose_fields(term):
+                raise QueryError(f"aggregate() takes Count, Min, Max, Sum and Avg, not {expressions[name]!r:.80}.")
+
+        readings: Readings = {}
+        results = yield from cls.start(storage, query.with_columns_for(terms.values()), readings)
+        bound = yield from _bound(terms.values(), readings)
+        row = yield from results._totals(reductions_of(bound.values()))
+        return {name: resolver.output(bound[term]).evaluate(row) for name, term in terms.items()}
 
     def next_page(self) -> Steps[list[Any] | None]:
         """Return the next results, which may be none; None at the end."""
@@ -104,18 +151,13 @@ class Results:
 
     def _next_rows(self, terms: Sequence[Term]) -> Steps[Rows | None]:
         """Return the next rows of the result, with what some terms need."""
-        query = self._query
-        if not query.merges_rows:
+        if self._merging is None:
             return (yield from self._read(terms))
         if self._is_done:
             return None
         self._is_done = True
-        # As in SQL, what a query is ordered by takes part in grouping and in distinct(). A random order does not.
-        visible = self._selected + [sort.term for sort in self._order if fields_of([sort.term])]
-        keys = yield from _bound(query.group_by or ())
-        for term in visible:
-            keys += map(query.resolver.reference, loose_fields(term)) if reductions_of([term]) else [term]
-        having = yield from query.having.bound()
+        query = self._query
+        keys, having, visible = self._merging
         rows = yield from self._groups(keys, [*terms, *visible, *(sort.term for sort in self._order), having])
         rows = [each for each in rows if having.evaluate(each[0])]
         order = self._order if query.group_by is None else (*self._order, *map(Sort, keys))
@@ -125,41 +167,62 @@ class Results:
         return rows[query.low : query.high]
 
     def _groups(self, keys: list[Term], terms: list[Term]) -> Steps[Rows]:
+        """Return a row for each group, with what some terms need. Reads as few objects as the indexes allow."""
         reductions = reductions_of(terms)
-        groups: dict[Hashable, tuple[Row, Found, Totals]] = {}
-        names, read = fields_of(reductions), self._storage.row_reader(keys + terms)
-        keys = list(dict.fromkeys(keys))
-        only_counts = bool(reductions) and all(isinstance(each.aggregate, Count) for each in reductions)
-        runs = (yield from Runs.of(self._storage, self.where, keys)) if only_counts or not reductions else None
-        if runs and runs.has_values_of(fields_of(keys)) and (counted := self._counted_terms(keys, terms)) is not None:
-            if (rows := (yield from runs.rows(only_counts))) is not None:
-                return _counted_groups(rows, keys, counted)
-            runs = None
+        needs_no_values = all(isinstance(each.aggregate, Count) for each in reductions)
+        runs = (yield from Runs.of(self._storage, self.where, keys)) if needs_no_values else None
+        rows = None
+        if runs is not None:
+            counted = self._counted_terms(keys, terms) if runs.has_values_of(fields_of(keys)) else None
+            if counted is not None:
+                rows = yield from self._groups_from_keys(runs, keys, counted)
+            elif not reductions:
+                rows = yield from self._groups_from_samples(runs, keys, terms)
+        if rows is None:
+            rows = yield from self._groups_from_objects(keys, terms)
+        if not rows and not keys and not is_impossible(self.where):
+            # Without GROUP BY, SQL gives one row even for no objects.
+            return [(Totals(reductions).results(), _NO_RECORD)]
+        return rows
 
-        def add(page: list[Found]) -> None:
-            batch = Batch.of(self._storage, page)
-            labels = list(zip(*(_identities(term.evaluate_many(batch)) for term in keys), strict=True))
-            labels = labels or [()] * len(page)
-            firsts = dict(zip(reversed(labels), reversed(page), strict=True))
-            for label in dict.fromkeys(labels):
-                if label not in groups:
-                    found = firsts[label]
-                    groups[label] = read(self._storage.current_data(found[1])), found, Totals(reductions)
-            if reductions:
-                for label, row in zip(labels, batch.rows(names), strict=True):
-                    groups[label][2].add(row)
+    def _groups_from_keys(self, runs: Runs, keys: list[Term], counted: dict[Hashable, Term]) -> Steps[Rows | None]:
+        """Count the entries of an index, and load no object. Returns None if the store could not do that."""
+        lengths = yield from runs.rows(bool(counted))
+        if lengths is None:
+            return None
+        groups: dict[Hashable, Row] = {}
+        for row, length in lengths:
+            group = groups.setdefault(identity([term.evaluate(row) for term in keys]), row)
+            for slot, value in counted.items():
+                number = 0 if value.evaluate(row) is None else length
+                group[slot] = group.get(slot, 0) + number
+        return [(row, _NO_RECORD) for row in groups.values()]
 
+    def _groups_from_samples(self, runs: Runs, keys: list[Term], terms: list[Term]) -> Steps[Rows | None]:
+        """Load one object for each run of an index. Returns None if the store could not find them."""
+        samples = yield from runs.representatives(self.where)
+        if samples is None:
+            return None
+        groups = _Groups(self._storage, keys, terms)
+        groups.add(samples)
+        return groups.rows()
+
+    def _groups_from_objects(self, keys: list[Term], terms: list[Term]) -> Steps[Rows]:
+        """Load all matches. Warns if they are many, and an index could have counted them."""
+        groups = _Groups(self._storage, keys, terms)
         loaded = 0
-        if runs and not reductions and (page := (yield from runs.representatives(self.where))) is not None:
-            add(page)
-        else:
-            while (page := (yield from self.cursor.next_page())) is not None:
-                add(page)
-                loaded += len(page)
-        is_large = only_counts and 0 < self._storage.alias_state.config.scan_warning_keys < loaded
-        if is_large and self._indexed() & {*fields_of(keys)} and not (plan := (yield from self.cursor.plan())).is_scan:
-            warn_of_scan(self._storage, f"{plan}; group by {', '.join(fields_of(keys))}", [])
-        return [(row | totals.results(), found) for row, found, totals in groups.values()]
+        while (page := (yield from self.cursor.next_page())) is not None:
+            groups.add(page)
+            loaded += len(page)
+
+        reductions = reductions_of(terms)
+        only_counts = bool(reductions) and all(isinstance(each.aggregate, Count) for each in reductions)
+        is_large = 0 < self._storage.alias_state.config.scan_warning_keys < loaded
+        if only_counts and is_large and not self._indexed().isdisjoint(fields_of(keys)):
+            plan = yield from self.cursor.plan()
+            if not plan.is_scan:  # the cursor itself warns of a scan
+                warn_of_scan(self._storage, f"{plan}; group by {', '.join(fields_of(keys))}", [])
+        return groups.rows()
 
     def _counted_terms(self, keys: list[Term], terms: list[Term]) -> dict[Hashable, Term] | None:
         """Return what each aggregate counts; None if some term needs more than the values and the size of its group."""
@@ -180,16 +243,8 @@ class Results:
             return len((yield from self._next_rows([])) or ())
         return (yield from Cursor(self._storage, self.where, (), self._query.low, self._query.high).count())
 
-    def aggregate(self, expressions: Mapping[str, object]) -> Steps[dict[str, Any]]:
-        """Compute aggregates over all results."""
-        resolver = self._query.resolver
-        terms = yield from _bound(resolved(resolver.term, each) for each in expressions.values())
-        annotated = {each.slot for each in reductions_of(self._query.annotations.values())}
-        for expression, term in zip(expressions.values(), terms, strict=True):
-            slots = {each.slot for each in reductions_of([term])}
-            if not slots or slots & annotated or loose_fields(term):
-                raise QueryError(f"aggregate() takes Count, Min, Max, Sum and Avg, not {expression!r:.80}.")
-        reductions, row = reductions_of(terms), Row()
+    def _totals(self, reductions: list[Reduction]) -> Steps[Row]:
+        row = Row()
         if all(map(self._needs_no_scan, reductions)):
             for each in reductions:
                 row[each.slot] = yield from (self.count() if isinstance(each.aggregate, Count) else self._extreme(each))
@@ -203,7 +258,7 @@ class Results:
             for values, _ in (yield from self._next_rows([each.children[0] for each in reductions])) or ():
                 totals.add(values)
             row = totals.results()
-        return {name: resolver.output(term).evaluate(row) for name, term in zip(expressions, terms, strict=True)}
+        return row
 
     def _needs_no_scan(self, reduction: Reduction) -> bool:
         (value,) = reduction.children
@@ -234,13 +289,39 @@ class Results:
         return storage.evaluator(column)(storage.current_data(record))
 
 
-def _counted_groups(runs: list[tuple[Row, int]], keys: list[Term], counted: dict[Hashable, Term]) -> Rows:
-    groups: dict[Hashable, Row] = {}
-    for row, number in runs:
-        group = groups.setdefault(identity([term.evaluate(row) for term in keys]), row)
-        for slot, value in counted.items():
-            group[slot] = group.get(slot, 0) + (0 if value.evaluate(row) is None else number)
-    return [(row, (b"", b"")) for row in groups.values()]
+class _Group(NamedTuple):
+    first_row: Row
+    first_record: Found
+    totals: Totals
+
+
+class _Groups:
+    """Sorts loaded objects into groups, and keeps the running totals of each."""
+
+    def __init__(self, storage: Storage, keys: list[Term], terms: list[Term]) -> None:
+        self._storage = storage
+        self._keys = keys
+        self._reductions = reductions_of(terms)
+        self._read = storage.row_reader(keys + terms)
+        self._groups: dict[Hashable, _Group] = {}
+
+    def add(self, page: list[Found]) -> None:
+        batch = Batch.of(self._storage, page)
+        columns = [_identities(term.evaluate_many(batch)) for term in self._keys]
+        labels = list(zip(*columns, strict=True)) if columns else [()] * len(page)
+        # Fast path: the first record for each label, without a loop in Python over all records.
+        firsts = dict(zip(reversed(labels), reversed(page), strict=True))
+        for label in dict.fromkeys(labels):
+            if label not in self._groups:
+                _, record = firsts[label]
+                row = self._read(self._storage.current_data(record))
+                self._groups[label] = _Group(row, firsts[label], Totals(self._reductions))
+        if self._reductions:
+            for label, row in zip(labels, batch.rows(fields_of(self._reductions)), strict=True):
+                self._groups[label].totals.add(row)
+
+    def rows(self) -> Rows:
+        return [(group.first_row | group.totals.results(), group.first_record) for group in self._groups.values()]
 
 
 def _identities(values: list[Any]) -> Iterable[Hashable]:

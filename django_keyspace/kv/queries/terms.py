@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 Row = dict[Hashable, Any]
 """Column values by field name. The row of a group also has the results of its aggregates."""
+Readings = dict[Callable[[], Any], Any]
+"""The time and the time zone of one statement, by the function that reads them. Each is read once."""
 NUMBERS: Final = (int, float, Decimal)
 COMPUTE_ERRORS: Final = (TypeError, ValueError, ArithmeticError, AttributeError)
 
@@ -65,11 +67,16 @@ class Term(Tree):
         for child in self.children:
             yield from child.fields()
 
-    def bound(self) -> Steps[Term]:
-        """Return the term with its subqueries, the time and the time zone filled in."""
+    def bound(self, readings: Readings | None = None) -> Steps[Term]:
+        """Return the term with its subqueries, the time and the time zone filled in.
+
+        Arguments:
+            readings: shared by all terms of a statement, so that ``Now()`` has one value in it.
+        """
+        readings = {} if readings is None else readings
         children = []
         for child in self.children:
-            children.append((yield from child.bound()))
+            children.append((yield from child.bound(readings)))
         return self if tuple(children) == self.children else self._with(tuple(children))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -194,9 +201,12 @@ class Current(Term):
     def evaluate(self, row: Row) -> Any:
         return self.read()
 
-    def bound(self) -> Steps[Term]:
+    def bound(self, readings: Readings | None = None) -> Steps[Term]:
         yield from ()
-        return Constant(self.read(), self.kind)
+        readings = {} if readings is None else readings
+        if self.read not in readings:
+            readings[self.read] = self.read()
+        return Constant(readings[self.read], self.kind)
 
     def __str__(self) -> str:
         return self.read.__name__
@@ -206,12 +216,13 @@ class Current(Term):
 class Subquery(Term):
     """A condition that is built from the values of another query each time this one runs."""
 
-    read: Callable[[], Steps[list[Any]]]
+    read: Callable[[Readings | None], Steps[list[Any]]]
     build: Callable[[list[Any]], Term]
     children: tuple[Term, ...] = ()
 
-    def bound(self) -> Steps[Term]:
-        return (yield from self.build((yield from self.read())).bound())
+    def bound(self, readings: Readings | None = None) -> Steps[Term]:
+        values = yield from self.read(readings)
+        return (yield from self.build(values).bound(readings))
 
     def __str__(self) -> str:
         return f"{self.children[0]} in a subquery"

@@ -1,0 +1,91 @@
+"""Decides what a query groups by. These are the ORM's rules for ``GROUP BY`` and ``HAVING``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING
+
+from django_keyspace.kv.aggregates import Reduction, reductions_of
+from django_keyspace.kv.queries.lookups import JSON_LOOKUPS, Condition, Group, operands
+from django_keyspace.kv.queries.resolver import Declared
+from django_keyspace.kv.queries.terms import Column, Constant, Current, Function, Subquery, Term
+
+if TYPE_CHECKING:
+    from django_keyspace.kv.meta_options import Options
+
+
+def keys_of(meta: Options, term: Term) -> list[Term]:
+    """Return what must be equal within a group, for a term to have one value there.
+
+    These are its largest parts without an aggregate: ``Max("a") + F("b") / 10`` needs ``F("b") / 10``. A condition
+    needs what it compares, so ``Q(b__gt=1)`` needs ``b``.
+    """
+    if isinstance(term, Reduction) or _never_groups(term):
+        return []
+    if isinstance(term, Condition):
+        return [Column(term.field, meta.plans[term.field].kind)]
+    if _is_condition(term) or reductions_of([term]):
+        return [key for child in term.children for key in keys_of(meta, child)]
+    return [term]
+
+
+def keys_of_columns(meta: Options, columns: Iterable[Term]) -> list[Term]:
+    """Return the keys for the columns that are selected when an aggregate is added. Here a condition counts as a whole."""
+    keys = []
+    for term in columns:
+        is_whole = _is_condition(term) and not reductions_of([term])
+        keys += [term] if is_whole else keys_of(meta, term)
+    return keys
+
+
+def columns_outside(meta: Options, term: Term, selected: Collection[Term]) -> list[Term]:
+    """Return the fields that a term reads, other than through the selected terms."""
+    if term in selected:
+        return []
+    if term.children:
+        return [column for child in term.children for column in columns_outside(meta, child, selected)]
+    return [Column(name, meta.plans[name].kind) for name in term.fields()]
+
+
+def without_repeats(keys: Iterable[Term]) -> list[Term]:
+    """Return each term and each field once."""
+    unique = {key.name if isinstance(key, Column) else key: key for key in keys}
+    return list(unique.values())
+
+
+def required_parts(condition: Term) -> list[Term]:
+    """Return conditions that must all hold. Those without an aggregate select objects, and the others groups."""
+    parts = []
+    for part in operands(condition):
+        if isinstance(part, Group) and part.negated and reductions_of([part]):
+            parts += _negated_parts(part)
+        else:
+            parts.append(part)
+    return parts
+
+
+def _negated_parts(group: Group) -> list[Term]:
+    """Split ``not (a or b)`` into ``not a`` and ``not b``, and ``not not a`` into the parts of ``a``."""
+    alternatives = operands(Group(group.children, group.any_of), any_of=True)
+    parts: list[Term] = []
+    for alternative in alternatives:
+        if isinstance(alternative, Group) and alternative.negated:
+            parts += required_parts(Group(alternative.children, alternative.any_of))
+        else:
+            parts.append(Group((alternative,), negated=True))
+    return parts
+
+
+def _is_condition(term: Term) -> bool:
+    if isinstance(term, Function):
+        return term.name in JSON_LOOKUPS or term.name == "xor"
+    return isinstance(term, Condition | Group | Subquery)
+
+
+def _never_groups(term: Term) -> bool:
+    """Return True for ``Value``, ``Random`` and the time zone."""
+    if isinstance(term, Current):
+        return term.kind is object
+    if isinstance(term, Declared):
+        return _never_groups(term.children[0])
+    return isinstance(term, Constant) or (isinstance(term, Function) and not term.children)
