@@ -63,6 +63,8 @@ Function = Callable[[Any], Any]
 
 _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 _PLAIN: Final = frozenset({str, int, float, bool, type(None)})
+_KINDS_AS_GIVEN: Final = (str, bytes, object, Json)
+"""The kinds of columns whose values need no conversion when they are loaded."""
 
 
 def _dump_datetime(value: datetime.datetime) -> str:
@@ -478,24 +480,42 @@ class CustomFieldPlan(FieldPlan):
         return plain_form(self._for_column(value, self._hooks.for_saving))
 
     def _for_column(self, value: Any, adapt: Function) -> Any:
-        hooks = self._hooks
-        if hooks.adapts:
-            adapted = adapt(value)
-            if self.kind is Json and isinstance(self.field, models.JSONField):
-                return json.loads(adapted) if isinstance(adapted, str) else adapted
-            is_readable = hooks.converters or self.kind in (str, bytes, object, Json) or adapted is None
-            is_packed = isinstance(adapted, bytes) and self._base_kind not in (str, bytes, object, Json)
-            if is_packed and not hooks.converters and not hooks.parses:
-                is_readable = False
-            if is_readable or (not is_packed and type(typed(self.kind, plain_form(adapted))) is self.kind):
-                return adapted
-            # Nothing converts it back, so it only suits a column type, such as a UUID as 16 bytes.
-        if self.kind is not Json:
-            prepared = self._prepare(value)
-            return None if self._is_address and self.field.null and not prepared else prepared
-        prepared = None if value is None else hooks.prepare(value)
-        encoder = getattr(self.field, "encoder", None)
-        return prepared if _is_json(prepared) else json.loads(json.dumps(prepared, cls=encoder))
+        """Return the column's form of a value. The field's own methods decide which:
+
+        ===================================================  ==================================================
+        the field has                                        the column gets
+        ===================================================  ==================================================
+        no ``get_db_prep_value`` or ``get_db_prep_save``     the result of ``get_prep_value``
+        one of them, and is a ``JSONField``                  the result of ``adapt``, parsed if it is text
+        one of them, with a result that can be loaded again  the result of ``adapt``
+        one of them, with any other result                   the result of ``get_prep_value``
+        ===================================================  ==================================================
+        """
+        if not self._hooks.adapts:
+            return self._prepared_form(value)
+        adapted = adapt(value)
+        if self.kind is Json and isinstance(self.field, models.JSONField):
+            return json.loads(adapted) if isinstance(adapted, str) else adapted
+        return adapted if self._can_load(adapted) else self._prepared_form(value)
+
+    def _can_load(self, adapted: Any) -> bool:
+        """Return False for a form that only suits some database's column, such as a UUID as 16 bytes."""
+        if adapted is None or self._hooks.converters:
+            return True
+        holds_anything = self.kind in _KINDS_AS_GIVEN
+        if isinstance(adapted, bytes) and self._base_kind not in _KINDS_AS_GIVEN:
+            return holds_anything and self._hooks.parses  # only the field's to_python() can unpack the bytes
+        return holds_anything or type(typed(self.kind, plain_form(adapted))) is self.kind
+
+    def _prepared_form(self, value: Any) -> Any:
+        if self.kind is Json:
+            prepared = None if value is None else self._hooks.prepare(value)
+            if _is_json(prepared):
+                return prepared
+            return json.loads(json.dumps(prepared, cls=getattr(self.field, "encoder", None)))
+        prepared = self._prepare(value)
+        is_empty_address = self._is_address and self.field.null and not prepared
+        return None if is_empty_address else prepared
 
     def _prepare(self, value: Any) -> Any:
         return self._hooks.prepare(value)
@@ -526,13 +546,24 @@ class CustomFieldPlan(FieldPlan):
 
     def _for_lookup(self, value: Any) -> Any:
         found = self._for_column(value, self._hooks.for_lookup)
-        is_own_type = self._is_untyped and self.kind is not str
-        if is_own_type and self._declared is str and type(found) in (int, float):  # it is loaded from text
+        if found is None:
+            return None
+        if self._is_untyped and self.kind is not str:
+            return self._for_untyped_lookup(value, found)
+        return found if self.kind is Json else typed(self.kind, plain_form(found))
+
+    def _for_untyped_lookup(self, value: Any, found: Any) -> Any:
+        """Give an operand the type that ``get_prep_value`` returns, which :meth:`column` gives to stored values.
+
+        For example, a key field may prepare a UUID and adapt it to text. Its objects are then stored under the UUID, so the
+        text becomes a UUID again.
+        """
+        if self._declared is str and type(found) in (int, float):  # a text column would load the number from text
             with contextlib.suppress(ModelChanged):
                 return self.column(found)
-        if found is None or self.kind is Json or (self.kind is object and not self._hooks.adapts):
+        if self.kind is Json or (self.kind is object and not self._hooks.adapts):
             return found
-        return typed(type(self._hooks.prepare(value)) if is_own_type else self.kind, plain_form(found))
+        return typed(type(self._hooks.prepare(value)), plain_form(found))
 
     def loaded(self, stored: Any) -> Any:
         try:
