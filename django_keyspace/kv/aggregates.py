@@ -168,7 +168,10 @@ class Reduction(Term):
     """An aggregate of a term. The row of a group has its result under the key ``slot``."""
 
     def __init__(self, aggregate: Aggregate, value: Term) -> None:
-        self.aggregate, self.children, self.kind, self.slot = aggregate, (value,), value.kind, object()
+        self.aggregate = aggregate
+        self.children = (value,)
+        self.kind = value.kind
+        self.slot = object()
         if isinstance(aggregate, Count):
             self.kind = int
         elif value.kind is Json:

@@ -49,7 +49,7 @@ EXPRESSIONS: dict[str, list[str]] = {
         "(<int> + <int>)", "(<int> * <a int>)", "(<int> / 2)", "Abs(<int>)", "Coalesce(<int>, <a int>)", "Length(<text>)",
         "NullIf(<int>, <a int>)", "Least(Coalesce(<int>, 0), Coalesce(<int>, 1))", "Extract(<moment>, <part>)",
         "ExtractYear(<day>)", "ExtractHour(<moment>)", "ExtractMinute(<clock>)", "Case(When(<q>, then=<int>), default=<int>)",
-        "Cast(KT('data__amount'), IntegerField())",
+        "Cast(KT('data__amount'), IntegerField())", "Value(<a int>)",
     ],
     "money": [
         "(<money> + <money>)", "(<money> * <int>)", "(<money> - <a money>)", "Abs(<money>)", "Round(<money>, 1)",
@@ -87,7 +87,10 @@ EXPRESSIONS: dict[str, list[str]] = {
 
 AGGREGATES: dict[str, list[str]] = {
     "int": ["Count('pk')", "Count('*')", "Count(<text>, distinct=True)", "Sum(<int>)", "Count('pk', filter=<q>)", "Min(<int>)"],
-    "money": ["Sum(<money>)", "Max(<money>)", "Min(<money>, default=19.99)", "Sum(<money>, filter=<q>, default=0)"],
+    "money": [
+        "Sum(<money>)", "Max(<money>)", "Min(<money>, default=19.99)", "Sum(<money>, filter=<q>, default=0)",
+        "Round(Avg(<money>), 2)", "(Max(<money>) - Min(<money>))",
+    ],
     "real": ["Sum(<real>)", "Avg(<int>)"],
     "text": ["Max(<text>)"],
     "day": ["Min(<day>)", "Cast(Max(<period>), DateField())"],
@@ -112,7 +115,7 @@ LOOKUPS: dict[str, list[str]] = {
     "clock": ["__<cmp>=<a clock>", "__<cmp>='09:00'", "__<cmp>=<clock>"],
     "span": ["__<cmp>=<a span>"],
     "cents": ["__<cmp>=<a cents>", "__in=[<a cents>, <a cents>]", "__range=(<a cents>, Decimal(3))"],
-    "tag": ["__<cmp>=<a tag>", "__in=[<a tag>, <a tag>]", "__contains=<a tag>"],
+    "tag": ["__<cmp>=<a tag>", "__in=[<a tag>, <a tag>]", "__contains=<a tag>", "__in=M.objects.filter(n=<a int>).values('tag')"],
     "json": [
         "=<a json>", "__due=<a day>", "__in__due__in=[<a day>, <a day>]", "__cost=<a money>", "__contains={'due': <a day>}",
         "__theme=None", "__theme=Value(None, JSONField())", "__theme__icontains='U'", "__has_key='due'", "__amount=<a int>",

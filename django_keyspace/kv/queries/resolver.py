@@ -96,7 +96,10 @@ class Resolver:
         filters: bool = False,
         saves: bool = False,
     ) -> None:
-        self.model, self.annotations, self.filters, self.saves = model, annotations or {}, filters, saves
+        self.model = model
+        self.annotations = annotations or {}
+        self.filters = filters
+        self.saves = saves
 
     # ------------------------------------------------------------------------------------------- names
 
@@ -219,7 +222,7 @@ class Resolver:
 
     def _column_value(self, plan: FieldPlan, value: object) -> object:
         """Convert the argument of ``Value`` by its field."""
-        if value is None and plan.kind is Json:
+        if value is None and plan.kind is Json and not self.saves:
             return Json.NULL
         if value is not None and self.saves and plan.is_custom:
             return plan.column(plan.stored(value))
@@ -337,8 +340,9 @@ class Resolver:
             return Subquery(read, partial(self._with_results, left, lookup), (left,))
         if lookup == "exact" and self._other_forms(left, value):
             lookup, value = "in", [value]
-        if _is_key(left) and lookup in TEXT_LOOKUPS and lookup != "contains" and value is not None:
-            left = _without_json_null(left)  # these lookups see the text of a key, and null has none
+        reads_text = lookup in TEXT_LOOKUPS and lookup != "contains"  # JSON has a contains of its own
+        if reads_text and _is_key(left) and value is not None:
+            left = _without_json_null(left)  # null has no text
         if lookup == "isnull":
             if type(value) is not bool:
                 raise _wrong_value(left, lookup, value, "True or False")

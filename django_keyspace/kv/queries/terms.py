@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 Row = dict[Hashable, Any]
 """Column values by field name. The row of a group also has the results of its aggregates."""
-Readings = dict[Callable[[], Any], Any]
+Readings = dict[Hashable, Any]
 """The time and the time zone of one statement, by the function that reads them. Each is read once."""
 NUMBERS: Final = (int, float, Decimal)
 COMPUTE_ERRORS: Final = (TypeError, ValueError, ArithmeticError, AttributeError)
@@ -147,7 +147,11 @@ class Function(Term):
     def __init__(
         self, name: str, compute: Callable[..., Any], kind: type, *children: Term, strict: bool = True
     ) -> None:
-        self.name, self.compute, self.kind, self.children, self.strict = name, compute, kind, children, strict
+        self.name = name
+        self.compute = compute
+        self.kind = kind
+        self.children = children
+        self.strict = strict
 
     def evaluate(self, row: Row) -> Any:
         values = [child.evaluate(row) for child in self.children]
@@ -199,14 +203,14 @@ class Current(Term):
         self.read, self.kind = read, kind
 
     def evaluate(self, row: Row) -> Any:
-        return self.read()
+        # Terms that are evaluated for the same row get the same value.
+        if self.read not in row:
+            row[self.read] = self.read()
+        return row[self.read]
 
     def bound(self, readings: Readings | None = None) -> Steps[Term]:
         yield from ()
-        readings = {} if readings is None else readings
-        if self.read not in readings:
-            readings[self.read] = self.read()
-        return Constant(readings[self.read], self.kind)
+        return Constant(self.evaluate({} if readings is None else readings), self.kind)
 
     def __str__(self) -> str:
         return self.read.__name__
