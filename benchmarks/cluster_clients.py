@@ -80,7 +80,7 @@ class KeyspaceClient:
 
 
 def _payload(record: bytes | None) -> bytes | None:
-    from django_keyspace.store.record import payload_of
+    from django_keyspace.store.records.record import payload_of
 
     return None if record is None else payload_of(record)
 

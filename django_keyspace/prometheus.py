@@ -27,7 +27,7 @@ from django_keyspace.management.targets import target_from
 from django_keyspace.node.server.monitoring.metrics import GAUGES, MORE_GAUGES, Family, store_families
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.store.concurrency.long_readers import ReaderWatch
-from django_keyspace.store.stats import incidents
+from django_keyspace.store.files import incidents
 from django_keyspace.store.stats.headroom import headroom
 
 NODE_TIMEOUT_MS: Final = 2_000

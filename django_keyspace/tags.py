@@ -22,7 +22,7 @@ from django_keyspace.backend.tagging.names import names_of
 from django_keyspace.backend.tagging.registry import Registry, connect_first, is_key_value_model
 from django_keyspace.backend.tagging.tracking import Tracker
 from django_keyspace.exceptions import OUTAGES, KeyspaceError
-from django_keyspace.store.tag_records import TAGS_MAX
+from django_keyspace.store.records.tag_records import TAGS_MAX
 
 __all__ = ["TAGS_MAX", "TagMiddleware", "ainvalidate", "computation", "depends_on", "invalidate", "register", "track"]
 

@@ -498,7 +498,7 @@ def test_files_that_internals_name_exist(page: Path) -> None:
 
 
 def test_missing_files_are_found() -> None:
-    assert missing_files("`store/apply.py` `tests/sim/` `store/nothing.py` `nowhere/`") == [
+    assert missing_files("`store/writes/apply.py` `tests/sim/` `store/nothing.py` `nowhere/`") == [
         "store/nothing.py",
         "nowhere/",
     ]

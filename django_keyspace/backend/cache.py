@@ -67,8 +67,8 @@ from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Ex
 from django_keyspace.operations.results import Members
 from django_keyspace.operations.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
-from django_keyspace.store.record import FINGERPRINT_BYTES, TYPE_AT, ValueType
-from django_keyspace.store.tag_records import CHECK_TAGS, TAGGED, Current, tag_names
+from django_keyspace.store.records.record import FINGERPRINT_BYTES, TYPE_AT, ValueType
+from django_keyspace.store.records.tag_records import CHECK_TAGS, TAGGED, Current, tag_names
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _MISSING: Final = object()

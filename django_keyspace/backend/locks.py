@@ -26,8 +26,8 @@ from django_keyspace.exceptions import KeyspaceError, LockLost, LockNotAcquired,
 from django_keyspace.operations import DEADLINE_MS_MAX, MODELS_BASE, Call, Value, ops
 from django_keyspace.operations.status_codes import Status, status_of_error
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import Flag, ValueType, payload_of, revision_of
-from django_keyspace.store.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.records.record import Flag, ValueType, payload_of, revision_of
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.backend.methods.cache_core import CacheCore

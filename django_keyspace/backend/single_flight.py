@@ -30,8 +30,16 @@ from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.exceptions import OUTAGES, KeyspaceError
 from django_keyspace.operations import Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, ValueType, unchanged
-from django_keyspace.store.tag_records import is_placeholder
+from django_keyspace.store.records.record import (
+    COLLECTION_TYPES,
+    FLAGS_AT,
+    HEADER_BYTES,
+    TYPE_AT,
+    Flag,
+    ValueType,
+    unchanged,
+)
+from django_keyspace.store.records.tag_records import is_placeholder
 
 if TYPE_CHECKING:
     from django_keyspace.backend.methods.cache_core import CacheCore

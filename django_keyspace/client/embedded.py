@@ -15,9 +15,9 @@ from django_keyspace.client import own_writes
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long, unwrap
 from django_keyspace.store import BaseStore, Store, StoreOptions, open_store
-from django_keyspace.store.costs import is_short_read
 from django_keyspace.store.retention.clearing import clear_evictable
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
+from django_keyspace.store.writes.costs import is_short_read
 
 if TYPE_CHECKING:
     from django_keyspace.scripting import ScriptRunner

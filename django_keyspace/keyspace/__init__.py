@@ -26,7 +26,7 @@ from django_keyspace.keyspace.result import Result as Result
 from django_keyspace.operations import DEADLINE_MS_MAX, KEY_BYTES_MAX, Call
 from django_keyspace.operations.status_codes import Status, statuses_of_error
 from django_keyspace.operations.status_codes import str_status as str_status
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 
 KEYSPACE_SUCCESS: Final = int(Status.SUCCESS)
 KEYSPACE_API_ERROR: Final = int(Status.API_ERROR)

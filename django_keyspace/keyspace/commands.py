@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, InvalidKey, MissingKey, WrongType
 from django_keyspace.operations import Call, Value, check_key, compared_key, named_keys, value_too_large
-from django_keyspace.store.record import (
+from django_keyspace.store.records.record import (
     FLAGS_AT,
     NATIVE_TYPES,
     TYPE_AT,
@@ -22,7 +22,7 @@ from django_keyspace.store.record import (
     payload_of,
     unchanged,
 )
-from django_keyspace.store.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 Text = str | bytes
 

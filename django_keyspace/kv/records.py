@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_keyspace.store.record import unpack_header
+from django_keyspace.store.records.record import unpack_header
 
 Data = dict[str, Any]
 """Stored values by name."""

@@ -27,8 +27,8 @@ from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.searches import count_keys, match_regex, match_similar
 from django_keyspace.operations.steps import R, Steppable, Steps
-from django_keyspace.store.record import TYPE_AT, ValueType, unchanged, unpack_header
-from django_keyspace.store.tag_records import PLACEHOLDER
+from django_keyspace.store.records.record import TYPE_AT, ValueType, unchanged, unpack_header
+from django_keyspace.store.records.tag_records import PLACEHOLDER
 
 GET_KEYS_MAX = 10_000
 """Larger bulk reads are split."""

@@ -19,7 +19,7 @@ from django_keyspace.kyoto.errors import as_kt_error
 from django_keyspace.kyoto.serializers import stored_form
 from django_keyspace.operations import KEY_BYTES_MAX, Call
 from django_keyspace.operations.range_scans import RangeScan
-from django_keyspace.store.record import ValueType, unchanged, unpack_header
+from django_keyspace.store.records.record import ValueType, unchanged, unpack_header
 
 if TYPE_CHECKING:
     from django_keyspace.kyoto.tycoon import KyotoTycoon

@@ -32,7 +32,7 @@ from django_keyspace.exceptions import CannotSerialize, DamagedStore, WrongType
 from django_keyspace.kyoto.errors import ImproperlyConfigured, as_kt_error
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.options import StoreOptions
-from django_keyspace.store.record import (
+from django_keyspace.store.records.record import (
     COLLECTION_TYPES,
     HEADER_BYTES,
     Flag,
@@ -41,7 +41,7 @@ from django_keyspace.store.record import (
     payload_of,
     unpack_header,
 )
-from django_keyspace.store.tag_records import PLACEHOLDER
+from django_keyspace.store.records.tag_records import PLACEHOLDER
 
 KT_BINARY: Final = "binary"
 """Text as UTF-8; whatever is stored is read as text."""

@@ -27,7 +27,7 @@ from django_keyspace.kyoto.scripts import Lua, run_kyoto
 from django_keyspace.kyoto.serializers import KT_BINARY, Secret
 from django_keyspace.operations import Expire, Value
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.record import ValueType, unchanged, unpack_header
+from django_keyspace.store.records.record import ValueType, unchanged, unpack_header
 
 _PICKLE = int(ValueType.PICKLE)
 

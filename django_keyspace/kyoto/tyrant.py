@@ -27,8 +27,8 @@ from django_keyspace.operations import KEEP, Expire, Value
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol import kyoto_report
-from django_keyspace.store.plain_values import text_type_of
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.plain_values import text_type_of
+from django_keyspace.store.records.record import ValueType
 from django_keyspace.store.replies import NO_LIMIT, ReplyBudget
 
 MATCHES_DEFAULT: Final = 1024

@@ -23,7 +23,7 @@ from django_keyspace.management.transfer.collection_copy import (
 )
 from django_keyspace.management.transfer.record_pages import Advance, Database, belongs_to_tags, is_lease, write_all
 from django_keyspace.operations import KEEP, Call
-from django_keyspace.store.record import (
+from django_keyspace.store.records.record import (
     COLLECTION_TYPES,
     FLAGS_AT,
     TYPE_AT,

@@ -25,7 +25,7 @@ from django_keyspace.operations.collections import collection_call
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import run_steps
 from django_keyspace.store.collections import length_of, size_of
-from django_keyspace.store.tag_records import (
+from django_keyspace.store.records.tag_records import (
     UNCOUNTED_KEY,
     inner_record,
     is_current,

@@ -20,7 +20,15 @@ from django_keyspace.management.transfer.collection_copy import CollectionChange
 from django_keyspace.management.transfer.record_pages import Database, write_all
 from django_keyspace.operations import KEEP, Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, ValueType, is_signed, unchanged
+from django_keyspace.store.records.record import (
+    COLLECTION_TYPES,
+    FLAGS_AT,
+    TYPE_AT,
+    Flag,
+    ValueType,
+    is_signed,
+    unchanged,
+)
 
 UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run manage.py keyspace_resign."
 _SWEEPS_MAX: Final = 10

@@ -15,10 +15,10 @@ from django_keyspace.management.targets import Target
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store
 from django_keyspace.store.clock import steady_s
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 from django_keyspace.store.stats.call_counts import COUNTED, between, report, watch_folder
 from django_keyspace.store.stats.size_by_prefix import survey
 from django_keyspace.store.stats.slow_calls import read_folder
-from django_keyspace.store.tag_records import RESERVED_PREFIX
 
 SHORT_IDLE_S: Final = 3_600
 """Evicting records that were idle for less than this triggers a hint."""

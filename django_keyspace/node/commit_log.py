@@ -354,7 +354,7 @@ class LocalLog:
 def _are_small_blocks(calls: list[Call]) -> bool:
     """Return whether calls are blocks that name few keys, and together copy or return at most one stored record.
 
-    Such blocks stay within the limits of ``store/costs.py``, like a single write, so they need no estimate.
+    Such blocks stay within the limits of ``store/writes/costs.py``, like a single write, so they need no estimate.
     """
     parts, keys, costly = list(calls), 0, 0
     while parts:

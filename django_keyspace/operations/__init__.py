@@ -2,7 +2,7 @@
 
 An operation in flight is a plain tuple ``(name, *arguments)``: cheap to make, the same inside one process, on the wire
 (``[id, name, arguments...]``) and in a node's log. This module says which names exist, what their arguments are and
-which values are valid. What an operation *does* is in ``store/apply.py`` (writes) and ``store/queries.py`` (reads),
+which values are valid. What an operation *does* is in ``store/writes/apply.py`` (writes) and ``store/reads/queries.py`` (reads),
 keyed by the same names; a test compares the tables.
 
 Vocabulary of the arguments:
@@ -13,7 +13,7 @@ Vocabulary of the arguments:
 ``key``
     1 to 1,024 bytes. A ``prefix`` and a ``start_key`` may also be empty.
 ``value``
-    ``(value_type, flags, payload)``: the type and the flags of ``store/record.py`` and the encoded bytes.
+    ``(value_type, flags, payload)``: the type and the flags of ``store/records/record.py`` and the encoded bytes.
 ``expire``
     the record's new deadline: ``None`` never expires, ``"keep"`` leaves it as it is, an ``int`` >= 0 is a
     timeout in milliseconds from the write's log time (0: expired at once), ``("at", n)`` an absolute deadline in
@@ -80,7 +80,7 @@ Overlay = Literal["keep", "set", "drop"]
 
 
 class Bounds(NamedTuple):
-    """What an operation may read, store and return. ``store/costs.py`` turns that into memory, space and time.
+    """What an operation may read, store and return. ``store/writes/costs.py`` turns that into memory, space and time.
 
     ``parts`` means that the operations or the command inside it decide.
 

@@ -4,7 +4,7 @@ A *row* is a record or an index entry, and stands for one object. A scan selects
 prefix in another index, under which the object must have an entry too. A *run* is a sequence of rows whose keys begin with
 the same values. The scanner evaluates no condition and decodes no object.
 
-It reads through a :class:`Reader`: a transaction in ``store/scans.py``, or pages in ``kv/queries/paged_reader.py``.
+It reads through a :class:`Reader`: a transaction in ``store/reads/scans.py``, or pages in ``kv/queries/paged_reader.py``.
 """
 
 from __future__ import annotations

@@ -36,12 +36,20 @@ from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steppable
 from django_keyspace.scripting.values import decode, encode
 from django_keyspace.scripting.view import Condition, ViewTransaction
-from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import Environment
-from django_keyspace.store.queries import READS, end_of_prefix
-from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, Flag, ValueType, inflate, payload_of, unpack_header
+from django_keyspace.store.reads.queries import READS, end_of_prefix
+from django_keyspace.store.records.record import (
+    COLLECTION_TYPES,
+    TYPE_AT,
+    Flag,
+    ValueType,
+    inflate,
+    payload_of,
+    unpack_header,
+)
 from django_keyspace.store.replies import ReplyBudget
-from django_keyspace.store.write_transaction import WriteContext
+from django_keyspace.store.writes.apply import apply
+from django_keyspace.store.writes.write_transaction import WriteContext
 
 WRITTEN_BYTES_MAX: Final = 64 * 2**20
 READ_BYTES_MAX: Final = 64 * 2**20

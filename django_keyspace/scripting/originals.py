@@ -26,8 +26,8 @@ from django_keyspace.scripting.database import (
 )
 from django_keyspace.scripting.stash import StashView
 from django_keyspace.scripting.view import Condition
-from django_keyspace.store.plain_values import is_integer, plain_bytes, text_type_of
-from django_keyspace.store.record import TYPE_AT, ValueType, deadline_of
+from django_keyspace.store.records.plain_values import is_integer, plain_bytes, text_type_of
+from django_keyspace.store.records.record import TYPE_AT, ValueType, deadline_of
 
 logger = logging.getLogger("django_keyspace.scripts")
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from django_keyspace.exceptions import InvalidArgument, ScriptLimit
+from django_keyspace.store.reads.search import compile_for_texts
 from django_keyspace.store.replies import ReplyBudget
-from django_keyspace.store.search import compile_for_texts
 
 TEXT_BYTES_MAX: Final = 16 * 2**20
 # The values of wbits that select each of zlib's formats.

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.store.queries import range_digest
-from django_keyspace.store.record import deadline_of, revision_of
+from django_keyspace.store.reads.queries import range_digest
+from django_keyspace.store.records.record import deadline_of, revision_of
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment

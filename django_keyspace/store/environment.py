@@ -43,11 +43,11 @@ from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, 
 from django_keyspace.store.files.page_check import LmdbFile, preset_page_size
 from django_keyspace.store.files.recovery import MaskedTransaction, Recovery
 from django_keyspace.store.files.row_read_ahead import RowReadAhead
-from django_keyspace.store.key_walk import VisibleCounts
 from django_keyspace.store.options import MAP_BYTES_LEAST, READERS_MAX, StoreOptions
 from django_keyspace.store.pieces import RecordCache
 from django_keyspace.store.recent_changes import RecentChanges
-from django_keyspace.store.record import META_KEY as META_KEY
+from django_keyspace.store.records.key_walk import VisibleCounts
+from django_keyspace.store.records.record import META_KEY as META_KEY
 from django_keyspace.store.retention.access_frequency import Usage
 from django_keyspace.store.revision_history import RevisionHistory
 
@@ -161,7 +161,7 @@ class Environment:
         history: past revisions; only nodes add to it.
         usage: how often records are used.
         opened_ms: when it was opened, by the wall clock.
-        outgrown_bytes: file size at which the file should be compacted; see ``compaction.py``.
+        outgrown_bytes: file size at which the file should be compacted; see ``repair/compaction.py``.
     """
 
     def __init__(self, folder: Folder, options: StoreOptions, is_new: bool, read_only: bool = False) -> None:

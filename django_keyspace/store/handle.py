@@ -14,9 +14,9 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._platform.process_id import process_id
+from django_keyspace._platform.signal_safe_thread import run_in_thread
 from django_keyspace.exceptions import StorageError, UnsafeFork
 from django_keyspace.store.concurrency.locking import WriterLock
-from django_keyspace.store.concurrency.signal_safe_thread import run_in_thread
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.files.open_elsewhere import Presence, is_present

@@ -28,7 +28,7 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import BLOCKS, WITH_VALUE, Call, Value, unwrap_once
 from django_keyspace.store.collections import pages
 from django_keyspace.store.collections import size_of as size_with_pages
-from django_keyspace.store.record import (
+from django_keyspace.store.records.record import (
     COLLECTION_TYPES,
     FLAGS_AT,
     HEADER_BYTES,
@@ -38,11 +38,11 @@ from django_keyspace.store.record import (
     pack_header,
     revision_of,
 )
-from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGGED, Current
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX, TAGGED, Current
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 # Both sizes are part of the format, and of the entry version. They are not Final, which the compiler would inline: tests
 # lower them.

@@ -19,7 +19,7 @@ from django_keyspace.store.base import REFRESH_INTERVAL_MS, BaseStore
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.environment import META_KEY, META_RETIRED, Environment, unpack_meta
 from django_keyspace.store.errors import explain
-from django_keyspace.store.queries import READS, carry_out
+from django_keyspace.store.reads.queries import READS, carry_out
 
 
 def _batch(txn: Any, store: Environment, now_ms: int, calls: Sequence[Call]) -> Any:

@@ -21,26 +21,27 @@ import lmdb
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import Call, expands, is_retry
 from django_keyspace.operations.collections import LIMITS_SINCE
-from django_keyspace.store import clock, deduplication, pieces
-from django_keyspace.store.apply import apply
+from django_keyspace.store import clock, pieces
 from django_keyspace.store.collections.pages import LostPages
 from django_keyspace.store.concurrency.locking import WriterLock
-from django_keyspace.store.costs import has_large_range
-from django_keyspace.store.digest import digest
 from django_keyspace.store.environment import META_OVERLAY, Environment
 from django_keyspace.store.errors import OUT_OF_FILES
 from django_keyspace.store.files import pacing
 from django_keyspace.store.files.folder import DATA_FILE
-from django_keyspace.store.large_entries import Failures, PartialCommits, is_too_large
 from django_keyspace.store.maintenance import SESSIONS_AT_A_TIME, SWEEP_RECORDS, ReplicatedMaintenance
 from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
-from django_keyspace.store.queries import READS
+from django_keyspace.store.reads.digest import digest
+from django_keyspace.store.reads.queries import READS
 from django_keyspace.store.replies import drop_excess, size_of
 from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.capacity import grows, written_keys
 from django_keyspace.store.retention.eviction import Address
 from django_keyspace.store.writable import WritableStore
-from django_keyspace.store.write_transaction import WriteContext
+from django_keyspace.store.writes import deduplication
+from django_keyspace.store.writes.apply import apply
+from django_keyspace.store.writes.capacity import grows, written_keys
+from django_keyspace.store.writes.costs import has_large_range
+from django_keyspace.store.writes.large_entries import Failures, PartialCommits, is_too_large
+from django_keyspace.store.writes.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -372,7 +373,7 @@ class ReplicatedStore(WritableStore):
         return used + used // 64 + _COPY_BYTES_LEAST
 
     def digest(self) -> bytes:
-        """A digest of all content: see ``store/digest.py``."""
+        """A digest of all content: see ``store/reads/digest.py``."""
         return self.digest_at()[1]
 
     def digest_at(self) -> tuple[int, bytes]:

@@ -23,13 +23,10 @@ from django_keyspace._utils.redirects import sandboxes
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
 from django_keyspace.operations import OPERATIONS, WITH_VALUE, Call
 from django_keyspace.operations.collections import COMBINING
-from django_keyspace.store import clock, collections, deduplication
-from django_keyspace.store.apply import WRITES, apply
+from django_keyspace.store import clock, collections
 from django_keyspace.store.base import ATTEMPTS_MAX, REFRESH_INTERVAL_MS
 from django_keyspace.store.concurrency.exclusive_writes import ExclusiveWrites
-from django_keyspace.store.concurrency.exit_guard import exit_guard
 from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
-from django_keyspace.store.concurrency.writer_thread import Done, WriterThread
 from django_keyspace.store.environment import (
     META_CLEAN,
     META_FORMAT,
@@ -45,23 +42,27 @@ from django_keyspace.store.errors import (
     RetiredFile,
     UnsyncedFile,
 )
-from django_keyspace.store.files.compaction import renew
-from django_keyspace.store.files.defragmentation import Defragmenter, Work
 from django_keyspace.store.files.disk_space import DiskLimit, room_for_store
+from django_keyspace.store.files.exit_guard import exit_guard
 from django_keyspace.store.files.file_ownership import ignore_os_errors
 from django_keyspace.store.files.folder import CHECKPOINT_FILE
 from django_keyspace.store.files.recovery import PROGRESS_KEY, MaskedTransaction, delete_slice
 from django_keyspace.store.maintenance import Maintenance
 from django_keyspace.store.pieces import WHOLE_BYTES_MAX
-from django_keyspace.store.queries import READS
+from django_keyspace.store.reads.queries import READS
+from django_keyspace.store.repair.compaction import renew
+from django_keyspace.store.repair.defragmentation import Defragmenter, Work
 from django_keyspace.store.replies import drop_excess
 from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.capacity import COMMIT_FIRST, grows, written_keys
 from django_keyspace.store.retention.clearing import SLICE_RECORDS
 from django_keyspace.store.stats.call_counts import Reads, count_writes, reads_for
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.writable import _NOT_DONE, WritableStore
-from django_keyspace.store.write_transaction import WriteContext
+from django_keyspace.store.writes import deduplication
+from django_keyspace.store.writes.apply import WRITES, apply
+from django_keyspace.store.writes.capacity import COMMIT_FIRST, grows, written_keys
+from django_keyspace.store.writes.write_transaction import WriteContext
+from django_keyspace.store.writes.writer_thread import Done, WriterThread
 
 T = TypeVar("T")
 _FORK_WAIT_S: Final = 0.1

@@ -21,9 +21,7 @@ import lmdb
 from django_keyspace._platform.process_id import process_id
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store import deduplication
 from django_keyspace.store.base import ATTEMPTS_MAX, BaseStore
-from django_keyspace.store.concurrency.exit_guard import exit_guard
 from django_keyspace.store.concurrency.locking import LockClosed, WriterLock
 from django_keyspace.store.environment import (
     META_CLEAN,
@@ -37,13 +35,15 @@ from django_keyspace.store.errors import (
     UnsyncedFile,
     explain,
 )
+from django_keyspace.store.files import incidents
 from django_keyspace.store.files.backup import StoreCopy
-from django_keyspace.store.files.startup import open_environment, open_with_lock
+from django_keyspace.store.files.exit_guard import exit_guard
 from django_keyspace.store.maintenance import BaseMaintenance
 from django_keyspace.store.options import Counters, StoreOptions
-from django_keyspace.store.retention.capacity import Admission
-from django_keyspace.store.stats import incidents
-from django_keyspace.store.write_transaction import WriteContext
+from django_keyspace.store.repair.startup import open_environment, open_with_lock
+from django_keyspace.store.writes import deduplication
+from django_keyspace.store.writes.capacity import Admission
+from django_keyspace.store.writes.write_transaction import WriteContext
 
 T = TypeVar("T")
 _SYNCS_AHEAD_MAX: Final = 4

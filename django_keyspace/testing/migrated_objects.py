@@ -17,7 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, models
 from django.db.models.signals import pre_migrate
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.store.record import payload_of
+from django_keyspace.store.records.record import payload_of
 from django_keyspace.testing.rollback import Records, dump_objects, kept, load_objects
 
 TABLE: Final = "keyspace_test_objects"

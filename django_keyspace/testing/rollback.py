@@ -203,7 +203,7 @@ def _records_to_restore(present: Records, wanted: Records) -> Records:
 
 def _content(record: bytes) -> tuple[Value, Expire]:
     """Return the arguments with which ``set`` stores a record again."""
-    from django_keyspace.store.record import payload_of, unpack_header
+    from django_keyspace.store.records.record import payload_of, unpack_header
 
     value_type, flags, _, _, deadline_ms, _ = unpack_header(record)
     value = (value_type, flags, payload_of(record))

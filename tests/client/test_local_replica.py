@@ -34,7 +34,7 @@ from django_keyspace.store.files.staleness_record import (
     Freshness,
     unpack,
 )
-from django_keyspace.store.record import HEADER_BYTES
+from django_keyspace.store.records.record import HEADER_BYTES
 
 from .neighbour import LOG_MS, Neighbour
 

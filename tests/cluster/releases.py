@@ -41,7 +41,7 @@ NEXT = (
         "_OPERATIONS: Sequence[Operation] = (\n"
         f'    _write("double", [_DATABASE, _KEY], _SMALL, "keep", "Double an integer.", since={NEXT_VERSION}),\n',
     ),
-    Change("store/apply.py", "\nWRITES: Final[dict[str, Callable[..., Any]]] = {\n", _DOUBLE),
+    Change("store/writes/apply.py", "\nWRITES: Final[dict[str, Callable[..., Any]]] = {\n", _DOUBLE),
 )
 """The next release: it speaks what this one speaks and more, and its operation ``double`` needs a new entry version."""
 LATER = (

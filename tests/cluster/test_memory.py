@@ -22,7 +22,7 @@ import redis
 
 from django_keyspace.exceptions import KeyspaceError, ValueTooLarge
 from django_keyspace.node import process as node_process
-from django_keyspace.store.record import Flag
+from django_keyspace.store.records.record import Flag
 from django_keyspace.testing import RunningCluster, running_cluster
 from django_keyspace.testing.cluster import await_found
 from tests.cluster.helpers import do

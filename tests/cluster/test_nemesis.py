@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.store.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 from tests.node.etcd.servers import needs_etcd
 from tests.sim.checker import check
 from tests.sim.history import Event

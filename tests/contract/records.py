@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unpack_header
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, unpack_header
 from tests.waiting import await_condition
 
 EVICTABLE = int(Flag.EVICTABLE)

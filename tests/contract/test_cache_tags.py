@@ -6,7 +6,7 @@ import pytest
 
 from django_keyspace.backend.tagging import computations, tag_store
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, MissingKey, NotANumber
-from django_keyspace.store.tag_records import LOG_KEY, TAGS_MAX, tag_key
+from django_keyspace.store.records.tag_records import LOG_KEY, TAGS_MAX, tag_key
 from django_keyspace.tags import depends_on
 from tests.contract.faces import Face
 

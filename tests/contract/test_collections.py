@@ -8,7 +8,7 @@ import pytest
 
 from django_keyspace.exceptions import CommandError, WrongType
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from tests.contract.records import ALWAYS, DB, EVICTABLE, Do, about, flags_of, left_ms, tag_of, val
 from tests.store.collections.helpers import words_of
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.exceptions import MissingKey, NumberOverflow
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from tests.contract.records import (
     ABSENT_KEY,
     ALWAYS,

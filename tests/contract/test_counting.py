@@ -6,7 +6,7 @@ import pytest
 
 from django_keyspace.exceptions import MissingKey, NotANumber, NumberOverflow, ValueTooLarge, WrongType
 from django_keyspace.operations import INT64_MAX, INT64_MIN
-from django_keyspace.store.record import Flag, ValueType
+from django_keyspace.store.records.record import Flag, ValueType
 from tests.contract.engines import VALUE_BYTES_MAX
 from tests.contract.records import (
     ABSENT_KEY,

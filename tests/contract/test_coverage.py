@@ -12,7 +12,8 @@ from django.core.cache.backends.base import BaseCache
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.operations import CHANGES, OPERATIONS, WRITES
-from django_keyspace.store import apply, queries
+from django_keyspace.store.reads import queries
+from django_keyspace.store.writes import apply
 from tests import contract
 from tests.contract.faces import NO_TWIN
 from tests.contract.public_api import NOT_OPERATIONS, public_names

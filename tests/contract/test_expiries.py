@@ -8,7 +8,7 @@ import pytest
 
 from django_keyspace.exceptions import InvalidArgument, InvalidKey
 from django_keyspace.operations import DEADLINE_MS_MAX
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from tests.contract.engines import Place
 from tests.contract.records import (
     ALWAYS,

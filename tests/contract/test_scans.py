@@ -10,7 +10,7 @@ import pytest
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.ordered_encoding import ordered
 from django_keyspace.operations.packed_rows import pack_rows
-from django_keyspace.store.record import payload_of
+from django_keyspace.store.records.record import payload_of
 from tests.contract.records import Do
 
 pytestmark = pytest.mark.contract

@@ -18,7 +18,7 @@ from django_keyspace.exceptions import (
     UnknownScript,
 )
 from django_keyspace.scripting import script_call, script_result
-from django_keyspace.store.record import ValueType, unpack_header
+from django_keyspace.store.records.record import ValueType, unpack_header
 from tests.contract.faces import Face
 
 pytestmark = pytest.mark.contract

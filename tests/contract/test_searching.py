@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import InvalidArgument
-from django_keyspace.store.search import SLICE_ROWS
+from django_keyspace.store.reads.search import SLICE_ROWS
 from tests.contract.engines import Place
 from tests.contract.records import DB, OTHER, Do, put, put_expired, val
 

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from django_keyspace.store.tag_records import LOG_KEY, is_current, logged_hash, position_of, tag_key, tagged_value
+from django_keyspace.store.records.tag_records import (
+    LOG_KEY,
+    is_current,
+    logged_hash,
+    position_of,
+    tag_key,
+    tagged_value,
+)
 from tests.contract.records import DB, Do, val
 
 pytestmark = pytest.mark.contract

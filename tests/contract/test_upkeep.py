@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.exceptions import UnknownOperation
-from django_keyspace.store.record import revision_of
+from django_keyspace.store.records.record import revision_of
 from tests.contract.engines import Place
 from tests.contract.records import DB, OTHER, Do, put, put_expired, val
 from tests.waiting import await_condition

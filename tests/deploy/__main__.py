@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from django_keyspace.client.remote import remote_engine
 from django_keyspace.client.retry_limits import TIMEOUT_MS_DEFAULT
 from django_keyspace.protocol.security import make_security
-from django_keyspace.store.record import Flag, ValueType
+from django_keyspace.store.records.record import Flag, ValueType
 from django_keyspace.testing import running_node
 from tests.certificates import Certificates
 from tests.deploy.run import SERVERS, restart_under_traffic

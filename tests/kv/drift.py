@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_keyspace.store.record import payload_of, unpack_header
+from django_keyspace.store.records.record import payload_of, unpack_header
 
 
 def listed(engine: Any, database: int, prefix: bytes) -> dict[bytes, bytes]:

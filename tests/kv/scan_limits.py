@@ -32,10 +32,10 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         for name in SMALL_LIMITS.keys() & vars(module):
             monkeypatch.setattr(module, name, SMALL_LIMITS[name])
     monkeypatch.setattr(matches, "PAGE_ROWS_MAX", 3)
-    monkeypatch.setattr("django_keyspace.store.scans._STRIDE_MAX", 3)
-    monkeypatch.setattr("django_keyspace.store.scans.RECORD_BYTES_MAX", 500)
-    monkeypatch.setattr("django_keyspace.store.queries.COUNT_SLICE_ROWS", 3)
-    monkeypatch.setattr("django_keyspace.store.queries._FAST_COUNT_ROWS", 5)
+    monkeypatch.setattr("django_keyspace.store.reads.scans._STRIDE_MAX", 3)
+    monkeypatch.setattr("django_keyspace.store.reads.scans.RECORD_BYTES_MAX", 500)
+    monkeypatch.setattr("django_keyspace.store.reads.queries.COUNT_SLICE_ROWS", 3)
+    monkeypatch.setattr("django_keyspace.store.reads.queries._FAST_COUNT_ROWS", 5)
 
 
 def use_reader(monkeypatch: pytest.MonkeyPatch, model: Any, reader: str) -> None:

@@ -9,7 +9,7 @@ from django.db import models
 
 from django_keyspace import kv
 from django_keyspace.kv import registry
-from django_keyspace.store import scans
+from django_keyspace.store.reads import scans
 from tests.kv.scan_limits import shrink_pages
 
 BACKLOG = 30

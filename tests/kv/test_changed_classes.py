@@ -19,7 +19,7 @@ from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv import checks
 from django_keyspace.kv.persistence import field_changes, key_migration
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from tests.kv.drift import drift
 
 pytestmark = pytest.mark.usefixtures("embedded_alias", "no_waiting_for_readers")

@@ -11,7 +11,7 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from tests.kv.drift import drift, listed
 from tests.kv.samples import Note, Person, people
 

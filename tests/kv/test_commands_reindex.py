@@ -18,7 +18,7 @@ from django_keyspace import kv
 from django_keyspace.kv import checks, registry
 from django_keyspace.kv.persistence import index_repair
 from django_keyspace.kv.persistence.storage import Storage
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from tests.kv.drift import drift, listed
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")

@@ -12,7 +12,7 @@ from django.db import models as f
 from django_keyspace import kv
 from django_keyspace.exceptions import DamagedStore, InvalidArgument
 from django_keyspace.kv import registry
-from django_keyspace.store.record import ValueType, payload_of
+from django_keyspace.store.records.record import ValueType, payload_of
 from tests.contract.engines import Place
 from tests.kv.drift import drift, listed
 

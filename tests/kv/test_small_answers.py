@@ -18,7 +18,7 @@ from django.db.models import Count, Q
 from django.utils import timezone
 
 from django_keyspace import kv
-from django_keyspace.store.queries import READS
+from django_keyspace.store.reads.queries import READS
 from tests.kv.other_client import between_calls
 from tests.kv.scan_limits import READERS, shrink_pages, use_reader
 from tests.kv.test_against_orm import SEEDS
@@ -247,7 +247,7 @@ def test_ties_in_the_first_field_of_an_index(define: Define, monkeypatch: pytest
 def test_an_object_that_moves_before_it_is_loaded(
     define: Define, monkeypatch: pytest.MonkeyPatch, is_union: bool
 ) -> None:
-    monkeypatch.setattr("django_keyspace.store.scans.RECORD_BYTES_MAX", 0)
+    monkeypatch.setattr("django_keyspace.store.reads.scans.RECORD_BYTES_MAX", 0)
     model = define(x=f.IntegerField(db_index=True))
     model.objects.bulk_create(model(pk=n, x=n) for n in range(3))
     read_many = model._storage().read_many

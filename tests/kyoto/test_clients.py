@@ -32,7 +32,7 @@ from django_keyspace.kyoto import (
 )
 from django_keyspace.kyoto.base_client import GET_KEYS_MAX
 from django_keyspace.store import StoreOptions, open_store
-from django_keyspace.store.record import Flag, ValueType
+from django_keyspace.store.records.record import Flag, ValueType
 from tests.contract.engines import Place
 
 Make = Callable[..., Any]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from django_keyspace.backend.locks import TOKEN_COUNTER
-from django_keyspace.store.record import Flag
+from django_keyspace.store.records.record import Flag
 from tests.management.conftest import Place
 
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\x9b31m\u202egnp.exe\r\nroot# <script>alert(1)</script>"

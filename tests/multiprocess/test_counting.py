@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.store import forget_store, open_store
-from django_keyspace.store.record import payload_of
+from django_keyspace.store.records.record import payload_of
 
 pytestmark = pytest.mark.stress
 

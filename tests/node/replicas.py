@@ -22,7 +22,7 @@ from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import SESSION_ID_BYTES, Call
 from django_keyspace.store import StoreOptions
-from django_keyspace.store.record import HEADER_BYTES, ValueType
+from django_keyspace.store.records.record import HEADER_BYTES, ValueType
 from tests.sim.clock import SimClock
 from tests.sim.disk import SimDisk
 from tests.sim.node import StoreDisk

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.core.cache import cache
 
 from django_keyspace.store import open_store
-from django_keyspace.store.apply import WRITES
+from django_keyspace.store.writes.apply import WRITES
 
 
 def count(key: str, times: int) -> list[int]:

@@ -20,8 +20,8 @@ from django_keyspace.store import Store
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.files.checkpoint_file import read_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
-from django_keyspace.store.files.salvage import salvage
-from django_keyspace.store.key_limit import STORED_KEY_BYTES_MAX
+from django_keyspace.store.records.key_limit import STORED_KEY_BYTES_MAX
+from django_keyspace.store.repair.salvage import salvage
 from django_keyspace.store.retention.access_frequency import USAGE_FILE
 from tests.doc_pages import ROOT
 from tests.store.files.helpers import cut_power, make

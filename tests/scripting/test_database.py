@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.exceptions import ScriptFailed
 from django_keyspace.store import Store
-from django_keyspace.store.record import HEADER_BYTES, ValueType, unpack_header
+from django_keyspace.store.records.record import HEADER_BYTES, ValueType, unpack_header
 
 Run = Callable[..., Any]
 

@@ -14,7 +14,7 @@ from django_keyspace.operations.collections import collection_call
 from django_keyspace.scripting import ScriptRunner, script_call, script_result
 from django_keyspace.scripting import stash as stash_module
 from django_keyspace.store import Store
-from django_keyspace.store.record import ValueType, unpack_header
+from django_keyspace.store.records.record import ValueType, unpack_header
 from tests.scripting.conftest import LONG_MS
 
 Run = Callable[..., Any]

@@ -19,7 +19,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.scripting import database, pool
 from django_keyspace.store import Store
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from tests.scripting.hostile import ENDLESS, GREEDY, NOT_LUA, REFUSED, TAMPERING
 
 SHORT_MS = 150

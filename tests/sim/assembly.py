@@ -17,7 +17,8 @@ from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import StoreOptions, clock, deduplication, pieces, writable
+from django_keyspace.store import StoreOptions, clock, pieces, writable
+from django_keyspace.store.writes import deduplication
 from tests.sim.clients import use_time_of
 from tests.sim.profiles import Plan
 from tests.sim.world import Violated, World

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from django_keyspace.exceptions import KeyspaceError, Overloaded
 from django_keyspace.operations import Limits, check_call
-from django_keyspace.store.record import ValueType, payload_of
+from django_keyspace.store.records.record import ValueType, payload_of
 from tests.sim.world import Violated
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ with what becomes of the cells: mostly one. There are several where the history 
 
 Nor are the records of tags. So ``set_tagged`` must have no start, and the digest in its value reads as zero.
 
-Nothing of ``store/apply.py`` or ``store/queries.py`` is used: a mistake there must not hide here.
+Nothing of ``store/writes/apply.py`` or ``store/reads/queries.py`` is used: a mistake there must not hide here.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from django_keyspace.node.io.disk import DiskFile, HostDisk
 from django_keyspace.node.raft import BadMessage, Membership, SnapshotMeta
 from django_keyspace.node.server.retried_writes import RetriedWrites
 from django_keyspace.store.files.folder import STATE_FILE
-from django_keyspace.store.record import ValueType, pack_header
+from django_keyspace.store.records.record import ValueType, pack_header
 from tests.sim.clock import SimClock
 from tests.sim.disk import PowerCut, SimDisk
 from tests.sim.process import SimScheduler, SimWriter

@@ -14,7 +14,7 @@ from zlib import crc32
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node.raft import Entry, Role
 from django_keyspace.node.state.entries import LoggedCalls
-from django_keyspace.store.record import deadline_of, payload_of
+from django_keyspace.store.records.record import deadline_of, payload_of
 from tests.sim.profiles import DISK, POWER, PROCESS
 from tests.sim.witnessed import probe
 from tests.sim.workload import ACCOUNT, COUNTERS, TIMED

@@ -13,8 +13,8 @@ from random import Random
 
 from django_keyspace.operations import Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import Flag, ValueType
-from django_keyspace.store.tag_records import tag_key, tagged_value
+from django_keyspace.store.records.record import Flag, ValueType
+from django_keyspace.store.records.tag_records import tag_key, tagged_value
 from tests.sim.profiles import Plan
 
 PLAIN = (b"k0", b"k1", b"k2", b"p0", b"p1")

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import WRITES
 from django_keyspace.store import StoreOptions, open_store
-from django_keyspace.store.record import payload_of
+from django_keyspace.store.records.record import payload_of
 
 OPTIONS = StoreOptions(durability="none", max_bytes=8 * 2**20, lock_wait_ms=2000)
 INNER = b"inner"

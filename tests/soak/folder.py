@@ -24,7 +24,7 @@ from time import monotonic
 from typing import Any
 
 from django_keyspace.exceptions import TransportError, UnknownOutcome
-from django_keyspace.store.record import Flag, ValueType, payload_of
+from django_keyspace.store.records.record import Flag, ValueType, payload_of
 
 from .child import INNER, receive, send
 from .workers import Broken, Worker, blocking_thread, check_counters

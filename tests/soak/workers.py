@@ -11,7 +11,7 @@ from typing import Any
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.exceptions import KeyspaceError, TransportError, UnknownOutcome
-from django_keyspace.store.record import ValueType, payload_of
+from django_keyspace.store.records.record import ValueType, payload_of
 
 KEYS_PER_WORKER = 300
 SHARED_COUNTERS = 5

@@ -8,7 +8,7 @@ from unittest import mock
 
 from django_keyspace.store import Store, StoreOptions, pieces
 from django_keyspace.store.collections.pages import OWNERS
-from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType
 
 EVICTABLE = int(Flag.EVICTABLE)
 MIB = 2**20

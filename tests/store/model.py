@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django_keyspace.exceptions import KeyspaceError, MissingKey, NotANumber, NumberOverflow, WrongType
-from django_keyspace.store.record import Flag, ValueType
+from django_keyspace.store.records.record import Flag, ValueType
 
 
 @dataclass(frozen=True)

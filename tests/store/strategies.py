@@ -6,7 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from django_keyspace.store.record import Flag, ValueType
+from django_keyspace.store.records.record import Flag, ValueType
 
 START_MS = 1_800_000_000_000
 DATABASES = 2

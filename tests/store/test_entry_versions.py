@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.operations.collections import LIMITS_SINCE
-from django_keyspace.store.tag_records import LOG_KEY, OUTDATED
+from django_keyspace.store.records.tag_records import LOG_KEY, OUTDATED
 from tests.store.logged import Logged, Make, set_call, write
 from tests.store.logged import make as make
 from tests.store.strategies import START_MS

@@ -10,8 +10,7 @@ from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import MODELS_BASE, Limits, check_call
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.store import Store, StoreOptions
-
-from .helpers import small_options, val
+from tests.store.helpers import small_options, val
 
 KEPT = val(b"v", kept=True)
 

@@ -10,13 +10,14 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.operations import UNCHANGED
-from django_keyspace.store import Store, deduplication, open_store, pieces
-from django_keyspace.store.files.checksums import damaged_keys
-from django_keyspace.store.files.damaged_file import DamagedFile
+from django_keyspace.store import Store, open_store, pieces
 from django_keyspace.store.files.folder import DATA_FILE
-from django_keyspace.store.record import FINGERPRINT_BYTES, HEADER_BYTES
+from django_keyspace.store.records.record import FINGERPRINT_BYTES, HEADER_BYTES
+from django_keyspace.store.records.tag_records import LOG_KEY
+from django_keyspace.store.repair.checksums import damaged_keys
+from django_keyspace.store.repair.damaged_file import DamagedFile
 from django_keyspace.store.stats.size_by_prefix import survey
-from django_keyspace.store.tag_records import LOG_KEY
+from django_keyspace.store.writes import deduplication
 from tests.store.files.helpers import make as make_folder
 from tests.store.helpers import got, page_rows, put
 from tests.store.logged import Make, once, session_id, set_call, write

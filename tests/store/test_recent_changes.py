@@ -12,7 +12,7 @@ import pytest
 from django_keyspace.operations import Call
 from django_keyspace.operations.change_digests import asking_for_digests, digests_in
 from django_keyspace.store import forget_store, open_store, recent_changes
-from django_keyspace.store.record import Flag
+from django_keyspace.store.records.record import Flag
 
 CACHED, KEPT = (1, int(Flag.EVICTABLE), b"x"), (1, 0, b"x")
 CAPACITY = 50

@@ -26,15 +26,16 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.scripting import ScriptRunner, script_call
-from django_keyspace.store import Store, StoreOptions, clock, deduplication, replicated
+from django_keyspace.store import Store, StoreOptions, clock, replicated
 from django_keyspace.store import handle as handle_module
-from django_keyspace.store.apply import apply
-from django_keyspace.store.deduplication import EXPIRY_MS
 from django_keyspace.store.environment import META_RETIRED
 from django_keyspace.store.maintenance import Maintenance
-from django_keyspace.store.record import HEADER_BYTES, unpack_header
+from django_keyspace.store.records.record import HEADER_BYTES, unpack_header
 from django_keyspace.store.replicated import ReplicatedStore
-from django_keyspace.store.retention import capacity, expiry
+from django_keyspace.store.retention import expiry
+from django_keyspace.store.writes import capacity, deduplication
+from django_keyspace.store.writes.apply import apply
+from django_keyspace.store.writes.deduplication import EXPIRY_MS
 from tests.store.helpers import MIB, val
 from tests.store.logged import Logged, Make, once, options, session_id, set_call, write
 from tests.store.logged import make as make

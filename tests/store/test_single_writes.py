@@ -14,9 +14,8 @@ from django_keyspace.store import Store, clock
 from django_keyspace.store import store as store_module
 from django_keyspace.store.files.checkpoints import STAMP_KEY
 from django_keyspace.store.maintenance import Maintenance
-from django_keyspace.store.record import Flag, ValueType
-
-from .helpers import small_options
+from django_keyspace.store.records.record import Flag, ValueType
+from tests.store.helpers import small_options
 
 KEPT, CACHED = 0, int(Flag.EVICTABLE)
 DAY_MS = 86_400_000

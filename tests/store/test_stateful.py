@@ -20,7 +20,7 @@ from django_keyspace.store import Store, StoreOptions, clock, pieces
 from django_keyspace.store import store as store_module
 from django_keyspace.store.collections import pages
 from django_keyspace.store.environment import META_OVERLAY
-from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unpack_header
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, unpack_header
 from django_keyspace.store.retention.expiry import bucket_of
 from tests.store.helpers import tiny_pieces
 from tests.store.model import Model

@@ -13,8 +13,8 @@ from django_keyspace.exceptions import ConfigurationError, DamagedStore, Missing
 from django_keyspace.store import Store, StoreOptions, clock
 from django_keyspace.store.concurrency.transaction_gate import TransactionGate
 from django_keyspace.store.environment import Environment
-from django_keyspace.store.queries import end_of_prefix
-from django_keyspace.store.record import (
+from django_keyspace.store.reads.queries import end_of_prefix
+from django_keyspace.store.records.record import (
     HEADER_BYTES,
     deadline_of,
     inflate,

@@ -48,8 +48,8 @@ from django_keyspace.operations.range_scans import RangeScan, RecordScan
 from django_keyspace.operations.status_codes import Status
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import escape
-from django_keyspace.store.record import unchanged
-from django_keyspace.store.tag_records import Current
+from django_keyspace.store.records.record import unchanged
+from django_keyspace.store.records.tag_records import Current
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -50,7 +50,7 @@ from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps, run_steps
 from django_keyspace.scripting import ScriptRunner
 from django_keyspace.store.collections.words import score_text
-from django_keyspace.store.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.backend.django_redis.cache import DjangoRedisCache

@@ -31,7 +31,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.operations import KEY_BYTES_MAX, ops, searches
 from django_keyspace.operations.range_scans import RecordScan
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import revision_of
+from django_keyspace.store.records.record import revision_of
 
 _DISTANCE_DEFAULT: Final = 1
 _MISSING: Final = object()

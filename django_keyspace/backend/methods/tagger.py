@@ -20,7 +20,7 @@ from django_keyspace.exceptions import OUTAGES, InvalidArgument, KeyspaceError, 
 from django_keyspace.operations import Call
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps, run_steps
-from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGS_MAX, tag_key
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX, TAGS_MAX, tag_key
 
 if TYPE_CHECKING:
     from django_keyspace.backend.methods.cache_core import CacheCore

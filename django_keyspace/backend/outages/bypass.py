@@ -39,7 +39,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.client.remote import RemoteEngine

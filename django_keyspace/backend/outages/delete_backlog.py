@@ -12,7 +12,7 @@ from typing import Any
 
 from django_keyspace.backend.outages.outdated_keys import Target
 from django_keyspace.operations import Call
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 
 @dataclass(eq=False)

@@ -16,8 +16,8 @@ from django_keyspace.operations import Call, ops
 from django_keyspace.operations.range_scans import SLICE_KEYS, RangeScan, delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.clock import boot_ms
-from django_keyspace.store.record import FLAGS_AT, Flag, revision_of, unchanged
-from django_keyspace.store.tag_records import LOG_KEY, RESERVED_PREFIX
+from django_keyspace.store.records.record import FLAGS_AT, Flag, revision_of, unchanged
+from django_keyspace.store.records.tag_records import LOG_KEY, RESERVED_PREFIX
 
 logger = logging.getLogger("django_keyspace.backend")
 

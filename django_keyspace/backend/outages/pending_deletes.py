@@ -47,7 +47,7 @@ from django_keyspace.operations import (
 from django_keyspace.operations.range_scans import SLICE_KEYS
 from django_keyspace.operations.steps import Steps, map_calls
 from django_keyspace.store.clock import boot_ms
-from django_keyspace.store.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.client.remote import RemoteEngine

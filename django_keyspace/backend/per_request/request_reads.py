@@ -48,8 +48,8 @@ from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.protocol.frames import CHANGES_EXTRA
 from django_keyspace.protocol.link import Extra
 from django_keyspace.store.clock import boot_ns
-from django_keyspace.store.record import TYPE_AT, deadline_of
-from django_keyspace.store.tag_records import (
+from django_keyspace.store.records.record import TYPE_AT, deadline_of
+from django_keyspace.store.records.tag_records import (
     RESERVED_PREFIX,
     TAGGED,
     UNCOUNTED_KEY,

@@ -1,1 +1,4 @@
-"""Tags of cached values. The public functions are in ``django_keyspace.tags``, the stored form in ``store/tag_records.py``."""
+"""Tags of cached values.
+
+The public functions are in ``django_keyspace.tags``, the stored form in ``store/records/tag_records.py``.
+"""

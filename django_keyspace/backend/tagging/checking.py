@@ -14,8 +14,8 @@ from django_keyspace.backend.tagging import computations
 from django_keyspace.exceptions import OUTAGES
 from django_keyspace.operations import WRITES, Call, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import TYPE_AT
-from django_keyspace.store.tag_records import TAGGED, UNCOUNTED_KEY, Current, is_current, is_tagged, tag_keys
+from django_keyspace.store.records.record import TYPE_AT
+from django_keyspace.store.records.tag_records import TAGGED, UNCOUNTED_KEY, Current, is_current, is_tagged, tag_keys
 
 UNCHECKED_IN_FOLDER: Final = frozenset({"remove", "list", "at"})
 UNCHECKED_ON_NODE: Final = UNCHECKED_IN_FOLDER | {"get", "get_many"}

@@ -18,7 +18,7 @@ from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging.names import dependency_names
 from django_keyspace.backend.tagging.tables import tracked_tags
 from django_keyspace.backend.tagging.transactions import DeferredInvalidation, Invalidate, defer, open_invalidations
-from django_keyspace.store.tag_records import TAGS_MAX, tag_names
+from django_keyspace.store.records.tag_records import TAGS_MAX, tag_names
 
 PAGE_PREFIX: Final = "views.decorators.cache.cache_page."
 FRAGMENT_PREFIX: Final = "template.cache."

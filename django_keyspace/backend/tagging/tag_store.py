@@ -23,8 +23,8 @@ from django_keyspace.backend.tagging.computations import UNKNOWN_START, Dependen
 from django_keyspace.exceptions import OUTAGES, NoSpace
 from django_keyspace.operations import Call, Value, ops, value_too_large
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, unchanged
-from django_keyspace.store.tag_records import (
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, unchanged
+from django_keyspace.store.records.tag_records import (
     ENTRIES_FROM,
     ENTRY_BYTES,
     LOG_KEY,

@@ -44,7 +44,7 @@ from django_keyspace.backend.values.read_cache import Address, Held, Payload, cl
 from django_keyspace.exceptions import CannotSerialize, DamagedStore
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
 from django_keyspace.store.collections import size_of
-from django_keyspace.store.record import (
+from django_keyspace.store.records.record import (
     COLLECTION_TYPES,
     FLAGS_AT,
     HEADER_BYTES,
@@ -57,8 +57,8 @@ from django_keyspace.store.record import (
     inflate,
     is_signed,
 )
-from django_keyspace.store.record import SIGNATURE_BYTES as SIGNATURE_BYTES
-from django_keyspace.store.tag_records import TAGGED, Current, inner_record, inner_start
+from django_keyspace.store.records.record import SIGNATURE_BYTES as SIGNATURE_BYTES
+from django_keyspace.store.records.tag_records import TAGGED, Current, inner_record, inner_start
 
 try:
     from isal.igzip_lib import COMP_ZLIB, MEM_LEVEL_MEDIUM

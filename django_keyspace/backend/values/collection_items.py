@@ -19,8 +19,8 @@ from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.values.codec import Codec
 from django_keyspace.exceptions import CannotSerialize
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Value, value_too_large
-from django_keyspace.store.plain_values import is_integer, text_type_of
-from django_keyspace.store.record import ValueType, pack_header
+from django_keyspace.store.records.plain_values import is_integer, text_type_of
+from django_keyspace.store.records.record import ValueType, pack_header
 
 _MARKER: Final = b"\xff\xfd"
 """Neither UTF-8 nor the start of a common file format."""

@@ -14,7 +14,7 @@ from itertools import repeat
 from sys import getsizeof
 from typing import Any, Final
 
-from django_keyspace.store.record import HEADER_BYTES, same_signature
+from django_keyspace.store.records.record import HEADER_BYTES, same_signature
 
 Address = tuple[object, bytes | int]
 """The owner of an entry, such as the codec that has accepted the record, and the record's key or that key's digest."""

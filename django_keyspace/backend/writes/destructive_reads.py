@@ -23,8 +23,8 @@ from django_keyspace.operations import BLOCKS, Call, changes_data, named_keys, s
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
-from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, deadline_of
-from django_keyspace.store.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Current, inner_record
+from django_keyspace.store.records.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, deadline_of
+from django_keyspace.store.records.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Current, inner_record
 
 logger = logging.getLogger("django_keyspace.backend")
 

@@ -28,8 +28,8 @@ from django_keyspace.operations import BLOCKS, BY_KEY, OPERATIONS, Call, Value, 
 from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
-from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, pack_header, unchanged
-from django_keyspace.store.tag_records import TAGGED, Current, inner_record, is_tagged
+from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, pack_header, unchanged
+from django_keyspace.store.records.tag_records import TAGGED, Current, inner_record, is_tagged
 
 _GROWING: Final = {name: row for name, row in OPERATIONS.items() if name in BY_KEY and row.grows}
 _UPDATES: Final = frozenset(name for name, row in _GROWING.items() if row.record_deadline == "keep")

@@ -9,7 +9,7 @@ from typing import TypeVar
 from django_keyspace.dialects.kyoto.records import Row
 from django_keyspace.operations import AFTER, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import unchanged
+from django_keyspace.store.records.record import unchanged
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ from time import time_ns
 
 from django_keyspace.operations import DEADLINE_MS_MAX, Expire
 from django_keyspace.protocol.kyoto_report import NEVER_S
-from django_keyspace.store.record import deadline_of
+from django_keyspace.store.records.record import deadline_of
 
 
 def expire_of(seconds: int) -> Expire:

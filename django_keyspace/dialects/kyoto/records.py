@@ -10,8 +10,8 @@ from django_keyspace.operations import BATCH_OPERATIONS_MAX, KEEP, Call, Expire,
 from django_keyspace.operations.range_scans import RangeScan
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
-from django_keyspace.store.plain_values import plain_bytes, tag_of
-from django_keyspace.store.record import ValueType, unchanged
+from django_keyspace.store.records.plain_values import plain_bytes, tag_of
+from django_keyspace.store.records.record import ValueType, unchanged
 from django_keyspace.store.replies import ReplyBudget
 
 T = TypeVar("T")

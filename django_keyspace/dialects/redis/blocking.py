@@ -14,7 +14,7 @@ from django_keyspace.dialects.redis.table import COMMANDS, Context, command, syn
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import is_float
-from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT
+from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT
 
 if TYPE_CHECKING:
     from django_keyspace.dialects.redis.session import Session

@@ -11,7 +11,7 @@ from django_keyspace.dialects.redis.protocol import NULL_ARRAY, OK, ErrorReply, 
 from django_keyspace.dialects.redis.table import Context, command
 from django_keyspace.operations import INT64_MIN, collections
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.plain_values import is_integer
+from django_keyspace.store.records.plain_values import is_integer
 
 _COUNT_MIN: Final = INT64_MIN // 2
 

@@ -21,7 +21,7 @@ from django_keyspace.exceptions import InvalidArgument, ScriptFailed, ScriptSynt
 from django_keyspace.operations import KEEP, WRITES, Call
 from django_keyspace.scripting.database import methods_of, read_budget
 from django_keyspace.scripting.originals import OriginalsDatabase
-from django_keyspace.store.record import unchanged
+from django_keyspace.store.records.record import unchanged
 
 
 class RedisDatabase(OriginalsDatabase):

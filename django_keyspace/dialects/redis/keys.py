@@ -27,7 +27,7 @@ from django_keyspace.operations.searches import count_keys
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.redis_patterns import Pattern
 from django_keyspace.store.collections import size_of
-from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of, payload_of
+from django_keyspace.store.records.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of, payload_of
 
 CURSORS_MAX: Final = 10_000
 ROWS_DEFAULT: Final = 10

@@ -15,7 +15,7 @@ from django_keyspace.operations import ops
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import score_of
-from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT
+from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT
 
 _READ_ALL: Final = {"list": ("lrange", [b"0", b"-1"]), "zset": ("zrange", [b"0", b"-1"]), "set": ("smembers", [])}
 _NOT_A_NUMBER: Final = "One or more scores can't be converted into double"

@@ -28,7 +28,7 @@ from django_keyspace.exceptions import NotANumber, WrongType
 from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import add_floats, float_text
-from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, Flag, unchanged, unpack_header
+from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT, Flag, unchanged, unpack_header
 
 _EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 

@@ -17,7 +17,7 @@ from django_keyspace.dialects.redis.values import EVICTABLE, data_of
 from django_keyspace.operations import KEY_BYTES_MAX, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
-from django_keyspace.store.record import TYPE_AT, ValueType
+from django_keyspace.store.records.record import TYPE_AT, ValueType
 from django_keyspace.store.replies import ReplyBudget
 
 F = TypeVar("F", bound=Callable[..., object])

@@ -18,7 +18,7 @@ from django_keyspace.exceptions import InvalidArgument, KeyspaceError, ScriptLim
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call, Limits, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.scripting import script_call, script_result
-from django_keyspace.store.record import unchanged
+from django_keyspace.store.records.record import unchanged
 from django_keyspace.store.replies import dropped_reply
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from django_keyspace.dialects.redis.errors import NOT_AN_INTEGER
 from django_keyspace.dialects.redis.protocol import ErrorReply
 from django_keyspace.operations import Value
 from django_keyspace.store.collections.words import float_text
-from django_keyspace.store.plain_values import is_integer, plain_bytes, tag_of, text_type_of
-from django_keyspace.store.record import Flag, ValueType, unpack_header
+from django_keyspace.store.records.plain_values import is_integer, plain_bytes, tag_of, text_type_of
+from django_keyspace.store.records.record import Flag, ValueType, unpack_header
 
 EVICTABLE: Final = int(Flag.EVICTABLE)
 

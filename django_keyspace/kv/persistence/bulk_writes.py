@@ -25,7 +25,7 @@ from django_keyspace.kv.queries.terms import Term
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import unchanged
+from django_keyspace.store.records.record import unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model

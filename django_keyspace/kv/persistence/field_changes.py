@@ -34,7 +34,7 @@ from django_keyspace.kv.queries.terms import Json
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import payload_of, unchanged
+from django_keyspace.store.records.record import payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage

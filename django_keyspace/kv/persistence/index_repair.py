@@ -17,7 +17,7 @@ from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.records import Data
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import deadline_of, payload_of, unchanged
+from django_keyspace.store.records.record import deadline_of, payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage

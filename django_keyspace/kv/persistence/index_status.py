@@ -25,7 +25,7 @@ from django_keyspace.kv.persistence.field_changes import FieldChanges
 from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, attempts
 from django_keyspace.operations import ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import payload_of, unchanged
+from django_keyspace.store.records.record import payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage

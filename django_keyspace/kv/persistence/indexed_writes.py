@@ -25,7 +25,7 @@ from django_keyspace.kv.records import Data
 from django_keyspace.operations import Call, Expire, Value
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import ValueType, pack_header, payload_of, unchanged, unpack_header
+from django_keyspace.store.records.record import ValueType, pack_header, payload_of, unchanged, unpack_header
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.index_status import IndexState

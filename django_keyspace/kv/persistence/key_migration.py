@@ -16,7 +16,7 @@ from django_keyspace.kv.persistence.indexed_writes import RECORD_TAG, UNSET, att
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import payload_of, unchanged
+from django_keyspace.store.records.record import payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage

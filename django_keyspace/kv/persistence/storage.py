@@ -51,7 +51,7 @@ from django_keyspace.operations import AFTER, MODELS_BASE, Expire, ops, value_to
 from django_keyspace.operations.ordered_encoding import read_ordered
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import HEADER_BYTES, ValueType, deadline_of, payload_of, unchanged
+from django_keyspace.store.records.record import HEADER_BYTES, ValueType, deadline_of, payload_of, unchanged
 
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model

@@ -23,7 +23,7 @@ from django_keyspace.kv.records import Data, Found
 from django_keyspace.operations import PAGE_ROWS_MAX
 from django_keyspace.operations.scanner import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.record import revision_of
+from django_keyspace.store.records.record import revision_of
 
 FIRST_ROWS: Final = 50
 """Rows of the first page; each further page has twice as many, up to the most that one call returns."""

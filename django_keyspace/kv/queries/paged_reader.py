@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from django_keyspace.kv.queries.planner import RANGES_MAX, Range
 from django_keyspace.operations import PAGE_ROWS_MAX, Call, safe_read
 from django_keyspace.operations.scanner import Bounds, Page, Ranges, Scanner, beyond
-from django_keyspace.store.record import HEADER_BYTES
+from django_keyspace.store.records.record import HEADER_BYTES
 
 EXACT_MAX: Final = 10_000
 """Up to this many rows are listed to count or skip them, so that the result is exact beside writers."""

@@ -12,7 +12,7 @@ from django_keyspace.management.keys import add_database_argument, keys_from
 from django_keyspace.management.output.confirmation import add_yes_argument, confirm
 from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import add_target_arguments
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 
 class Command(KeyspaceCommand):

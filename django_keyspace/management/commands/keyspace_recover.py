@@ -39,8 +39,8 @@ from django_keyspace.protocol.name_lookup import connect_socket
 from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.protocol.shared_secret import find_secret
 from django_keyspace.store.clock import revision_floor
-from django_keyspace.store.record import ValueType
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.record import ValueType
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 
 class Command(KeyspaceCommand):

@@ -23,7 +23,7 @@ from django_keyspace.management.output.tables import counted
 from django_keyspace.management.targets import UnusedStore, require_store
 from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.management.unclaimed_objects import find_unclaimed
-from django_keyspace.store.record import revision_of
+from django_keyspace.store.records.record import revision_of
 
 _NAMED_MAX: Final = 10
 _ATTEMPTS_MAX: Final = 3

@@ -12,7 +12,7 @@ from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import counted
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.protocol.locations import find_folder
-from django_keyspace.store.files.salvage import Report, salvage
+from django_keyspace.store.repair.salvage import Report, salvage
 
 
 class Command(KeyspaceCommand):

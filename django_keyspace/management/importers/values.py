@@ -26,8 +26,8 @@ from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.management.importers.base import Row
 from django_keyspace.operations import INT64_MAX, INT64_MIN
 from django_keyspace.store import StoreOptions
-from django_keyspace.store.plain_values import is_integer
-from django_keyspace.store.record import ValueType, pack_header
+from django_keyspace.store.records.plain_values import is_integer
+from django_keyspace.store.records.record import ValueType, pack_header
 
 logger = logging.getLogger("django_keyspace.import")
 

@@ -24,9 +24,9 @@ from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Call, Value, check_key, value_too_large
 from django_keyspace.operations.collections import MEMBER_BYTES_MAX
 from django_keyspace.protocol.locations import holds_store
-from django_keyspace.store.plain_values import is_integer, tag_of
-from django_keyspace.store.record import TYPE_AT, Flag, ValueType
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.plain_values import is_integer, tag_of
+from django_keyspace.store.records.record import TYPE_AT, Flag, ValueType
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 WITHOUT_PREFIX: Final = "without the prefix"
 _THERE_ALREADY: Final = "there already"

@@ -18,7 +18,7 @@ from django_keyspace.backend.values.codec import SIGNATURE_BYTES
 from django_keyspace.exceptions import DamagedStore
 from django_keyspace.management.output.tables import counted, duration, plain, size
 from django_keyspace.operations import VALUE_BYTES_MAX_DEFAULT
-from django_keyspace.store.record import (
+from django_keyspace.store.records.record import (
     FLAGS_AT,
     HEADER_BYTES,
     TYPE_AT,

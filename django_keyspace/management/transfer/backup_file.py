@@ -23,9 +23,9 @@ from django_keyspace.node.io.disk import DiskFile, HostDisk, HostFile
 from django_keyspace.node.raft import Membership
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotWriter
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store.files.checksums import damaged_keys
-from django_keyspace.store.files.damaged_file import DamagedFile, kept_counts
 from django_keyspace.store.files.file_ownership import give_to_owner
+from django_keyspace.store.repair.checksums import damaged_keys
+from django_keyspace.store.repair.damaged_file import DamagedFile, kept_counts
 
 FORMAT: Final = 1
 SUFFIX: Final = ".keyspace"

@@ -12,8 +12,8 @@ from django_keyspace.exceptions import DamagedStore, KeyspaceError, WrongType, e
 from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, damage_warning
 from django_keyspace.operations import Call, Expire
 from django_keyspace.operations.collections import ADD_COMMANDS, collection_call
-from django_keyspace.store.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of, unchanged
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.record import COLLECTION_TYPES, FLAGS_AT, TYPE_AT, Flag, deadline_of, unchanged
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 Words = Sequence[bytes]
 _PORTION_WORDS: Final = 2000

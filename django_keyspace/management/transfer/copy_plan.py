@@ -14,7 +14,7 @@ from django_keyspace.management.targets import Target
 from django_keyspace.management.transfer.object_copy import find_models
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store.record import is_signed
+from django_keyspace.store.records.record import is_signed
 
 
 @dataclass(frozen=True, slots=True)

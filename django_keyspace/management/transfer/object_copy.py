@@ -20,7 +20,7 @@ from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Da
 from django_keyspace.operations import Call
 from django_keyspace.operations.ordered_encoding import read_ordered
 from django_keyspace.operations.range_scans import RangeCount
-from django_keyspace.store.record import ValueType, payload_of, revision_of, unchanged
+from django_keyspace.store.records.record import ValueType, payload_of, revision_of, unchanged
 
 OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA = b"r", b"i", b"u", b"s", b"m"
 _LAYOUT, _FIELDS = b"layout", b"fields"

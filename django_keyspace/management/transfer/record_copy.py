@@ -19,7 +19,7 @@ from django_keyspace.management.transfer.resume_files import NoteFile
 from django_keyspace.operations import MODELS_BASE, Call
 from django_keyspace.store import Store
 from django_keyspace.store.clock import revision_floor
-from django_keyspace.store.record import Flag, payload_of
+from django_keyspace.store.records.record import Flag, payload_of
 from django_keyspace.store.retention.expiry_by_name import entries
 
 FORMAT: Final = 1

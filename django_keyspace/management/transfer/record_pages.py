@@ -11,8 +11,16 @@ from django_keyspace.exceptions import DamagedStore, KeyspaceError, NoSpace, err
 from django_keyspace.management.output.tables import counted
 from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, Call, payload_bytes_of
 from django_keyspace.operations.range_scans import RangeScan
-from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, Flag, ValueType, payload_of, unchanged, unpack_header
-from django_keyspace.store.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is_tagged
+from django_keyspace.store.records.record import (
+    FLAGS_AT,
+    HEADER_BYTES,
+    Flag,
+    ValueType,
+    payload_of,
+    unchanged,
+    unpack_header,
+)
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX, UNCOUNTED_KEY, is_tagged
 
 BATCH_BYTES_MAX: Final = 1024 * 1024
 _OVERLAID: Final = int(Flag.OVERLAID)

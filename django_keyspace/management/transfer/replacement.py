@@ -38,8 +38,8 @@ from django_keyspace.management.transfer.scratch import needing_room, scratch_fo
 from django_keyspace.operations import MODELS_BASE, PAGE_ROWS_MAX, Call
 from django_keyspace.store import StoreOptions, forget_store, open_store
 from django_keyspace.store.options import MAP_BYTES_LEAST
-from django_keyspace.store.record import HEADER_BYTES, Flag
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.record import HEADER_BYTES, Flag
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 _GROWTH_MAX: Final = 4
 """Written again, a backup's records take less than this many times their room, even with the least filled pages."""

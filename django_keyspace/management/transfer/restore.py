@@ -29,7 +29,7 @@ from django_keyspace.store import Store, forget_store
 from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.files.file_ownership import give_to_owner, make_folders
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE, Folder, FolderState, new_store_id
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 _PARTIAL: Final = DATA_FILE + NEW_SUFFIX
 """The subfolder in which the store is prepared."""

@@ -52,7 +52,7 @@ from django_keyspace.operations import BLOCKS, Call, created_keys, unwrap_once
 from django_keyspace.store import StoreOptions, WritableStore
 from django_keyspace.store.environment import count_databases
 from django_keyspace.store.files.folder import boot_id
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 CHUNK_BYTES: Final = 4 * 1024 * 1024
 

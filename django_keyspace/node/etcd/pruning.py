@@ -19,7 +19,7 @@ from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.operations import Call, is_retry
-from django_keyspace.store.retention.capacity import incoming_bytes
+from django_keyspace.store.writes.capacity import incoming_bytes
 
 if TYPE_CHECKING:
     from django_keyspace.node.etcd.driver import EtcdDriver

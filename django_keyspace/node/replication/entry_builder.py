@@ -31,7 +31,7 @@ from django_keyspace.operations import Call, expands, is_retry, may_take_long
 from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.store.pieces import PIECES_SINCE
-from django_keyspace.store.retention.capacity import culls
+from django_keyspace.store.writes.capacity import culls
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.log_driver import LogDriver, Readers

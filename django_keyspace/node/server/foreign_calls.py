@@ -34,7 +34,7 @@ from django_keyspace.operations import CHANGES, RUNS, WRITES, Call, check_call
 from django_keyspace.operations.collections import REPLY_BYTES_MAX
 from django_keyspace.operations.fast_check import passes_fast_check
 from django_keyspace.operations.steps import Steps
-from django_keyspace.store.costs import Estimate
+from django_keyspace.store.writes.costs import Estimate
 
 logger = logging.getLogger("django_keyspace.node")
 

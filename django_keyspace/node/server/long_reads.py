@@ -11,7 +11,7 @@ from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.node.server.interfaces import ReadStore, Service
 from django_keyspace.operations import Call, unwrap
 from django_keyspace.operations.collections import command_of
-from django_keyspace.store.costs import is_short_read
+from django_keyspace.store.writes.costs import is_short_read
 
 _MEMBERS_ON_LOOP_MAX: Final = 15_000
 SCAN_ON_LOOP_MS: Final = 1

@@ -25,10 +25,10 @@ from django_keyspace.operations import Call, expands, is_retry, may_take_long, u
 from django_keyspace.scripting import ScriptRunner, Source, read_sources, script_call
 from django_keyspace.scripting.threads import ScriptThreads, threads
 from django_keyspace.store import WritableStore
-from django_keyspace.store.costs import Estimate
-from django_keyspace.store.retention.capacity import incoming_bytes
 from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries
 from django_keyspace.store.retention.large_prunes import read_ahead_prune
+from django_keyspace.store.writes.capacity import incoming_bytes
+from django_keyspace.store.writes.costs import Estimate
 
 logger = logging.getLogger("django_keyspace.node")
 

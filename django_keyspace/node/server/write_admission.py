@@ -1,10 +1,10 @@
-"""Refuses a write before it reaches the log if it needs too much memory or time: see ``store/costs.py``.
+"""Refuses a write before it reaches the log if it needs too much memory or time: see ``store/writes/costs.py``.
 
 The estimate also counts towards the limits on pending writes, so expensive writes get log entries of their own and slow their
 client down.
 
 It sees the store and the large writes that are pending. If other writes make it wrong, ``store/replies.py`` still bounds the
-reply, and ``store/large_entries.py`` the memory of a member.
+reply, and ``store/writes/large_entries.py`` the memory of a member.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from django_keyspace.node.server.output_memory import OUTPUT_BYTES_HIGH
 from django_keyspace.node.server.retried_writes import RetriedWrites
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import BY_KEY, OPERATIONS, WRITES, Call, changes_data, expands, is_retry
-from django_keyspace.store import deduplication
-from django_keyspace.store.costs import Estimate
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.retention.eviction import Address
-from django_keyspace.store.write_transaction import WriteContext
+from django_keyspace.store.writes import deduplication
+from django_keyspace.store.writes.costs import Estimate
+from django_keyspace.store.writes.write_transaction import WriteContext
 
 if TYPE_CHECKING:
     from django_keyspace.node.server.interfaces import Service

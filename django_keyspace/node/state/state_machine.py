@@ -23,11 +23,11 @@ from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.operations import Call
 from django_keyspace.store import StoreOptions, clock, forget_store, open_store
 from django_keyspace.store.files.backup import StoreCopy
-from django_keyspace.store.large_entries import Failures, StartOver
 from django_keyspace.store.options import MAP_BYTES_DEFAULT
 from django_keyspace.store.replicated import ReplicatedStore
 from django_keyspace.store.retention.access_frequency import inherit
 from django_keyspace.store.retention.eviction import Address
+from django_keyspace.store.writes.large_entries import Failures, StartOver
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -208,7 +208,7 @@ class Machine:
         return results if results or not entries else [self._apply_to_copy(entries[0])]
 
     def _apply_to_copy(self, entry: LoggedCalls) -> list[Any]:
-        """Apply an entry that is too large for one transaction: see ``store/large_entries.py``."""
+        """Apply an entry that is too large for one transaction: see ``store/writes/large_entries.py``."""
         logger.warning(
             "Entry %d writes too much for one transaction, so it is applied to a copy of the store.", entry.index
         )

@@ -20,7 +20,7 @@ from django_keyspace.store.collections.collection import BriefScope, Scope, TooL
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 __all__ = ["FUNCTIONS", "Rehearsal", "TooLong", "incoming_bytes", "length_of", "read", "rehearse", "size_of", "write"]
 

@@ -35,7 +35,7 @@ from django_keyspace.operations.collections import (
 )
 from django_keyspace.store.collections import pages
 from django_keyspace.store.collections.tree import Chunk, Pages, Tree
-from django_keyspace.store.record import (
+from django_keyspace.store.records.record import (
     COLLECTION_TYPES,
     FLAGS_AT,
     HEADER_BYTES,
@@ -48,7 +48,7 @@ from django_keyspace.store.record import (
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 FORMAT: Final = 1
 HASH = int(ValueType.HASH)

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.operations import Call
 from django_keyspace.operations.collections import collection_call
-from django_keyspace.store.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag
+from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 OWNERS: Final = b"\xff\xff\xff\xff\xff\xfe"
 """Sorts after every entry of the deadline index, whose database numbers are small."""

@@ -15,7 +15,7 @@ from django_keyspace.protocol.redis_patterns import Pattern
 from django_keyspace.store.collections.collection import HASH, LIST, ZSET, Collection, Scope
 from django_keyspace.store.collections.tree import separator_between
 from django_keyspace.store.collections.words import integer_of, score_text, syntax_error
-from django_keyspace.store.record import COLLECTION_TYPES, TYPE_AT, revision_of
+from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT, revision_of
 
 _PART_BYTES: Final = 2**20
 _COUNT_DEFAULT: Final = 100

@@ -28,7 +28,7 @@ from django_keyspace.store.collections.words import (
     span_of,
     syntax_error,
 )
-from django_keyspace.store.record import TYPE_AT
+from django_keyspace.store.records.record import TYPE_AT
 
 _DOUBLE: Final = struct.Struct(">d")
 _SCORE_BYTES: Final = _DOUBLE.size

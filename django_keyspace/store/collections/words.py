@@ -10,7 +10,7 @@ from math import isfinite, isinf
 from typing import Final
 
 from django_keyspace.exceptions import CommandError
-from django_keyspace.store.plain_values import is_integer
+from django_keyspace.store.records.plain_values import is_integer
 
 NOT_A_FLOAT: Final = "value is not a valid float"
 NOT_FINITE: Final = "increment would produce NaN or Infinity"

@@ -1,1 +1,1 @@
-"""The files of a store: opening, syncing, checkpoints, compaction and recovery."""
+"""The files of a store: its folder, syncing, checkpoints, backups and recovery from a power cut."""

@@ -18,20 +18,20 @@ from typing import TYPE_CHECKING, Final
 
 import lmdb
 
+from django_keyspace._platform.signal_safe_thread import run_in_thread
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import StorageError
 from django_keyspace.store.clock import wall_ms
-from django_keyspace.store.concurrency.exit_guard import ends_without_notice
-from django_keyspace.store.concurrency.signal_safe_thread import run_in_thread
 from django_keyspace.store.errors import advice
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
+from django_keyspace.store.files.exit_guard import ends_without_notice
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE
 from django_keyspace.store.files.page_check import LmdbFile
-from django_keyspace.store.record import META_KEY
+from django_keyspace.store.records.record import META_KEY
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 logger = logging.getLogger("django_keyspace.store")
 

@@ -40,6 +40,7 @@ from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.exceptions import DamagedStore, ForeignStore, StorageError, UncleanStore
 from django_keyspace.store import clock
 from django_keyspace.store.errors import OUT_OF_FILES, advice, salvage_advice
+from django_keyspace.store.files import incidents
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint
 from django_keyspace.store.files.failed_sync import write_anew
 from django_keyspace.store.files.file_ownership import (
@@ -53,7 +54,6 @@ from django_keyspace.store.files.file_ownership import (
 from django_keyspace.store.files.open_elsewhere import READERS_FILE as READERS_FILE
 from django_keyspace.store.files.open_elsewhere import is_in_use, is_present
 from django_keyspace.store.files.page_check import LmdbFile, write_roots
-from django_keyspace.store.stats import incidents
 
 logger = logging.getLogger("django_keyspace.store")
 

@@ -11,11 +11,11 @@ import struct
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.store.record import HEADER_BYTES, Flag, flags_and_revision, pack_header, unpack_header
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, flags_and_revision, pack_header, unpack_header
 
 if TYPE_CHECKING:
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 PROGRESS_KEY: Final = b"\0recovery"
 _PROGRESS: Final = struct.Struct("<QH")

@@ -1,1 +1,1 @@
-"""Decides how long records stay: expiry, size limits and eviction."""
+"""Decides how long records stay: expiry, clearing and eviction."""

@@ -8,7 +8,7 @@ from django_keyspace.exceptions import KeyspaceError, NoSpace
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.range_scans import shorter_slice
 from django_keyspace.store.pieces import size_of
-from django_keyspace.store.record import Flag, flags_and_bucket
+from django_keyspace.store.records.record import Flag, flags_and_bucket
 from django_keyspace.store.retention import expiry_by_name
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Chooses the records to evict when a store is full. ``capacity.py`` decides when, and evicts them, before ``apply``.
+"""Chooses the records to evict when a store is full. ``writes/capacity.py`` decides when, and evicts them.
 
 Expired records go first. The others fall into four tiers: idle, newly written, recently read, and small. A clock hand walks
 through the records in key order and takes the idle ones of the lowest worth: those that are large and were used rarely
@@ -26,13 +26,13 @@ from math import inf, log2
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_keyspace.store.pieces import size_of
-from django_keyspace.store.record import Flag, deadline_of, flags_and_revision, unpack_header
+from django_keyspace.store.records.record import Flag, deadline_of, flags_and_revision, unpack_header
+from django_keyspace.store.records.tag_records import TAG_PREFIX, value_bytes_of
 from django_keyspace.store.retention.access_frequency import HALF_LIFE, TICKS, UNKNOWN
 from django_keyspace.store.retention.expiry import bucket_of, due_entries
-from django_keyspace.store.tag_records import TAG_PREFIX, value_bytes_of
 
 if TYPE_CHECKING:
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 Address = tuple[int, bytes]
 Worth = tuple[int, int, int, int]

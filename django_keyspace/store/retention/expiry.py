@@ -20,14 +20,14 @@ import struct
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.store.collections.pages import OWNERS
-from django_keyspace.store.record import unpack_header, with_deadline
+from django_keyspace.store.records.record import unpack_header, with_deadline
 from django_keyspace.store.retention import expiry_by_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 BUCKET_SHIFT: Final = 13
 """A bucket is 2**13 ms."""

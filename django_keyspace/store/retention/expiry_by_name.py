@@ -5,7 +5,7 @@ expiry survives writes, deletes and evictions of its record. It stays with the o
 is removed once it has fired.
 
 Reads never consult the overlay. A write puts the earlier of the two deadlines into the record's header, sets
-:attr:`~django_keyspace.store.record.Flag.OVERLAID`, and saves the record's own deadline in the key's entry. Writes
+:attr:`~django_keyspace.store.records.record.Flag.OVERLAID`, and saves the record's own deadline in the key's entry. Writes
 consult the overlay only while the meta record says that it may have entries, so it costs nothing when unused.
 
 One sub-database with two entries for each key::
@@ -22,12 +22,12 @@ import struct
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.store.record import HEADER_BYTES, Flag, unpack_header
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, unpack_header
 
 if TYPE_CHECKING:
     from django_keyspace.operations import Expire
     from django_keyspace.store.environment import Environment
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 _OVERLAID = int(Flag.OVERLAID)
 _NAME = struct.Struct(">cH")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from django_keyspace.exceptions import StorageError
 from django_keyspace.store.collections import pages
 from django_keyspace.store.pieces import size_of
-from django_keyspace.store.record import FLAGS_AT, Flag
+from django_keyspace.store.records.record import FLAGS_AT, Flag
 from django_keyspace.store.retention.clearing import SLICE_RECORDS
 
 if TYPE_CHECKING:

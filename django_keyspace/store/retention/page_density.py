@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from django_keyspace.store.write_transaction import WriteContext
+    from django_keyspace.store.writes.write_transaction import WriteContext
 
 _NEIGHBOURS_MAX: Final = 16
 """Evicted records with more than this many others between them do not count as neighbours."""

@@ -29,11 +29,11 @@ from django_keyspace.store.clock import wall_ms
 from django_keyspace.store.files.closed_descriptors import map_file
 from django_keyspace.store.files.disk_space import create_with_room
 from django_keyspace.store.files.file_ownership import create_file, ignore_os_errors, make_folders
-from django_keyspace.store.queries import READS
-from django_keyspace.store.record import type_and_deadline
+from django_keyspace.store.reads.queries import READS
+from django_keyspace.store.records.record import type_and_deadline
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX, TAGGED, is_current, is_tagged, tag_keys
 from django_keyspace.store.stats.size_by_prefix import GROUPS_MAX, OTHERS, group_of, prefix_of
 from django_keyspace.store.stats.slow_calls import describe
-from django_keyspace.store.tag_records import RESERVED_PREFIX, TAGGED, is_current, is_tagged, tag_keys
 
 if TYPE_CHECKING:
     from django_keyspace.store.base import BaseStore

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from django_keyspace.store.collections import length_of, size_of
 from django_keyspace.store.collections.pages import OWNERS, PAGES, address_of, id_of
 from django_keyspace.store.pieces import is_stub
-from django_keyspace.store.record import FLAGS_AT, Flag, deadline_of
+from django_keyspace.store.records.record import FLAGS_AT, Flag, deadline_of
 from django_keyspace.store.retention.eviction import seek_at_random
 
 if TYPE_CHECKING:

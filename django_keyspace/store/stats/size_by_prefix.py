@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.pieces import size_of
-from django_keyspace.store.tag_records import RESERVED_PREFIX
+from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 if TYPE_CHECKING:
     from django_keyspace.store.base import BaseStore

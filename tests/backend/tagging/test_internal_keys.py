@@ -14,9 +14,9 @@ from django_keyspace import keyspace
 from django_keyspace.kyoto import KT_NONE, KyotoTycoon, TokyoTyrant
 from django_keyspace.operations import AFTER
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
-from django_keyspace.store import key_walk
+from django_keyspace.store.records import key_walk
+from django_keyspace.store.records.tag_records import LOG_KEY, RESERVED_PREFIX
 from django_keyspace.store.stats.slow_calls import note_in_folder
-from django_keyspace.store.tag_records import LOG_KEY, RESERVED_PREFIX
 
 KEYS = [":1:offer", ":1:plain"]
 

@@ -25,8 +25,8 @@ from django_keyspace.backend.tagging import computations
 from django_keyspace.checks.tags import check_tag_middleware
 from django_keyspace.exceptions import InvalidArgument, NoConnection, NotSupported
 from django_keyspace.kyoto import KT_NONE, KyotoTycoon, TokyoTyrant
-from django_keyspace.store import tag_records
-from django_keyspace.store.record import pack_header
+from django_keyspace.store.records import tag_records
+from django_keyspace.store.records.record import pack_header
 from django_keyspace.testing import running_node
 from tests.backend.tagging.pages import PAGE, data
 from tests.waiting import await_condition

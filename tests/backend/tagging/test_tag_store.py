@@ -14,7 +14,7 @@ from django_keyspace.backend.writes import planner
 from django_keyspace.client import old_nodes
 from django_keyspace.exceptions import NotSupported, UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call
-from django_keyspace.store.tag_records import tag_key
+from django_keyspace.store.records.tag_records import tag_key
 
 
 def spy(cache: KeyspaceCache, refusal: type[Exception] | None = None) -> list[str]:

@@ -26,7 +26,7 @@ from django_keyspace.backend.config.options import make_config
 from django_keyspace.backend.values import codec as codec_module
 from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.exceptions import CannotSerialize, DamagedStore, ValueTooLarge
-from django_keyspace.store.record import HEADER_BYTES, Flag, ValueType, inflate, pack_header
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, inflate, pack_header
 
 NATIVE = {
     str: ValueType.TEXT,

@@ -13,7 +13,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.values import codec
-from django_keyspace.store.record import Flag, ValueType
+from django_keyspace.store.records.record import Flag, ValueType
 from tests.earlier_releases import release_source
 
 pytest.importorskip("blake3")

@@ -20,7 +20,7 @@ from django_keyspace.backend.values import codec
 from django_keyspace.backend.values.read_cache import ReadCache, shared_read_cache
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import UNCHANGED, Limits, check_call
-from django_keyspace.store.record import HEADER_BYTES
+from django_keyspace.store.records.record import HEADER_BYTES
 from django_keyspace.testing import running_node
 
 PAGE = "<p>text</p>" * 2000

@@ -9,7 +9,7 @@ from typing import Any
 
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.protocol.addresses import parse_location
-from django_keyspace.store.tag_records import UNCOUNTED_KEY
+from django_keyspace.store.records.tag_records import UNCOUNTED_KEY
 from django_keyspace.testing.cluster import await_found
 from tests.sim.checker import Report, check
 from tests.sim.history import Event, History, now_us

@@ -140,7 +140,7 @@ def storm(folder: str, children: int, threads: int) -> None:
 @contextmanager
 def _busy_transaction(cache: Any) -> Iterator[threading.Thread]:
     """A thread that stands in the middle of a read transaction."""
-    from django_keyspace.store.queries import READS
+    from django_keyspace.store.reads.queries import READS
 
     inside, over = threading.Event(), threading.Event()
     store = cache._alias_state.engine.store

@@ -16,7 +16,7 @@ from typing import Any
 import lmdb.verify
 
 from django_keyspace.store import StoreOptions, open_store
-from django_keyspace.store.record import payload_of
+from django_keyspace.store.records.record import payload_of
 from tests.multiprocess.actors import say
 
 WRITERS = 4

@@ -90,7 +90,7 @@ def hold_lock(folder: str) -> None:
     """Stop in the middle of a write, as a paused container does; go on when told to."""
     import signal
 
-    from django_keyspace.store.apply import WRITES
+    from django_keyspace.store.writes.apply import WRITES
 
     cache = make_cache(folder)
     cache.set("counted", 0)

@@ -19,7 +19,7 @@ from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.redis.connection import RedisConnection
-from django_keyspace.store.record import ValueType
+from django_keyspace.store.records.record import ValueType
 from django_keyspace.testing import RunningNode, running_node
 from tests.node.redis.helpers import address_of
 from tests.waiting import until

@@ -12,7 +12,7 @@ from django_keyspace.exceptions import SessionExpired
 from django_keyspace.node.raft import COMMANDS, AppendRequest
 from django_keyspace.node.raft.messages import code_of
 from django_keyspace.node.state.entries import logged_calls
-from django_keyspace.store import deduplication
+from django_keyspace.store.writes import deduplication
 from tests.node.replicas import Cluster, Node, entries_of, incr, once, payload_of, put, session_of
 
 Make = Callable[..., Cluster]

@@ -17,7 +17,8 @@ from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.server.server import SCAN_THREADS, Server
 from django_keyspace.operations import MODELS_BASE, Limits, safe_read
 from django_keyspace.protocol.addresses import parse_location
-from django_keyspace.store import open_store, queries
+from django_keyspace.store import open_store
+from django_keyspace.store.reads import queries
 from tests.store.helpers import val
 from tests.waiting import until
 

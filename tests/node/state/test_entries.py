@@ -14,8 +14,8 @@ from django_keyspace.node.state import entries
 from django_keyspace.node.state.entries import ENTRY_VERSION, LoggedCalls, log_time_of, logged_calls, pack_calls
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.protocol.large_frames import LONG_BYTES
-from django_keyspace.store import costs
 from django_keyspace.store.collections import collection
+from django_keyspace.store.writes import costs
 from tests.node.replicas import Cluster, incr, once, put, session_of
 
 VALUES = st.recursive(

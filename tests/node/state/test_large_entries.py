@@ -10,8 +10,8 @@ import pytest
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.node.state.state_machine import Machine
-from django_keyspace.store import large_entries
 from django_keyspace.store.replicated import ReplicatedStore
+from django_keyspace.store.writes import large_entries
 from tests.node.state.test_state_machine import NOW_MS, Host, write
 from tests.operations import samples
 from tests.store.helpers import MIB, small_options

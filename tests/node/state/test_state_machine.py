@@ -25,8 +25,9 @@ from django_keyspace.node.state.entries import LoggedCalls
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store import StoreOptions, WritableStore, forget_store, open_store, registry
-from django_keyspace.store.files import compaction, pacing
+from django_keyspace.store.files import pacing
 from django_keyspace.store.files.folder import DATA_FILE, boot_id
+from django_keyspace.store.repair import compaction
 from tests.node.journal.helpers import MEMBERS
 from tests.store.helpers import MIB, small_options, val
 from tests.waiting import await_condition

@@ -15,7 +15,7 @@ from django_keyspace.operations import Call
 from django_keyspace.operations import collections as table
 from django_keyspace.store import Store
 from django_keyspace.store.collections import collection, sorted_sets
-from django_keyspace.store.costs import Estimate
+from django_keyspace.store.writes.costs import Estimate
 from tests.store.collections.helpers import check_pages, run, words_of
 from tests.store.logged import Logged, make  # noqa: F401
 

@@ -15,8 +15,8 @@ import pytest
 
 from django_keyspace.exceptions import LockTimeout
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
-from django_keyspace.store.files import startup
 from django_keyspace.store.files.folder import LOCK_FILE
+from django_keyspace.store.repair import startup
 
 VALUE = (1, 0, b"value")
 PAUSED = """
@@ -30,7 +30,7 @@ with store._environment.begin(write=True):
 COMPACTING = """
 import sys
 from django_keyspace.store import open_store
-from django_keyspace.store.files import compaction, startup
+from django_keyspace.store.repair import compaction, startup
 def paused(*arguments, step=getattr(compaction, sys.argv[2])):
     step(*arguments)
     print("paused", flush=True)

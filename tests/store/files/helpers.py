@@ -13,7 +13,8 @@ import pytest
 
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, environment
-from django_keyspace.store.files import conversion, page_check
+from django_keyspace.store.files import page_check
+from django_keyspace.store.repair import conversion
 from tests.store.helpers import small_options
 
 SEQUENCE = b"sshop.order\0"

@@ -32,14 +32,14 @@ from typing import Any
 from django_keyspace.exceptions import LockTimeout, NoSpace, StorageError, UncleanStore
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store import Store, pieces
-from django_keyspace.store.concurrency import exit_guard
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.environment import Environment
-from django_keyspace.store.files import checkpoint_file, startup
+from django_keyspace.store.files import checkpoint_file, exit_guard
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from django_keyspace.store.files.page_check import LmdbFile
 from django_keyspace.store.maintenance import Maintenance
-from django_keyspace.store.record import HEADER_BYTES
+from django_keyspace.store.records.record import HEADER_BYTES
+from django_keyspace.store.repair import startup
 from tests.store.helpers import MIB, put, small_options, val
 
 SECTOR, PAGE = 512, 4096

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.exceptions import UncleanStore
-from django_keyspace.store.files import startup
+from django_keyspace.store.repair import startup
 from django_keyspace.store.replicated import ReplicatedStore
 from tests.earlier_releases import RELEASES
 from tests.store import logged

@@ -13,8 +13,7 @@ import pytest
 
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.store import Store
-from django_keyspace.store.files import file_ownership
-from django_keyspace.store.stats import incidents
+from django_keyspace.store.files import file_ownership, incidents
 from tests.store.helpers import got, put, small_options
 
 SITE = 65534

@@ -310,7 +310,7 @@ def test_a_damaged_store_with_kept_records_refuses(tmp_path: Path, damage: Any) 
 
 
 def test_flipped_bytes_of_a_value_are_noticed_when_it_is_read(tmp_path: Path) -> None:
-    from django_keyspace.store.record import payload_of
+    from django_keyspace.store.records.record import payload_of
 
     store = make(tmp_path)
     put(store, b"large", b"MARK" * 5_000)

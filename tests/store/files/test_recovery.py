@@ -14,13 +14,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_keyspace.store import Store, clock
-from django_keyspace.store.apply import apply
 from django_keyspace.store.environment import META_FORMAT, META_FORMAT_RECOVERING
-from django_keyspace.store.files import page_check, startup
+from django_keyspace.store.files import page_check
 from django_keyspace.store.files.folder import DATA_FILE
 from django_keyspace.store.files.recovery import MaskedTransaction
 from django_keyspace.store.read_only import ReadOnlyStore
-from django_keyspace.store.write_transaction import WriteContext
+from django_keyspace.store.repair import startup
+from django_keyspace.store.writes.apply import apply
+from django_keyspace.store.writes.write_transaction import WriteContext
 from tests.store import strategies
 from tests.store.files.helpers import cut_power, make
 from tests.store.files.power_cuts import records

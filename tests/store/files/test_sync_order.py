@@ -12,7 +12,7 @@ import pytest
 from django_keyspace._platform import SYSTEM
 from django_keyspace.node.io import disk
 from django_keyspace.store import Store
-from django_keyspace.store.files.compaction import compact
+from django_keyspace.store.repair.compaction import compact
 from tests.kv.samples import Note
 from tests.management.conftest import alias_at, run
 from tests.node.journal.helpers import append, open_journal

@@ -1,1 +1,1 @@
-"""Tests of expiry, size limits and eviction."""
+"""Tests of expiry, clearing and eviction."""

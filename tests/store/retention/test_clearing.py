@@ -12,8 +12,9 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
 from django_keyspace.store.collections.pages import OWNERS
-from django_keyspace.store.record import Flag
-from django_keyspace.store.retention import clearing, shared_table
+from django_keyspace.store.records.record import Flag
+from django_keyspace.store.retention import clearing
+from django_keyspace.store.writes import shared_table
 from tests.store.helpers import got, small_options, val
 
 CACHED, KEPT = (1, int(Flag.EVICTABLE), b"v"), (1, 0, b"v")

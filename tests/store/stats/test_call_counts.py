@@ -13,7 +13,7 @@ import pytest
 
 from django_keyspace.exceptions import Overloaded, StorageError
 from django_keyspace.store import Store
-from django_keyspace.store.queries import READS
+from django_keyspace.store.reads.queries import READS
 from django_keyspace.store.stats import call_counts
 from django_keyspace.store.stats.call_counts import (
     WATCH_FOLDER,

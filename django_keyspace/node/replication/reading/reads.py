@@ -22,7 +22,7 @@ from django_keyspace.node.replication.reading.staleness import Freshness
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.operations import Call
 from django_keyspace.operations.provisional import Claim, TermReport, addresses_of, may_be_provisional
-from django_keyspace.store.queries import may_expire_between
+from django_keyspace.store.reads.queries import may_expire_between
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver

@@ -1,0 +1,1 @@
+"""What each reading operation answers: lookups, listings, searches, scans and digests."""

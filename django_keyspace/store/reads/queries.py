@@ -1,0 +1,440 @@
+"""The read operations. Each runs in the caller's transaction.
+
+``READS[name](txn, store, now_ms, *arguments)``: ``txn`` is an LMDB transaction (a read-only one, or the write
+transaction of a batch), ``store`` has the handles and limits, ``now_ms`` is the log time that decides what is expired.
+The functions change nothing. Their results depend on no other input, so folders, nodes and simulations agree.
+
+Reads return whole records. ``uses_pieces`` is False only in the log entries of earlier releases: see ``WriteContext``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from hashlib import blake2b
+from itertools import repeat
+from time import thread_time
+from typing import TYPE_CHECKING, Any, Final
+
+import lmdb
+
+from django_keyspace.exceptions import KeyspaceError, TooStale, ValueTooLarge, WrongType
+from django_keyspace.operations import AFTER, PAGE_ROWS_MAX, RANGE_DIGEST_BYTES, UNCHANGED, Call
+from django_keyspace.operations.change_digests import digest_of
+from django_keyspace.operations.results import Changes, Members, StoreStatus
+from django_keyspace.store import collections, pieces
+from django_keyspace.store.reads import scans, search
+from django_keyspace.store.records.key_walk import count_keys, spans_reserved, walk
+from django_keyspace.store.records.key_walk import end_of_prefix as end_of_prefix
+from django_keyspace.store.records.record import (
+    COLLECTION_TYPES,
+    HEADER_BYTES,
+    TYPE_AT,
+    deadline_of,
+    revision_of,
+    same_signature,
+    type_and_deadline,
+)
+from django_keyspace.store.records.tag_records import (
+    CHECK_TAGS,
+    LOG_KEY,
+    RESERVED_PREFIX,
+    TAGGED,
+    UNCOUNTED_KEY,
+    Current,
+    is_current,
+    is_tagged,
+    tag_keys,
+)
+from django_keyspace.store.replies import NO_LIMIT, ReplyBudget, reply_too_large
+from django_keyspace.store.retention.expiry import are_all_live
+
+if TYPE_CHECKING:
+    from django_keyspace.store.environment import Environment
+
+PAGE_BYTES_MAX: Final = 1024 * 1024
+"""A page of a listing ends after the row that brings it to this many bytes, however few rows it has."""
+BATCH_S_MAX: Final = 0.2
+"""The processor time after which a node gives up a batch of reads, so that other clients get a turn."""
+
+
+def get(
+    txn: Any, store: Environment, now_ms: int, database: int, key: bytes, held: bytes = b"", uses_pieces: bool = True
+) -> bytes | None:
+    """Return the record under a key, or None; ``UNCHANGED`` if it matches the fingerprint ``held``."""
+    record: bytes | None = txn.get(key, None, store.databases[database])
+    usage = store.usage
+    if record is not None:
+        value_type, deadline_ms = type_and_deadline(record)
+        if not deadline_ms or deadline_ms > now_ms:
+            if value_type == TAGGED and uses_pieces:
+                record = (held and _held_start(held, record)) or pieces.cached_whole(txn, store, database, key, record)
+                value_type = record[TYPE_AT]
+            if value_type == TAGGED:
+                record = _with_checked_tags(txn, store, database, record)
+                if type(record) is not Current:
+                    usage.misses += 1
+                    return record
+                held = held[1:] if held[:1] == CHECK_TAGS else b""
+            usage.hits += 1
+            if usage.scores is not None:
+                usage.note_read(database, key)
+            return UNCHANGED if held and _matches(held, record) else record
+    usage.misses += 1
+    return None
+
+
+def _held_start(held: bytes, record: bytes) -> bytes | None:
+    """Fast path: return only the fingerprint of a value in pieces if the caller holds it, and it has no tags to check."""
+    start = pieces.fingerprint_of(record) if pieces.is_stub(record) else record
+    return start if start[TYPE_AT] != TAGGED and _matches(held, start) else None
+
+
+def _matches(held: bytes, record: bytes) -> bool:
+    return record.startswith(held) or same_signature(held, record)
+
+
+def _with_checked_tags(txn: Any, store: Environment, database: int, record: bytes) -> bytes:
+    """Return a tagged value as ``Current`` if its tags are valid.
+
+    The bytes are unchanged, so all releases give the same results.
+    """
+    if not is_tagged(record):
+        return bytes(record)
+    keys = tag_keys(record)
+    # Fast path: map() reads the tag records without a loop in Python.
+    found = list(map(txn.get, keys, repeat(None), repeat(store.databases[database])))
+    if not is_current(record, found):
+        return bytes(record)  # without the mark that a joined value already has
+    if store.usage.scores is not None:
+        for key in keys:
+            store.usage.note_read(database, key)
+    return record if type(record) is Current else Current(record)
+
+
+def get_many(
+    txn: Any, store: Environment, now_ms: int, database: int, keys: Sequence[bytes], uses_pieces: bool = True
+) -> list[bytes | None]:
+    """Return the records of many keys, in order. Raises :class:`ValueTooLarge` at a node's reply limit."""
+    records: list[bytes | None] = []
+    misses = 0
+    room_bytes = store.options.reply_bytes_max
+    is_limited = room_bytes != NO_LIMIT
+    for record in map(txn.get, keys, repeat(None), repeat(store.databases[database])):
+        if record is not None:
+            value_type, deadline_ms = type_and_deadline(record)
+            if deadline_ms > now_ms or not deadline_ms:
+                if value_type == TAGGED:
+                    if uses_pieces:
+                        record = pieces.cached_whole(txn, store, database, keys[len(records)], record)
+                    record = _with_checked_tags(txn, store, database, record)
+                    misses += record[TYPE_AT] == TAGGED and type(record) is not Current
+                records.append(record)
+                if is_limited and (room_bytes := room_bytes - len(record)) < 0:
+                    raise reply_too_large(store.options.reply_bytes_max)
+                continue
+        records.append(None)
+        misses += 1
+    usage = store.usage
+    if keys and not keys[-1].startswith(RESERVED_PREFIX):
+        usage.hits += len(records) - misses
+        usage.misses += misses
+    if usage.scores is not None:
+        # Storing a tagged value reads its tag records and the log. That must not protect them for longer than the value.
+        first = -1 if keys and keys[-1] == LOG_KEY else 0
+        for key, record in zip(keys[first:], records[first:], strict=True):
+            if record is not None:
+                usage.note_read(database, key)
+    return records
+
+
+def exists(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> bool:
+    """Return whether a key has a live record."""
+    return get(txn, store, now_ms, database, key) is not None
+
+
+def length(
+    txn: Any, store: Environment, now_ms: int, database: int, key: bytes, uses_pieces: bool = True
+) -> int | None:
+    """Return the stored size of the payload, or None. Raises :class:`WrongType` for a collection."""
+    record = get(txn, store, now_ms, database, key, b"", uses_pieces)
+    if record is not None and record[TYPE_AT] in COLLECTION_TYPES:
+        raise WrongType("The key holds a collection, not a single value. Nothing was changed.")
+    return None if record is None else len(record) - HEADER_BYTES
+
+
+def ttl(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) -> int | None:
+    """Return the milliseconds until a key expires; -1 if it has no deadline; None if it is missing."""
+    record = get(txn, store, now_ms, database, key)
+    if record is None:
+        return None
+    (deadline_ms,) = deadline_of(record)
+    return deadline_ms - now_ms if deadline_ms else -1
+
+
+def may_expire_between(
+    txn: Any, store: Environment, addresses: Sequence[tuple[int, bytes]], after_ms: int, until_ms: int
+) -> bool:
+    """Return False if these records look the same at both log times. Gives up on large ones, since a lookup copies them."""
+    room_bytes = PAGE_BYTES_MAX
+    for database, key in addresses:
+        record = txn.get(key, None, store.databases[database])
+        if record is None:
+            continue
+        (deadline_ms,) = deadline_of(record)
+        room_bytes -= len(record)
+        if after_ms < deadline_ms <= until_ms or room_bytes < 0:
+            return True
+    return False
+
+
+def list_page(
+    txn: Any,
+    store: Environment,
+    now_ms: int,
+    database: int,
+    prefix: bytes,
+    start_key: bytes,
+    skip: bool | str,
+    forward: bool,
+    rows: int,
+    with_values: bool,
+    with_reserved: bool = False,
+    uses_pieces: bool = True,
+) -> tuple[list[Any], bool]:
+    """Return one page of an ordered listing. See "List commands" in Keyspace's Python API, and docs/internals/store.md.
+
+    Returns:
+        ``(rows, more)``. The next page starts at the last row's key with ``skip`` "after".
+    """
+    page: list[Any] = []
+    page_bytes = 0
+    for row in walk(txn.cursor(db=store.databases[database]), prefix, start_key, forward, with_reserved):
+        key, record = row
+        if not key.startswith(prefix):
+            break
+        if 0 < deadline_of(record)[0] <= now_ms:
+            continue
+        if skip and (skip != AFTER or key == start_key):
+            skip = False
+        elif not rows or page_bytes >= PAGE_BYTES_MAX:
+            return page, True
+        else:
+            rows -= 1
+            if with_values and record[TYPE_AT] == TAGGED and uses_pieces:
+                record = pieces.whole(txn, store, database, record)
+                row = key, record
+            page.append(row if with_values else key)
+            page_bytes += len(key) + len(record) if with_values else len(key)
+    return page, False
+
+
+def count(
+    txn: Any,
+    store: Environment,
+    now_ms: int,
+    database: int,
+    prefix: bytes,
+    start_key: bytes,
+    skip: bool | str,
+    forward: bool,
+    limit: int,
+    with_reserved: bool = False,
+) -> tuple[int, bytes | None]:
+    """Count one slice of the keys, so that counting millions of keys needs no long transaction.
+
+    Returns:
+        ``(number, last)``: the next slice starts at ``last`` with ``skip`` "after"; None at the end.
+    """
+    cursor = txn.cursor(db=store.databases[database])
+    end = end_of_prefix(prefix)
+    # The fast path reads past the end of the range, which would make a script conflict with writes there.
+    if (
+        forward
+        and end
+        and (with_reserved or not spans_reserved(prefix))
+        and isinstance(cursor, lmdb.Cursor)
+        and are_all_live(txn, store, now_ms, database)
+    ):
+        slice_rows = min(limit or _FAST_COUNT_ROWS, _FAST_COUNT_ROWS)
+        found = cursor.set_range(max(start_key, prefix))
+        if found and skip and (skip != AFTER or cursor.key() == start_key):
+            found = cursor.next()
+        number, last = count_keys(cursor, end, slice_rows) if found else (0, None)
+    else:
+        slice_rows = min(limit or COUNT_SLICE_ROWS, COUNT_SLICE_ROWS)
+        keys, _ = list_page(
+            txn, store, now_ms, database, prefix, start_key, skip, forward, slice_rows, False, with_reserved
+        )
+        number = len(keys)
+        last = keys[-1] if keys else None
+    return number, last if number == slice_rows != limit else None
+
+
+def range_digest(txn: Any, store: Environment, now_ms: int, database: int, low: bytes, high: bytes) -> bytes:
+    """Return a digest of the live keys in a range and their revisions. Equal digests mean equal records.
+
+    Arguments:
+        low: the inclusive lower bound; the key need not exist.
+        high: the inclusive upper bound, or empty for none.
+    """
+    hasher = blake2b(digest_size=RANGE_DIGEST_BYTES)
+    cursor = txn.cursor(db=store.databases[database])
+    found = cursor.set_range(low) if low else cursor.first()
+    while found:
+        key = cursor.key()
+        if high and key > high:
+            break
+        record = cursor.value()
+        (deadline_ms,) = deadline_of(record)
+        if not deadline_ms or deadline_ms > now_ms:
+            hasher.update(b"%d %d " % (revision_of(record)[0], len(key)) + key)
+        found = cursor.next()
+    return hasher.digest()
+
+
+COUNT_SLICE_ROWS: Final = PAGE_ROWS_MAX
+"""The most keys that one ``count`` visits while it reads records. They always fit into one page of a listing."""
+_FAST_COUNT_ROWS: Final = 4 * COUNT_SLICE_ROWS
+"""The same limit for the fast path, which reads no records."""
+
+
+def status(txn: Any, store: Environment, now_ms: int) -> StoreStatus:
+    """Return the store's statistics."""
+    return store.figures(txn, now_ms)
+
+
+def at(
+    txn: Any,
+    store: Environment,
+    now_ms: int,
+    level: str,
+    min_index: int,
+    max_staleness_ms: int | None,
+    call: Sequence[Any],
+) -> tuple[Any, int, int, str]:
+    """Run a read on this store's latest state. A cluster's member has already waited for what the level requires.
+
+    Returns (result, revision, 0, "").
+    """
+    index = store.read_meta(txn).revision
+    result = carry_out(
+        lambda name, *rest: READS[name](txn, store, now_ms, *rest),
+        min_index,
+        index,
+        call,
+        store.options.reply_bytes_max,
+    )
+    return result, index, 0, ""
+
+
+def carry_out(
+    read: Callable[..., Any], min_index: int, index: int, call: Sequence[Any], limit_bytes: int = NO_LIMIT
+) -> Any:
+    """Run a read, or a batch of reads, that has a consistency level.
+
+    Arguments:
+        read: runs one read on the state at ``index``.
+        min_index: the lowest index that the caller accepts.
+        index: the log index of the state.
+        call: the read.
+        limit_bytes: the limit of a batch's reply.
+    Raises:
+        TooStale: the caller has seen a later state than this one.
+        ValueTooLarge: the reply would exceed the limit, or a batch with a limit takes too long.
+    """
+    if min_index > index:
+        raise TooStale(
+            f"The store is at index {index:,}, but this session has already seen {min_index:,}. Nothing was read."
+        )
+    if call[0] != "batch":
+        return read(*call)
+    _, reads = call
+    calls = reads if limit_bytes == NO_LIMIT else _in_time(reads)
+    return ReplyBudget(limit_bytes).collect(_status_and_result(read, inner) for inner in calls)
+
+
+def _in_time(calls: Sequence[Call]) -> Iterator[Call]:
+    """Yield the reads of a batch on a node's event loop. Raises the error at which a client splits the batch."""
+    ends_s = thread_time() + BATCH_S_MAX
+    for number, call in enumerate(calls):
+        # The first read always runs, since it cannot be split. A get is so quick that the clock is read only now and then.
+        checks_time = number > 0 and (call[0] != "get" or number % 256 == 0)
+        if checks_time and thread_time() > ends_s:
+            raise ValueTooLarge("The batch of reads takes too long. Nothing was changed. Split it into smaller ones.")
+        yield call
+
+
+def _status_and_result(read: Callable[..., Any], call: Sequence[Any]) -> tuple[str, Any]:
+    try:
+        return "ok", read(*call)
+    except ValueTooLarge:
+        raise  # for the whole batch, so that the client splits it
+    except KeyspaceError as error:
+        return error.code, str(error)
+
+
+def changes(
+    txn: Any,
+    store: Environment,
+    now_ms: int,
+    database: int,
+    identity: bytes,
+    position: int,
+    wanted: Sequence[tuple[bytes, bool]],
+    uses: tuple[int, int, Sequence[bytes]],
+) -> Changes:
+    """Return what has changed since a client's position, and the wanted records that the client lacks."""
+    usage = store.usage
+    revision = store.read_meta(txn).revision
+    hits, misses, used_keys = uses
+    usage.hits += hits
+    usage.misses += misses
+    if usage.scores is not None:
+        for key in used_keys:
+            usage.note_read(database, key)
+    changed, digests = store.changes.since(identity, position, revision, database)
+    if not wanted:  # Fast path: the reply to a write needs no pass over the digests.
+        return store.changes.identity, revision, now_ms, changed, []
+    outdated = {digest_of(key) for key, _ in wanted}.intersection(digests)
+    lacking: list[int] = []
+    for at, (key, is_held) in enumerate(wanted):
+        if not is_held or changed is None or digest_of(key) in outdated:  # with None, any key may have changed
+            lacking.append(at)
+    records: Sequence[bytes | None] = []
+    if lacking:
+        keys = [wanted[at][0] for at in lacking]
+        # The client reports its own hits and misses, so this read must not count.
+        records = get_many(txn, store, now_ms, database, [*keys, UNCOUNTED_KEY])
+    return store.changes.identity, revision, now_ms, changed, list(zip(lacking, records, strict=False))
+
+
+def revisions_at(txn: Any, store: Environment, now_ms: int, times_ms: Sequence[int]) -> list[int]:
+    """Return, for each log time, a revision that the store had reached by then."""
+    meta = store.read_meta(txn)
+    return [meta.revision if meta.log_ms <= time_ms else store.history.revision_at(time_ms) for time_ms in times_ms]
+
+
+def members(txn: Any, store: Environment, now_ms: int) -> Members:
+    """Return an empty membership: a store by itself has no cluster, leader or nodes."""
+    return {"cluster": None, "leader": None, "nodes": []}
+
+
+READS: Final[dict[str, Callable[..., Any]]] = {
+    "get": get,
+    "get_many": get_many,
+    "exists": exists,
+    "length": length,
+    "ttl": ttl,
+    "list": list_page,
+    "count": count,
+    "scan": scans.scan,
+    "match_regex": search.match_regex,
+    "match_similar": search.match_similar,
+    "collection_read": collections.read,
+    "status": status,
+    "changes": changes,
+    "revisions_at": revisions_at,
+    "at": at,
+    "members": members,
+}
+"""The function that runs each read operation."""

@@ -1,0 +1,1 @@
+"""Checks a data file when it is opened, and compacts, converts or salvages it."""

@@ -1,0 +1,276 @@
+"""Reads what is left of a damaged LMDB file, without mapping it.
+
+A record's checksum does not cover its key, so an intact value may still be another key's. After a power cut, a stale leaf can
+point to an overflow page that was reused, and a torn leaf can join one version's key to another version's value.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import struct
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Final
+
+import lmdb
+
+from django_keyspace._platform import LMDB_PAGE_BYTES
+from django_keyspace.operations import MODELS_BASE
+from django_keyspace.store.environment import _KEPT_KEYS
+from django_keyspace.store.files.page_check import (
+    _DATABASE,
+    _IN_OVERFLOW,
+    _KINDS,
+    _LEAF,
+    _MAGIC,
+    _META,
+    _METAS,
+    _NO_PAGE,
+    LmdbFile,
+    Node,
+)
+from django_keyspace.store.records.record import META_KEY
+
+Row = tuple[bytes, bytes | None]
+"""A key and its value; None if the value cannot be read."""
+KeyRange = tuple[bytes, bytes]
+"""The first key, and the key after the last."""
+ALL_KEYS: Final[KeyRange] = (b"", b"\xff" * 2048)
+_ENTRIES: Final = struct.Struct("=32xQ8x")
+_DATABASE_NAME: Final = re.compile(rb"(database|models)([0-9]{1,4})\0?").fullmatch
+_DEPTH_MAX: Final = 32
+_OVERFLOW_LINK: Final = struct.Struct("=QQ")
+"""Page number and transaction. In format 3, both a leaf's link and the header of its overflow page begin with them."""
+_SECTOR_BYTES: Final = 512
+_CHECKSUM_END: Final = 6
+
+
+class DamagedFile(LmdbFile):
+    """A data file whose readers skip damaged pages. Takes the arguments of :class:`LmdbFile`.
+
+    Attributes:
+        may_be_stale: pages may be of different commits. Format 1 then cannot tell whose an overflow value is.
+        may_be_torn: the sectors of one page may be of different commits.
+        unattributed: the keys whose values were withheld, because they may be those of other keys.
+    """
+
+    def __init__(self, path: str, roots: bytes | None = None) -> None:
+        super().__init__(path, roots)
+        self._linked: set[int] = set()
+        self.may_be_stale = self.may_be_torn = False
+        self.unattributed: set[bytes] = set()
+
+    def _latest_roots(self) -> bytes:
+        try:
+            return super()._latest_roots()
+        except lmdb.CorruptedError:
+            empty = _DATABASE.pack(LMDB_PAGE_BYTES, 0, 0, _NO_PAGE)
+            # The layout of the files that this package creates.
+            return _META.pack(_MAGIC, 3, empty, empty, _NO_PAGE, _NO_PAGE)
+
+    def catalogue(self) -> tuple[dict[bytes, bytes], bool]:
+        """Return the records of the unnamed database, and False if they had to be found by scanning."""
+        with contextlib.suppress(lmdb.CorruptedError):
+            records = dict(self.main_records())
+            if META_KEY in records:
+                return records, True
+        self._ignore_meta_page()
+        return max(self.catalogues(), key=lambda records: records[META_KEY][11:3:-1], default={}), False  # by revision
+
+    def catalogues(self) -> Iterator[dict[bytes, bytes]]:
+        """Yield each version of the unnamed database that is still in the file."""
+        for page in self._all_leaves(set()):
+            with contextlib.suppress(lmdb.CorruptedError):
+                if META_KEY in page:
+                    records = {key: page[at : at + size] for key, _, at, size in self._nodes(page)}
+                    if META_KEY in records:
+                        yield records
+
+    def rows(self, database: bytes, gaps: list[KeyRange]) -> Iterator[Row]:
+        """Yield the rows of a database that are still reachable from its root.
+
+        Arguments:
+            database: its record in the catalogue.
+            gaps: receives the key ranges whose pages are damaged.
+        """
+        _, _, depth, root = _DATABASE.unpack(database)
+        if root != _NO_PAGE:
+            yield from chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, set()))
+
+    def _walk(
+        self, number: int, depth: int, keys: KeyRange, gaps: list[KeyRange], seen: set[int]
+    ) -> Iterator[list[Row]]:
+        """Yield the rows of each intact leaf at or below a page."""
+        try:
+            kind, page = self._page(number)
+            nodes = self._nodes(page)
+            found = [node[0] for node in nodes]
+            if kind != _LEAF:
+                found[:1] = keys[:1]  # a branch page does not store its first key
+            bounds = [keys[0], *found, keys[1]]
+            # A page that was reused for something else rarely has both the expected kind and the expected keys.
+            is_expected_kind = depth == 1 if kind == _LEAF else depth > 1
+            is_ours = is_expected_kind and bounds == sorted(bounds)
+        except lmdb.CorruptedError:
+            is_ours = False
+        if not is_ours or number in seen:
+            gaps.append(keys)
+            return
+        seen.add(number)
+        self._linked.add(number)
+        if kind == _LEAF:
+            yield self._rows(page, nodes)
+        else:
+            for child, low, high in zip(self._children(page), found, bounds[2:], strict=False):
+                yield from self._walk(child, depth - 1, (low, high), gaps, seen)
+
+    def scan(self, *, skips_free: bool) -> Iterator[list[Row]]:
+        """Yield the rows of each leaf page in the file, reachable or not.
+
+        Arguments:
+            skips_free: skip free pages, which hold deleted and outdated rows, and pages that :meth:`rows` has read.
+        """
+        skipped = set()
+        if skips_free:
+            skipped |= self._linked
+            with contextlib.suppress(lmdb.CorruptedError, struct.error):
+                skipped.update(self._free_pages())
+        self._ignore_meta_page()
+        for page in self._all_leaves(skipped):
+            with contextlib.suppress(lmdb.CorruptedError):
+                yield self._rows(page, self._nodes(page))
+
+    def _ignore_meta_page(self) -> None:
+        # The meta page may be older than other pages.
+        self.last_page = self._pages_there
+        self.transaction = _NO_PAGE
+
+    def _all_leaves(self, skipped: set[int]) -> Iterator[bytes]:
+        for number in range(_METAS, self._pages_there):
+            if number not in skipped:
+                with contextlib.suppress(lmdb.CorruptedError):
+                    page = self._read(number * self.page_bytes, self.page_bytes)
+                    stored, *_, flags, _, _ = self._layout.header.unpack_from(page)
+                    if stored == number and flags & _KINDS == _LEAF:
+                        yield page
+
+    def _rows(self, page: bytes, nodes: list[Node]) -> list[Row]:
+        keys = [ALL_KEYS[0], *[node[0] for node in nodes], ALL_KEYS[1]]
+        rows: list[Row] = []
+        trusted_bytes = 0 if self.may_be_torn else len(page)
+        for before, (key, flags, at, size), after in zip(keys, nodes, keys[2:], strict=False):
+            if not flags and at + size <= trusted_bytes and before < key < after:
+                rows.append((key, page[at : at + size]))  # Fast path: saves a backup three calls for each small value.
+                continue
+            try:
+                value: bytes | None = self._value(page, flags, at, size)
+                if not (before < key < after and self._belongs_to_key(page, key, flags, at)):
+                    self.unattributed.add(key)
+                    value = None
+            except lmdb.CorruptedError:
+                value = None
+            rows.append((key, value))
+        return rows
+
+    def _belongs_to_key(self, page: bytes, key: bytes, flags: int, position: int) -> bool:
+        # A sector must hold both the key and what identifies the value: its checksum, or its link.
+        first = position - len(key) - 1
+        last = position + (_OVERFLOW_LINK.size if flags & _IN_OVERFLOW else _CHECKSUM_END) - 1
+        if self.may_be_torn and first // _SECTOR_BYTES != last // _SECTOR_BYTES:
+            return False
+        if not flags & _IN_OVERFLOW:
+            return True
+        if not self._layout.has_transactions:
+            return not self.may_be_stale
+        link = self._part(page, position, _OVERFLOW_LINK.size)
+        return link == self._read(_OVERFLOW_LINK.unpack(link)[0] * self.page_bytes, len(link))
+
+    def is_of_one_commit(self, databases: Iterable[bytes]) -> bool:
+        """Return whether nothing suggests that a write was lost. Call this before :meth:`scan`.
+
+        The trees must be complete, and so must those of the commit before, whose pages LMDB has not reused yet.
+        """
+        try:
+            with DamagedFile(self._path, self.read_roots(self.transaction + 1)) as earlier:
+                if not earlier._is_complete(record_trees(dict(earlier.main_records())).values()):
+                    return False
+            return self._is_complete(databases)
+        except (lmdb.CorruptedError, struct.error, KeyError):
+            return False
+
+    def _is_complete(self, databases: Iterable[bytes]) -> bool:
+        self.check_all()
+        gaps: list[KeyRange] = []
+        used = set(self._free_pages())
+        for database in databases:
+            *_, depth, root = _DATABASE.unpack(database)
+            pages: set[int] = set()
+            rows = chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, pages))
+            readable = sum(value is not None for _, value in rows)  # the walk also fills ``pages``
+            if readable != entries_of(database) or not used.isdisjoint(pages):
+                return False
+            used |= pages
+        for root in (self._main_root, self._free_root):  # each commit writes both
+            if self._layout.has_transactions and root != _NO_PAGE:
+                _, page = self._page(root)
+                _, written_in = _OVERFLOW_LINK.unpack_from(page)
+                if written_in != self.transaction:
+                    return False
+        return not gaps
+
+    def has_torn_leaf(self, is_intact: Callable[[bytes, bytes], bool]) -> bool:
+        """Return whether a leaf has keys out of order, or both intact and damaged records within the page."""
+        for page in self._all_leaves(set()):
+            with contextlib.suppress(lmdb.CorruptedError):
+                nodes = self._nodes(page)
+                keys = [node[0] for node in nodes]
+                states = set()
+                for key, flags, at, size in nodes:
+                    if not flags & _IN_OVERFLOW:
+                        states.add(is_intact(key, page[at : at + size]))
+                if True not in states:
+                    continue  # it may be a leaf of an index, whose rows are no records
+                if False in states or keys != sorted(set(keys)):
+                    return True
+        return False
+
+    def _read(self, position: int, size: int) -> bytes:
+        try:
+            return super()._read(position, size)
+        except (OSError, OverflowError) as error:  # a bad sector, or a page number that is garbage
+            raise lmdb.CorruptedError(f"byte {position:,} cannot be read") from error
+
+
+def record_trees(catalogue: dict[bytes, bytes]) -> dict[int, bytes]:
+    """Return the catalogue's entry for each database that has records, by its number."""
+    trees = {}
+    for name, record in catalogue.items():
+        match = _DATABASE_NAME(name)
+        if match and entries_of(record):
+            kind, digits = match.groups()
+            base = MODELS_BASE if kind == b"models" else 0
+            trees[base + int(digits) % MODELS_BASE] = record
+    return trees
+
+
+def kept_counts(catalogue: dict[bytes, bytes]) -> Counter[int]:
+    """Return the number of non-evictable records of each database that has any."""
+    counts = Counter[int]()
+    for base, name in zip((0, MODELS_BASE), _KEPT_KEYS, strict=True):
+        data = catalogue.get(name, b"")
+        for index in range(len(data) // 8):
+            start = 8 * index
+            counts[base + index] = int.from_bytes(data[start : start + 8], "little")
+    return +counts
+
+
+def pages_tree(catalogue: dict[bytes, bytes]) -> bytes:
+    """Return the catalogue's entry for the table that holds the pages of collections."""
+    return catalogue.get(b"deadlines\0") or catalogue.get(b"deadlines", b"")
+
+
+def entries_of(database: bytes) -> int:
+    """Return how many rows a database has, by its record in the catalogue; 0 if the record is invalid."""
+    return int(_ENTRIES.unpack(database)[0]) if len(database) == _ENTRIES.size else 0

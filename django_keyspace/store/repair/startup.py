@@ -1,0 +1,257 @@
+"""Opens a store's environment, and first repairs what a crash, a power cut or a move has left."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from datetime import UTC, datetime
+from time import sleep
+from typing import Final
+
+import lmdb
+
+from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
+from django_keyspace.store import clock
+from django_keyspace.store.concurrency.locking import WriterLock
+from django_keyspace.store.environment import (
+    GROWTH_LEAST,
+    META_CLEAN,
+    META_FORMAT,
+    META_FORMAT_RECOVERING,
+    Environment,
+    Meta,
+    count_databases,
+    state_of_data,
+)
+from django_keyspace.store.errors import DAMAGE, MissingDatabases, advice, explain
+from django_keyspace.store.files.disk_space import replace_if_copied_on_write
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, READERS_FILE, Folder
+from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.files.recovery import delete_slice, evictable_counts, start_recovery
+from django_keyspace.store.options import Counters, StoreOptions
+from django_keyspace.store.repair.compaction import compact, postponing_replacement
+from django_keyspace.store.repair.conversion import convert_if_foreign
+from django_keyspace.store.retention.access_frequency import USAGE_FILE
+from django_keyspace.store.writes.sequences import skip_blocks
+from django_keyspace.store.writes.write_transaction import WriteContext
+
+logger = logging.getLogger("django_keyspace.store")
+
+_SETTLED_WAIT_S: Final = 0.1
+"""How long opening waits for the writer lock if the store can be opened without it."""
+_FILES_LEFT_S: Final = 2.5
+"""After this time, every process that uses a store has noticed that its lock files were deleted."""
+_LOST_COMMITS_MAX: Final = 10_000
+"""An upper bound on the commits that the budget allows between two checkpoints."""
+_FIRST_SLICE_RECORDS: Final = 5000
+"""Opening the store deletes this many dropped records, which completes the recovery of a small store."""
+
+
+def open_with_lock(
+    folder: Folder, options: StoreOptions, open_locked: Callable[[], Environment], on_lost: Callable[[], None]
+) -> tuple[Environment, WriterLock]:
+    """Open a store under its writer lock, or for reading if another process holds it. The returned lock is not held.
+
+    Arguments:
+        open_locked: opens the environment while the lock is held.
+        on_lost: see :class:`WriterLock`.
+    Raises:
+        StorageError, LockTimeout: it cannot be opened.
+    """
+    folder.create()
+    is_missing_locks = folder.is_missing_locks()
+    can_do_without = not is_missing_locks and folder.is_settled()
+    lock = WriterLock(folder.file(LOCK_FILE), on_lost)
+    wait_s = options.lock_wait_ms / 1000
+    try:
+        if can_do_without and wait_s > _SETTLED_WAIT_S:
+            try:
+                lock.acquire(_SETTLED_WAIT_S)
+            except LockTimeout:
+                if (environment := open_while_locked(folder, options)) is not None:
+                    return environment, lock
+                wait_s -= _SETTLED_WAIT_S
+        if not lock.is_mine():
+            lock.acquire(wait_s)
+        try:
+            if is_missing_locks and folder.is_in_use():
+                sleep(_FILES_LEFT_S)
+            return open_locked(), lock
+        finally:
+            lock.release()
+    except BaseException as error:
+        lock.close()
+        if not isinstance(error, OSError) or isinstance(error, KeyspaceError):
+            raise
+        raise StorageError(
+            f"A file of the store {folder.path} cannot be opened: {error.strerror}. Nothing was changed. {advice(error.errno)}"
+        ) from error
+
+
+def open_environment(folder: Folder, options: StoreOptions, counters: Counters) -> Environment:
+    """Open a store for writing. The caller holds the writer lock.
+
+    Raises:
+        StorageError, OSError: it cannot be opened.
+    """
+    if folder.lacks_state() and (state := state_of_data(folder)) is not None:
+        folder.restore_state(state)
+    boot_before = folder.refresh().boot_id
+    is_new = folder.prepare()
+    try:
+        try:
+            if not is_new:
+                convert_if_foreign(folder)
+            if folder.is_recovering:
+                _recover(folder, options)
+            environment = Environment(folder, options, is_new=True) if is_new else _open_existing(folder, options)
+        except DAMAGE as error:
+            counters.damaged += 1
+            folder.set_aside(str(error))
+            environment = Environment(folder, options, is_new=True)
+        try:
+            meta = _current_meta(environment, has_rebooted=boot_before != folder.state.boot_id)
+            if meta != environment.opening_meta and not options.replicated:
+                history = environment.history  # the history has the time of the last write before the restart
+                environment.close()
+                _write_meta(folder, options, meta)
+                environment = Environment(folder, environment.options, is_new=False)
+                environment.history = history
+            if not folder.state.made:
+                folder.mark_made(keeps_records=options.replicated)
+        except BaseException:
+            environment.close()
+            raise
+    except lmdb.Error as error:
+        raise explain(error, folder.path) from error
+    return environment
+
+
+def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
+    """Open a data file, and sync the writes of a killed process. Also compact it if no other process has it open."""
+    usual_percent = 130 if options.replicated else 125  # a member's snapshots keep pages from being reused
+    large_bytes = options.max_bytes * usual_percent // 100 + GROWTH_LEAST
+    is_alone = not folder.is_in_use()
+    if is_alone:
+        for name in (READERS_FILE, USAGE_FILE):  # an earlier release or a copy may have made them
+            replace_if_copied_on_write(folder.file(name))
+    try:
+        environment = Environment(folder, options, is_new=False)
+    except MissingDatabases:
+        _open_synced(folder, options).close()
+        environment = Environment(folder, options, is_new=False)
+    try:
+        if folder.state.clean is None and (is_alone or environment.checkpoints.is_overdue()):
+            environment.checkpoints.catch_up()
+        if environment.recovery.is_pending:
+            options = _with_all_databases(folder, options)
+        elif is_alone and environment.file_size() > large_bytes and environment.is_mostly_free():
+            compact(environment)
+        else:
+            return environment
+    except BaseException:
+        environment.close()
+        raise
+    environment.close()
+    return Environment(folder, options, is_new=False)
+
+
+def _open_synced(folder: Folder, options: StoreOptions) -> Environment:
+    """Open a store for a commit that a power cut cannot tear, since the state file may say that all is synced."""
+    return Environment(folder, replace(options, durability="commit"), is_new=False)
+
+
+def _current_meta(environment: Environment, has_rebooted: bool) -> Meta:
+    """Return the meta record as it should be, given the state file and this boot of the machine."""
+    state = environment.folder.state
+    found = environment.opening_meta
+    # A restored backup has the flags of a store that was in use.
+    flags = found.flags | META_CLEAN if state.clean else found.flags
+    meta = found._replace(revision=max(found.revision, state.revision_floor), flags=flags)
+    if has_rebooted:
+        log_ms, boot_ms = clock.restarted(meta.log_ms)
+        meta = meta._replace(log_ms=log_ms, boot_ms=boot_ms)
+    return meta
+
+
+def _write_meta(folder: Folder, options: StoreOptions, meta: Meta) -> None:
+    with closing(_open_synced(folder, options)) as environment:
+        environment.checkpoints.catch_up()
+        with environment.guard_writes(), environment.begin(write=True) as txn:
+            environment.write_meta(txn, meta)
+
+
+def _with_all_databases(folder: Folder, options: StoreOptions) -> StoreOptions:
+    """Return options that open the databases of every process that has used the store, which a recovery has to visit."""
+    with LmdbFile(folder.file(DATA_FILE)) as file:
+        return replace(options, databases=count_databases(dict(file.main_records())))
+
+
+def _recover(folder: Folder, options: StoreOptions) -> None:
+    """Finish the rollback to a checkpoint. Its pages stay intact, so after another power cut this simply runs again."""
+    map_bytes = max(options.map_bytes, 2 * os.path.getsize(folder.file(DATA_FILE)))
+    options = replace(_with_all_databases(folder, options), map_bytes=map_bytes)
+    with closing(Environment(folder, options, is_new=False)) as environment:
+        meta = environment.opening_meta
+        try:
+            dropped = _commit_recovery(environment, _FIRST_SLICE_RECORDS)
+        except lmdb.Error as error:
+            if not isinstance(explain(error, folder.path), NoSpace):
+                raise
+            dropped = _commit_recovery(environment, 0)
+        environment.sync()
+    folder.mark_recovered()
+    logger.warning(
+        "The machine went down while %s was being written. The store is back at its checkpoint of %s (revision %d). Later "
+        "writes are lost; the last one found on disk is from %s. %d evictable records were dropped.",
+        folder.path,
+        _moment(meta.log_ms),
+        meta.revision,
+        _moment(max(folder.last_write_ms, meta.log_ms)),
+        dropped,
+    )
+
+
+def _commit_recovery(environment: Environment, records_max: int) -> int:
+    """Skip the revisions and ids that may have been used, drop the evictable records, and delete the first of them.
+
+    Returns:
+        The number of dropped records.
+    """
+    with environment.guard_writes(), environment.begin(write=True) as txn:
+        meta = environment.read_meta(txn)
+        log_ms, boot_ms = clock.restarted(meta.log_ms)
+        revision = max(meta.revision + _LOST_COMMITS_MAX, clock.revision_floor(meta.log_ms))
+        context = WriteContext(txn, environment, log_ms, revision)
+        dropped = sum(evictable_counts(txn, environment).values())
+        start_recovery(context)
+        version = META_FORMAT_RECOVERING if delete_slice(context, records_max) else META_FORMAT
+        skip_blocks(context)
+        environment.write_meta(txn, Meta(version, meta.flags, revision, log_ms, boot_ms))
+    return dropped
+
+
+def _moment(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(" ", "milliseconds")
+
+
+def open_while_locked(folder: Folder, options: StoreOptions) -> Environment | None:
+    """Open a store for reading while another process holds the writer lock. The first write opens it again.
+
+    Returns:
+        None if the store needs repairs, which require the lock, or if its files are just being replaced.
+    """
+    identities = folder.identities()
+    try:
+        with postponing_replacement(folder):
+            environment = Environment(folder, options, is_new=False, read_only=True)
+    except (lmdb.Error, StorageError, BlockingIOError):
+        return None
+    if environment.identities != identities:
+        environment.close()
+        return None
+    environment.expect_replacement()
+    return environment

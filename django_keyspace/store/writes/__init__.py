@@ -1,0 +1,1 @@
+"""What each writing operation does, what it costs, and whether there is room for it."""

@@ -1,0 +1,678 @@
+"""Applies each write operation inside a write transaction.
+
+``apply(context, call)`` is a pure function of the stored state and the operation: it uses no clock, randomness, page
+counts or free space. Time is ``context.log_time_ms``, set by the process that orders the writes; eviction arrives here
+as an explicit list of keys. The same code runs in an embedded store, in a node and in a simulation.
+
+An operation that fails raises before it has changed anything, so that the other operations in the transaction can
+continue. Only ``atomic`` changes data first, in a child transaction.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from traceback import clear_frames
+from typing import TYPE_CHECKING, Any, Final
+from weakref import ref
+
+from django_keyspace._utils.checksum import crc32
+from django_keyspace.exceptions import (
+    KeyspaceError,
+    MissingKey,
+    NotANumber,
+    NumberOverflow,
+    UnknownOutcome,
+    ValueTooLarge,
+    WrongType,
+)
+from django_keyspace.operations import (
+    INT64_MAX,
+    INT64_MIN,
+    MODELS_BASE,
+    Call,
+    Expire,
+    Value,
+    created_keys,
+    value_too_large,
+)
+from django_keyspace.store import collections, pieces
+from django_keyspace.store.collections import pages
+from django_keyspace.store.reads.queries import READS, end_of_prefix, range_digest
+from django_keyspace.store.recent_changes import CHANGES_MAX
+from django_keyspace.store.records import key_limit, tag_records
+from django_keyspace.store.records.record import (
+    COLLECTION_TYPES,
+    FLAGS_AT,
+    HEADER_BYTES,
+    Flag,
+    ValueType,
+    deadline_of,
+    flags_and_bucket,
+    flags_and_deadline,
+    inflate,
+    pack_header,
+    payload_of,
+    revision_of,
+    unpack_header,
+)
+from django_keyspace.store.replies import apply_block, dropped_reply
+from django_keyspace.store.retention import expiry, expiry_by_name
+from django_keyspace.store.retention.expiry import BUCKET_SHIFT
+from django_keyspace.store.retention.page_density import repack_pages
+from django_keyspace.store.writes import deduplication, shared_table
+
+if TYPE_CHECKING:
+    from django_keyspace.store.writes.write_transaction import WriteContext
+
+_EVICTABLE = int(Flag.EVICTABLE)
+_COMPRESSED = int(Flag.COMPRESSED)
+_PAGED = int(Flag.PAGED)
+_INTEGER = int(ValueType.INTEGER)
+_DECIMAL = int(Flag.DECIMAL)
+_PLAIN: Final = (0, bytes(12))
+"""``flags_and_deadline`` of a record that is not evictable and never expires."""
+_READS_WITH_OLD_RULES: Final = frozenset({"collection_read", "list", "count", "match_regex", "match_similar"})
+"""Their last argument makes them give the results of earlier releases."""
+_READS_OF_VALUES: Final = frozenset({"get", "get_many", "length", "list"})
+
+
+def apply(context: WriteContext, call: Call) -> Any:
+    """Apply one write operation.
+
+    Arguments:
+        context: the write transaction.
+        call: ``(name, *arguments)``, already checked.
+    Returns:
+        The operation's result; see ``operations.OPERATIONS``. On a node it may be a dropped reply: see ``replies.py``.
+    Raises:
+        LocalError: the stored data does not allow the operation; nothing was changed.
+    """
+    name, arguments = call[0], call[1:]
+    write = WRITES.get(name)
+    if write is not None:
+        if context.partial_commits is not None:
+            context.partial_commits.between_operations(context)
+        if context.environment.changes.is_wanted:
+            context.environment.changes.note(context.revision, call)
+        return write(context, *arguments)
+    if context.is_old_entry and name in _READS_WITH_OLD_RULES:
+        arguments = (*arguments, True)
+    read = READS[name]
+    if not context.uses_pieces and name in _READS_OF_VALUES:
+        read = partial(read, uses_pieces=False)
+    try:
+        return read(context.txn, context.environment, context.log_time_ms, *arguments)
+    except ValueTooLarge:
+        return dropped_reply()
+
+
+def set_value(context: WriteContext, database: int, key: bytes, value: Value, expire: Expire, presence: str) -> bool:
+    if presence == "always" and not isinstance(expire, str):  # Fast path: the old record does not matter
+        stored = context.txn.get(key, None, context.databases[database])
+        deadline_ms = context.log_time_ms + expire if type(expire) is int else context.deadline(expire)
+    else:
+        stored, live = context.find(database, key)
+        if presence != "always" and (presence == "absent") == (live is not None):
+            return False
+        deadline_ms = context.new_deadline(expire, database, key, live)
+    value_type, flags, payload = value
+    context.put(database, key, value_type, flags, payload, deadline_ms, stored)
+    return True
+
+
+def set_tagged(
+    context: WriteContext,
+    database: int,
+    key: bytes,
+    value: Value,
+    expire: Expire,
+    presence: str,
+    start: bytes,
+    tag_record: bytes,
+) -> bool:
+    keys = tag_records.keys_in(value)
+    records = []
+    for tag_key in keys:
+        if (record := _unnoted(context, database, tag_key)) is None:
+            if len(tag_key) <= key_limit.STORED_KEY_BYTES_MAX:
+                new = tag_records.tag_record_of(tag_record)
+                apply(context, ("set", database, tag_key, new, None, "always"))  # reported to clients as a change
+            context.touched += 1
+            record = _unnoted(context, database, tag_key)
+        if record is None or len(record) > tag_records.TAG_RECORD_BYTES:
+            break
+        records.append(record)
+    log = context.find(database, tag_records.LOG_KEY)[1] if start else None
+    has_all_tags = bool(keys) and len(records) == len(keys)
+    if has_all_tags and not tag_records.may_be_invalidated(keys, records, start, log):
+        return set_value(context, database, key, tag_records.with_digest(value, records), expire, presence)
+    # The new value may be stale already. The old one must still go, so a value that is never current replaces it.
+    return set_value(context, database, key, tag_records.OUTDATED, expire, presence)
+
+
+def _unnoted(context: WriteContext, database: int, key: bytes) -> bytes | None:
+    """Return a live record without counting a read, which would protect a tag from eviction for longer than its value."""
+    record: bytes | None = context.txn.get(key, None, context.databases[database])
+    return None if record is None or 0 < deadline_of(record)[0] <= context.log_time_ms else record
+
+
+def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, Value]], expire: Expire) -> int:
+    if isinstance(expire, str) or context.has_overlay:
+        for key, value in pairs:
+            set_value(context, database, key, value, expire, "always")
+        return len(pairs)
+    deadline_ms = context.deadline(expire)
+    revision = context.revision
+    if deadline_ms and deadline_ms <= context.log_time_ms:
+        delete_many(context, database, [key for key, _ in pairs])
+        return len(pairs)
+    replace = context.replace
+    handle = context.databases[database]
+    # The last bucket of the deadline index in which an entry still comes early enough for this deadline.
+    latest = (deadline_ms >> BUCKET_SHIFT) + 1 if deadline_ms else 0
+    values = dict(pairs)  # for a duplicate key, the later value wins
+    # Fast path: local names save a lookup for each record.
+    unpack = flags_and_bucket
+    pack = pack_header
+    checksum = crc32
+    cursor = context.txn.cursor(handle)  # the write reuses the read's position, which saves a tree search
+    read = cursor.get
+    put = cursor.put
+    new_kept = payload_bytes = 0
+    all_evictable = _EVICTABLE
+    whole_bytes_max = pieces.WHOLE_BYTES_MAX
+    for key, (value_type, flags, payload) in values.items():
+        stored = read(key)
+        # Fast path: most records affect neither the deadline index nor the non-evictable count, so skip those calls.
+        if stored is not None:
+            old_flags, bucket = unpack(stored)
+            if old_flags >= _PAGED:
+                pages.free_record(context, database, key, stored)
+            changes_kind = (old_flags ^ flags) & _EVICTABLE
+            if changes_kind or (bucket != latest and not 0 < bucket < latest):  # or its index entry does not fit
+                bucket = replace(database, key, flags, deadline_ms, stored)
+        elif deadline_ms:
+            bucket = replace(database, key, flags, deadline_ms, None)
+        else:
+            bucket = 0
+            new_kept += not flags & _EVICTABLE
+        if len(payload) > whole_bytes_max:
+            value_type, flags, payload = pieces.split(context, database, key, (value_type, flags, payload))
+        put(key, pack(value_type, flags, checksum(payload), revision, deadline_ms, bucket) + payload)
+        payload_bytes += len(payload)
+        all_evictable &= flags
+    cursor.close()
+    context.changed = True
+    if not all_evictable:
+        context.count_kept(database, new_kept)
+    context.written_bytes += payload_bytes + HEADER_BYTES * len(values) + sum(map(len, values))
+    usage = context.environment.usage
+    if usage.scores is not None:
+        for key in values:
+            usage.note(database, key)
+    return len(pairs)
+
+
+def touch(context: WriteContext, database: int, key: bytes, expire: Expire) -> bool:
+    stored, live = context.find(database, key)
+    if live is None:
+        return False
+    value_type, flags, _, _, _, _ = unpack_header(live)
+    deadline_ms = context.new_deadline(expire, database, key, live)
+    context.put(database, key, value_type, flags, live[HEADER_BYTES:], deadline_ms, stored)
+    return True
+
+
+def remove(context: WriteContext, database: int, key: bytes) -> bytes | None:
+    stored, live = context.find(database, key)
+    live = live and context.whole(database, live)
+    if stored is not None:
+        context.drop(database, key, stored)
+    return live
+
+
+def delete(context: WriteContext, database: int, key: bytes) -> bool:
+    stored, live = context.find(database, key)
+    if stored is not None:
+        context.drop(database, key, stored)
+    return live is not None
+
+
+def delete_many(context: WriteContext, database: int, keys: Sequence[bytes]) -> int:
+    live = kept = 0
+    # Skips the tree search if the next key is on the same page.
+    cursor = context.txn.cursor(context.databases[database])
+    for key, stored in zip(keys, map(cursor.pop, keys), strict=True):
+        if stored is None:
+            continue
+        if flags_and_deadline(stored) == _PLAIN:
+            kept += 1
+        else:
+            context.account_drop(database, key, stored)
+            live += not 0 < deadline_of(stored)[0] <= context.log_time_ms
+    cursor.close()
+    if kept:
+        context.count_kept(database, -kept)
+        context.touched += kept
+        context.changed = True
+    return live + kept
+
+
+def _number_at(
+    context: WriteContext,
+    database: int,
+    key: bytes,
+    default: Any,
+    expire: Expire,
+    flags: int,
+    accepted: dict[int, Callable[[bytes], Any]],
+) -> tuple[Any, int, int, bytes | None]:
+    """Return ``(number, flags, deadline, stored)``: the number to add to, and what the new record inherits."""
+    stored, live = context.find(database, key)
+    if live is None:
+        if default is None:
+            raise MissingKey(
+                "The key does not exist, so it cannot be incremented. Nothing was changed. Set it first, or pass a default."
+            )
+        return default, flags, context.kept_deadline(expire, database, key, None), stored
+    live = context.whole(database, live)
+    value_type, flags, _, _, _, _ = unpack_header(live)
+    deadline_ms = context.kept_deadline(expire, database, key, live)
+    read = (
+        _decimal if flags & _DECIMAL and value_type in (ValueType.TEXT, ValueType.BYTES) else accepted.get(value_type)
+    )
+    if read is not None:
+        try:
+            return read(payload_of(live)), flags, deadline_ms, stored
+        except ValueError:
+            pass
+    if value_type in COLLECTION_TYPES:
+        raise WrongType("The key holds a collection, which cannot be incremented. Nothing was changed.")
+    if tag_records.is_tagged(live) and not context.is_old_entry:  # messages are stored for retries
+        raise NotANumber(
+            "The value under the key has tags, perhaps of a tracked table, so it cannot be incremented. "
+            "Nothing was changed. Start counters with add(), without tags."
+        )
+    wanted = "an integer" if len(accepted) == 1 else "a number"
+    raise NotANumber(f"The value under the key is not {wanted}. Nothing was changed. Store a number there first.")
+
+
+def _decimal(payload: bytes) -> int:
+    """Parse a number in Keyspace's format: digits with an optional minus sign. An empty payload is 0."""
+    if not _DECIMAL_TEXT(payload):
+        raise ValueError
+    return int(payload or b"0")
+
+
+_DECIMAL_TEXT: Final = re.compile(rb"-?[0-9]*").fullmatch
+_INTEGERS: Final[dict[int, Callable[[bytes], Any]]] = {ValueType.INTEGER: int}
+_NUMBERS: Final[dict[int, Callable[[bytes], Any]]] = {ValueType.INTEGER: float, ValueType.FLOAT: float}
+
+
+def incr(
+    context: WriteContext, database: int, key: bytes, delta: int, default: int | None, expire: Expire, flags: int
+) -> int:
+    if not context.has_overlay and database < MODELS_BASE and (expire is None or type(expire) is int):
+        # Fast path: a live counter keeps its flags and its deadline, so no index or count changes.
+        txn = context.txn
+        handle = context.databases[database]
+        record = txn.get(key, None, handle)
+        if record is not None:
+            value_type, old_flags, checksum, _, deadline_ms, bucket = unpack_header(record)
+            payload = record[HEADER_BYTES:]
+            has_expired = 0 < deadline_ms <= context.log_time_ms
+            if value_type == _INTEGER and not has_expired and crc32(payload) == checksum:
+                try:
+                    total: int = int(payload) + delta
+                except ValueError:  # the general path reports it
+                    total = INT64_MAX + 1
+                if INT64_MIN <= total <= INT64_MAX:
+                    payload = b"%d" % total
+                    header = pack_header(value_type, old_flags, crc32(payload), context.revision, deadline_ms, bucket)
+                    txn.put(key, header + payload, True, True, False, handle)
+                    context.changed = True
+                    if not old_flags & _EVICTABLE:
+                        context.count_kept(database, 0)
+                    if context.environment.usage.scores is not None:
+                        context.environment.usage.note_read(database, key)
+                    return total
+    base, flags, deadline_ms, stored = _number_at(context, database, key, default, expire, flags, _INTEGERS)
+    number: int = base + delta
+    if not INT64_MIN <= number <= INT64_MAX:
+        raise NumberOverflow("The result does not fit into a signed 64-bit integer. Nothing was changed.")
+    context.put(database, key, ValueType.INTEGER, flags, b"%d" % number, deadline_ms, stored)
+    return number
+
+
+def incr_float(
+    context: WriteContext, database: int, key: bytes, delta: float, default: float | None, expire: Expire, flags: int
+) -> float:
+    base, flags, deadline_ms, stored = _number_at(context, database, key, default, expire, flags, _NUMBERS)
+    number: float = base + delta
+    if number - number != 0:  # infinite or NaN
+        raise NumberOverflow("The sum is not a finite float. Nothing was changed.")
+    context.put(database, key, ValueType.FLOAT, flags, repr(number).encode(), deadline_ms, stored)
+    return number
+
+
+def append(context: WriteContext, database: int, key: bytes, value: Value, expire: Expire) -> int:
+    value_type, flags, payload = value
+    stored, live = context.find(database, key)
+    deadline_ms = context.kept_deadline(expire, database, key, live)
+    if live is not None:
+        live = context.whole(database, live)
+        old_type, flags, _, _, _, _ = unpack_header(live)
+        if old_type != value_type or value_type not in (ValueType.TEXT, ValueType.BYTES, ValueType.RAW):
+            raise WrongType("Only text can be appended to text, and bytes to bytes. Nothing was changed.")
+        old_payload = payload_of(live)
+        limit_bytes = context.environment.limits.value_bytes_max
+        if flags & _COMPRESSED:
+            old_payload = inflate(old_payload, limit_bytes)
+            flags &= ~_COMPRESSED
+        payload = old_payload + payload
+        if len(payload) > limit_bytes:
+            raise value_too_large(len(payload), limit_bytes)
+    context.put(database, key, value_type, flags, payload, deadline_ms, stored)
+    return len(payload)
+
+
+def _holds(context: WriteContext, database: int, condition: Sequence[Any]) -> tuple[bool, bytes | None, bytes | None]:
+    """Return whether a condition holds, and the result of :meth:`WriteContext.find` for its key."""
+    kind = condition[0]
+    key = condition[1]
+    if kind == "range":
+        _, low, high, digest = condition
+        found = range_digest(context.txn, context.environment, context.log_time_ms, database, low, high)
+        return found == digest, None, None
+    stored, live = context.find(database, key)
+    if kind == "absent":
+        holds = live is None
+    elif live is None:
+        holds = False
+    elif kind == "present":
+        holds = True
+    elif kind == "revision":
+        _, _, expected_revision = condition
+        (revision,) = revision_of(live)
+        holds = revision == expected_revision
+    else:
+        record = context.whole(database, live)
+        _, _, value_type, payload = condition
+        holds = value_type in (None, unpack_header(record)[0]) and record[HEADER_BYTES:] == payload
+    return holds, stored, live
+
+
+def cas(
+    context: WriteContext, database: int, condition: Sequence[Any], value: Value | None, expire: Expire
+) -> tuple[bool, bytes | None]:
+    holds, stored, live = _holds(context, database, condition)
+    live = live and context.whole(database, live)
+    if not holds:
+        return False, live
+    key = condition[1]
+    if value is not None:
+        value_type, flags, payload = value
+        deadline_ms = context.new_deadline(expire, database, key, live)
+        context.put(database, key, value_type, flags, payload, deadline_ms, stored)
+    elif stored is not None:
+        context.drop(database, key, stored)
+    return True, live
+
+
+def rename(context: WriteContext, database: int, key: bytes, new_key: bytes) -> bool:
+    stored, live = context.find(database, key)
+    if live is None or stored is None:
+        return False
+    if key != new_key:
+        target, _ = context.find(database, new_key)
+        value_type, flags, _, _, _, _ = unpack_header(live)
+        deadline_ms = context.own_deadline(database, key, live)
+        context.drop(database, key, pages.without_pages(stored))
+        context.put(database, new_key, value_type, flags, live[HEADER_BYTES:], deadline_ms, target)
+        if flags & _PAGED and pages.owns(context.txn, context.environment, database, key, live):
+            pages.set_owner(context, database, pages.id_of(live), new_key)
+    return True
+
+
+def prune(context: WriteContext, database: int, prefix: bytes) -> int:
+    cursor = context.txn.cursor(db=context.databases[database])
+    end = end_of_prefix(prefix)
+    live = 0
+    paged = []
+    changed: list[bytes] = []
+    found = cursor.set_range(prefix) if prefix else cursor.first()
+    while found and (end is None or cursor.key() < end):
+        key = cursor.key()
+        record = cursor.value()
+        if len(changed) <= CHANGES_MAX:  # more count as a change of any key
+            changed.append(key)
+        (deadline_ms,) = deadline_of(record)
+        live += not deadline_ms or deadline_ms > context.log_time_ms
+        if record[FLAGS_AT] >= _PAGED:
+            paged.append((key, record))
+        else:
+            context.account_drop(database, key, record)
+        found = cursor.delete() and cursor.key() != b""
+    context.note_changes(database, changed)
+    pages.read_ahead(context.environment, database, [record for _, record in paged])
+    for key, record in paged:
+        context.account_drop(database, key, record)
+    return live
+
+
+def clear(context: WriteContext, database: int, everything: bool) -> int:
+    store = context.environment
+    txn = context.txn
+    handle = store.databases[database]
+    records: int = txn.stat(handle)["entries"]
+    kept = store.kept_records(txn, database) + context.kept.get(database, 0)
+    context.changed = True
+    if everything or not kept:
+        if records:
+            store.changes.note_keys(context.revision, database, None)
+        store.read_ahead_drop(txn, database)
+        shared_table.forget_database(context, database)
+        txn.drop(handle, delete=False)
+        if kept:
+            context.count_kept(database, -kept)
+    else:
+        store.read_ahead(store.database_bytes(txn, database))
+        records = _clear_evictable(context, database)
+    if context.has_overlay:
+        expiry_by_name.forget_cleared(context, database)
+    return records
+
+
+def _clear_evictable(context: WriteContext, database: int) -> int:
+    cursor = context.txn.cursor(db=context.databases[database])
+    records = 0
+    changed: list[bytes] = []
+    found = cursor.first()
+    while found:
+        record = cursor.value()
+        _, flags, _, _, _, _ = unpack_header(record)
+        if flags & _EVICTABLE:
+            records += 1
+            if len(changed) <= CHANGES_MAX:
+                changed.append(cursor.key())
+            context.account_drop(database, cursor.key(), record)
+            found = cursor.delete() and cursor.key() != b""
+        else:
+            found = cursor.next()
+    context.note_changes(database, changed)
+    return records
+
+
+def cull(context: WriteContext, database: int, keys: Sequence[bytes], records_max: int, frequency: int) -> int:
+    handle = context.databases[database]
+    records: int = context.txn.stat(handle)["entries"]
+    new = sum(context.txn.get(key, None, handle) is None for key in keys)
+    if not new or records + new <= records_max:
+        return 0
+    rows = []
+    for key, record in context.txn.cursor(db=handle):
+        _, flags, _, revision, deadline_ms, _ = unpack_header(record)
+        if flags & _EVICTABLE:
+            expired = bool(deadline_ms) and deadline_ms <= context.log_time_ms
+            rows.append((not expired, revision, key))
+    rows.sort()  # expired ones first, then those written longest ago
+    wanted = records // frequency if frequency else records
+    addresses = [(database, key) for _, _, key in rows[: max(wanted, records + new - records_max)]]
+    return int(apply(context, ("evict", addresses)))  # reported to clients as changes
+
+
+def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
+    usage = context.environment.usage
+    footprint = context.environment.footprint
+    txn = context.txn
+    scores: list[int] = []
+    freed_bytes = 0
+    page_bytes = context.environment.page_bytes
+    for database, group in groupby(sorted({(database, key) for database, key in addresses}), itemgetter(0)):
+        keys: list[bytes] = []
+        small: list[bytes] = []
+        entries: list[tuple[int, bytes]] = []
+        cursor = txn.cursor(context.databases[database])  # skips the tree search if the next key is on the same page
+        find = cursor.set_key
+        read = cursor.value
+        delete = cursor.delete
+        for _, key in group:
+            if not find(key):
+                continue
+            stored = read()
+            flags, bucket = flags_and_bucket(stored)
+            if flags & _EVICTABLE:
+                delete()
+                keys.append(key)
+                if bucket:
+                    entries.append((bucket, key))
+                record_bytes = len(stored)
+                if flags >= _PAGED:
+                    pages.free_record(context, database, key, stored)
+                    record_bytes = pieces.size_of(stored)
+                size_bytes = footprint(len(key) + record_bytes)
+                if size_bytes < page_bytes:
+                    small.append(key)
+                freed_bytes += size_bytes
+        cursor.close()
+        expiry.forget_many(context, database, entries)
+        scores += map(usage.scorer(database), keys)
+        repack_pages(context, database, small)
+    context.changed = context.changed or bool(scores)
+    if usage.scores is None:
+        usage.begin(context.environment.used_bytes(txn), context.log_time_ms)
+    usage.evicted(scores, freed_bytes, context.log_time_ms)
+    return len(scores)
+
+
+def is_culling_write(calls: Sequence[Call]) -> bool:
+    """Return whether a batch is what a cache with ``MAX_ENTRIES`` sends: a ``cull``, alone or before the write of its keys.
+
+    Then only evictable records count, and the eviction policy chooses among them. A ``cull`` elsewhere counts all records.
+    """
+    if not 1 <= len(calls) <= 2:
+        return False
+    first, last = calls[0], calls[-1]
+    if first[0] != "cull":
+        return False
+    _, database, keys, _, _ = first
+    if len(calls) == 1:
+        return True
+    if len(last) < 2 or last[1] != database:
+        return False
+    return created_keys(last) in ([], list(keys))
+
+
+def batch(context: WriteContext, calls: Sequence[Call]) -> list[tuple[str, Any]] | UnknownOutcome:
+    if context.evictor is not None and is_culling_write(calls):
+        _, database, keys, records_max, frequency = calls[0]
+        calls = [("evict", context.evictor.cull(context, database, keys, records_max, frequency)), *calls[1:]]
+    return apply_block(partial(_status_and_result, context), calls, context.environment.options.reply_bytes_max)
+
+
+def _status_and_result(context: WriteContext, call: Call) -> tuple[str, Any]:
+    try:
+        return "ok", apply(context, call)
+    except KeyspaceError as error:
+        return error.code, str(error)
+
+
+def atomic(
+    context: WriteContext, conditions: Sequence[tuple[int, Sequence[Any]]], calls: Sequence[Call]
+) -> tuple[bool, Any] | UnknownOutcome:
+    for index, (database, condition) in enumerate(conditions):
+        holds, _, _ = _holds(context, database, condition)
+        if not holds:
+            return False, index
+    if context.partial_commits is not None and context.partial_commits.is_large(context, calls):
+        results = context.partial_commits.apply_atomic(context, calls)
+    else:
+        results = _apply_in_child(context, calls)
+    return results if isinstance(results, UnknownOutcome) else (True, results)
+
+
+def _apply_in_child(context: WriteContext, calls: Sequence[Call]) -> list[Any] | UnknownOutcome:
+    outer = context.txn
+    kept = dict(context.kept)
+    written_bytes = context.written_bytes
+    has_overlay = context.has_overlay
+    context.txn = context.environment.child_transaction(outer)
+    try:
+        results = apply_block(partial(apply, context), calls, context.environment.options.reply_bytes_max)
+        context.txn.commit()
+    except BaseException as error:
+        _abort_child(context, outer, error)
+        context.kept = kept
+        context.written_bytes = written_bytes
+        context.has_overlay = has_overlay
+        raise
+    finally:
+        context.txn = outer
+    return results
+
+
+def _abort_child(context: WriteContext, outer: Any, error: BaseException) -> None:
+    """Abort the transaction of an atomic block that has failed, and go back to the outer one.
+
+    The binding's ``abort`` waits until no other thread is inside LMDB, which takes long if one is copying the store.
+    Dropping the last reference to a transaction aborts it at once.
+    """
+    clear_frames(error.__traceback__)
+    reference, context.txn = ref(context.txn), outer
+    if (child := reference()) is not None:
+        child.abort()
+
+
+WRITES: Final[dict[str, Callable[..., Any]]] = {
+    "set": set_value,
+    "set_tagged": set_tagged,
+    "set_many": set_many,
+    "touch": touch,
+    "delete": delete,
+    "delete_many": delete_many,
+    "incr": incr,
+    "incr_float": incr_float,
+    "append": append,
+    "cas": cas,
+    "remove": remove,
+    "rename": rename,
+    "prune": prune,
+    "clear": clear,
+    "set_expiry": expiry_by_name.set_expiry,
+    "remove_expiry": expiry_by_name.remove_expiry,
+    "clear_expiries": expiry_by_name.clear_expiries,
+    "collection_write": collections.write,
+    "cull": cull,
+    "batch": batch,
+    "atomic": atomic,
+    "once": partial(deduplication.once, apply),
+    "expire_sessions": deduplication.expire,
+    "sweep": expiry.sweep,
+    "evict": evict,
+}
+"""The function that applies each write operation."""
+WRITES.update(key_limit.with_key_limit(WRITES))

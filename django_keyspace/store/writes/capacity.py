@@ -1,0 +1,435 @@
+"""Makes room in a full store before operations are applied, by eviction, or refuses them.
+
+Measuring a store's *fill* (the size of the pages that hold data) reads every database. So a process measures only after
+writing a 64th of the limit, or less when the store is nearly full. Over the limit, records are evicted in small rounds,
+so that no write waits long. If nothing can be evicted, operations that add data are refused, but deletes still work.
+
+A store that is opened with a lower ``max_bytes`` *shrinks*: each write evicts a few times its own size, until the data fits.
+Meanwhile the lowest fill so far takes the place of the limit, so no load can make the store grow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+from math import exp
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final
+
+from django_keyspace.exceptions import NoSpace
+from django_keyspace.operations import BLOCKS, OPERATIONS, Call, expands, payload_bytes_of, unwrap_once
+from django_keyspace.operations.collections import command_of
+from django_keyspace.store import collections
+from django_keyspace.store.files import incidents
+from django_keyspace.store.records.record import unpack_header
+from django_keyspace.store.retention.eviction import Address, Ahead, Evictor, has_evictable
+from django_keyspace.store.writes.apply import apply, is_culling_write
+from django_keyspace.store.writes.costs import estimate_of
+
+if TYPE_CHECKING:
+    from random import Random
+
+    from django_keyspace.store.options import Counters, StoreOptions
+    from django_keyspace.store.writes.write_transaction import WriteContext
+
+_VALUE = itemgetter(1)
+_PAYLOAD = itemgetter(2)
+PLAN_HOLDS_MS: Final = 5_000
+"""A leader forgets a planned eviction that has not been applied within this time."""
+_ROUNDS_MAX: Final = 256
+_ROUND_RECORDS_MAX: Final = 150
+"""The most records that one eviction round in a write deletes: one to two milliseconds' work."""
+_ROUNDS_AHEAD_MAX: Final = 64
+"""The most transactions that may make room for one large write."""
+_RECORD_BYTES_LEAST: Final = 64
+_BESIDES_BYTES: Final = 256
+"""The approximate overhead of each record in a bulk write: header, key, deadline, and unused space in its page."""
+_STEP_BYTES: Final = 2**17
+"""Near the limit, the fill is measured after this many bytes, and eviction goes this far below the limit."""
+_SHRINK_FACTOR: Final = 2
+"""A write leaves a shrinking store smaller by this many times its size."""
+
+
+COMMIT_FIRST: Final = NoSpace("Room is being made. Nothing was written yet.")
+"""Tells the caller to commit the evictions, and to call :meth:`Admission.admit` again, before a large write."""
+
+
+class Admission:
+    """Enforces the soft limit of one store in one process.
+
+    Arguments:
+        path: the store's folder, for messages.
+        options: the store's options; ``max_bytes`` is the limit.
+        counters: counts what was evicted and refused.
+
+    Attributes:
+        room_bytes: how much this process may write before it measures the fill again. Each commit lowers it.
+    """
+
+    def __init__(self, path: str, options: StoreOptions, counters: Counters) -> None:
+        self.room_bytes = self._step_bytes = 0
+        self._lowest_fill = 2**63
+        self._evictor = Evictor()
+        self._limit = self._max_bytes = options.max_bytes
+        self._is_full = False
+        self._round_records = _ROUND_RECORDS_MAX
+        self._rounds_ahead = 0
+        self._has_aged = False
+        self._planned: dict[Address, int] = {}
+        self._planned_ms = self._planned_revision = 0
+        self._path = path
+        self._counters = counters
+
+    def limit_to(self, limit_bytes: int) -> None:
+        """Set the limit to what the disk has room for, and measure the fill on the next write.
+
+        Arguments:
+            limit_bytes: the new limit; ``max_bytes`` is never exceeded.
+        """
+        self._limit = min(limit_bytes, self._max_bytes)
+        self.room_bytes = self._step_bytes = 0
+
+    def shorten_eviction_rounds(self) -> None:
+        """Shorten the rounds of eviction after the disk has refused a commit. They grow again slowly.
+
+        Each evicted record takes a fresh page, and the pages that the last two commits have freed become usable only after
+        further commits. So a small commit may fit where a larger one is refused forever.
+        """
+        self._round_records = max(self._round_records // 2, 1)
+
+    @property
+    def limit_bytes(self) -> int:
+        """How much data the store may hold: ``max_bytes``, or less on a small disk."""
+        return self._limit
+
+    @property
+    def _is_shrinking(self) -> bool:
+        """Whether the store has exceeded ``max_bytes`` since it was opened, and the disk can wait for gradual eviction."""
+        return self._limit == self._max_bytes and self._lowest_fill > self._limit + (self._limit >> 5)
+
+    def _goals(self, used: int, incoming: int, limit: int) -> tuple[int, int]:
+        """Return the fill that eviction aims for, and the fill at which it leaves the rest to later writes."""
+        tolerance = limit >> 5
+        step = min(tolerance, _STEP_BYTES)
+        if self._is_shrinking:
+            enough = max(min(self._lowest_fill, used) - _SHRINK_FACTOR * incoming, limit)
+            return enough - step, enough
+        return limit - step, limit + tolerance
+
+    def admit(self, context: WriteContext, calls: Sequence[Call]) -> NoSpace | None:
+        """Make room for growing operations, by eviction if need be.
+
+        Arguments:
+            context: the write transaction that the operations are about to be applied in.
+            calls: the operations.
+        Returns:
+            None, or the error for each growing operation: there is no room, and nothing may be evicted. Or :data:`COMMIT_FIRST`.
+        """
+        context.evictor = self._evictor
+        limit = self._limit  # another thread may lower the limit meanwhile; that applies to the next write
+        incoming = 0
+        for call in calls:
+            if call[0] == "set":  # Fast path: payload_bytes_of(), without the call
+                _, _, _, (_, _, payload), _, _ = call
+                incoming += len(payload)
+            else:
+                incoming += incoming_bytes(call)
+        incoming += self._expansion_bytes(context, calls)
+        if incoming < self.room_bytes:
+            return None  # nearly every write returns here; needs_plan() has the same check
+        incoming = max(incoming, context.environment.page_bytes)
+        used = self._measure_fill(context, incoming)
+        if (
+            limit >> 6 <= incoming < limit
+            and not self._is_shrinking
+            and self._evict_ahead(context, calls, used, incoming)
+        ):
+            return COMMIT_FIRST
+        if not self._is_full or not any(map(grows, calls)):
+            return None
+        has_more = False
+        if incoming < limit:  # do not evict for a write that can never fit
+            used, has_more = self._evict(context, used, incoming, limit)
+        return self._judge(context, used, incoming, limit, has_more)
+
+    def settle_culls(self, context: WriteContext, calls: Sequence[Call]) -> Sequence[Call]:
+        """Replace each ``cull`` with an ``evict`` of specific keys. A leader calls this before it logs the operations.
+
+        Arguments:
+            context: a transaction that sees the store before the operations.
+            calls: the operations. Those for which :func:`culls` is false are not changed.
+        """
+        ahead = Ahead()
+        return [self._settled(context, call, ahead) for call in calls]
+
+    def _settled(self, context: WriteContext, call: Call, ahead: Ahead) -> Call:
+        name = call[0]
+        if name == "once":
+            *head, write, answer = call
+            return (*head, self._settled(context, write, ahead), answer)
+        if name not in BLOCKS:
+            return call
+        inner = call[-1]
+        if name == "batch" and is_culling_write(inner):
+            _, database, keys, records_max, frequency = inner[0]
+            chosen = self._evictor.cull(context, database, keys, records_max, frequency, ahead)
+            return ("batch", [("evict", chosen), *inner[1:]])
+        return (*call[:-1], [self._settled(context, each, ahead) for each in inner])
+
+    def needs_plan(self, calls: Sequence[Call]) -> bool:
+        """Return whether :meth:`plan` has to read the store, which is rare."""
+        return sum(map(incoming_bytes, calls)) >= self.room_bytes or any(map(expands, calls))
+
+    def _expansion_bytes(self, context: WriteContext, calls: Sequence[Call]) -> int:
+        """Estimate the bytes that operations add besides those that they carry. A small overestimate only evicts early."""
+        if not any(map(expands, calls)):
+            return 0
+        added_bytes = estimate_of(calls, context, rehearsal_us=0).added_bytes
+        if added_bytes > self._limit >> 5:
+            added_bytes = estimate_of(calls, context).added_bytes
+        return added_bytes * 5 // 4  # LMDB's pages are never full
+
+    def plan(
+        self, context: WriteContext, calls: Sequence[Call], generator: Random, refuse_bytes: int
+    ) -> tuple[list[Address], NoSpace | None]:
+        """Return what :meth:`admit` would do, using only a read transaction. The leader logs the result.
+
+        How much an eviction frees is estimated from the records' sizes. A planned eviction counts as done for
+        :data:`PLAN_HOLDS_MS` by the log clock, because its entry takes time to be applied, and may be lost.
+
+        Arguments:
+            context: a transaction that sees what was applied so far, at the log time of the operations.
+            calls: the operations.
+            generator: the random generator for eviction samples.
+            refuse_bytes: the fill above which operations are refused; not below the limit.
+        Returns:
+            The addresses to ``evict`` before the operations, and the result of :meth:`admit`.
+        """
+        incoming = sum(map(incoming_bytes, calls)) + self._expansion_bytes(context, calls)
+        incoming = max(incoming, context.environment.page_bytes)
+        is_short_of_disk = refuse_bytes < self._max_bytes
+        if is_short_of_disk and 2 * incoming > refuse_bytes and any(map(grows, calls)):
+            # Besides its space in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
+            return [], NoSpace(
+                f"The cluster has room for {refuse_bytes:,} bytes of data, and a single write may take only half of that. "
+                "Nothing was written. Store less at a time, or free disk space on the members: see keyspace_status."
+            )
+        used = self._measure_fill(context, incoming)
+        if not self._is_full or not any(map(grows, calls)):
+            return [], None
+        now_ms = context.log_time_ms
+        if not self._planned_ms <= now_ms < self._planned_ms + PLAN_HOLDS_MS:
+            self._planned = {}
+        # The fill already reflects records that were deleted or rewritten since.
+        self._planned = {
+            address: size for address, size in self._planned.items() if self._is_still_planned(context, address)
+        }
+        used -= sum(self._planned.values())
+        chosen: dict[Address, int] = {}
+        has_more = False
+        if self._limit < used + incoming and incoming < self._limit:
+            chosen, has_more = self._choose(context, used, incoming, generator)
+            self._planned_ms = now_ms
+            self._planned_revision = context.environment.read_meta(context.txn).revision
+        refusal = self._judge(context, used - sum(chosen.values()), incoming, refuse_bytes, has_more)
+        if refusal is not None and is_short_of_disk:
+            refusal = NoSpace(
+                f"The cluster has room for {refuse_bytes:,} bytes of data, less than max_bytes, and nothing more may be "
+                "evicted. Nothing was written. Delete records, or free disk space on the members: see keyspace_status."
+            )
+        return list(chosen), refusal
+
+    def _is_still_planned(self, context: WriteContext, address: Address) -> bool:
+        """Return whether a record that was planned for eviction is still there, unchanged."""
+        database, key = address
+        stored = context.txn.get(key, None, context.databases[database])
+        if stored is None:
+            return False
+        _, _, _, revision, _, _ = unpack_header(stored)
+        return bool(revision <= self._planned_revision)
+
+    def _measure_fill(self, context: WriteContext, incoming: int) -> int:
+        """Return the store's fill in bytes, and note whether it leaves too little room."""
+        used = context.environment.used_bytes(context.txn, has_written=context.changed)
+        self._lowest_fill = min(self._lowest_fill, used)
+        # Other processes write too, so measure again after a quarter of the remaining room.
+        self._step_bytes = min(max((self._limit - used) >> 2, _STEP_BYTES), self._limit >> 6)
+        self._note_fill(used + incoming)
+        context.environment.usage.begin(used, context.log_time_ms)
+        return used
+
+    def _note_fill(self, used: int) -> None:
+        self._is_full = used > self._limit
+        self.room_bytes = 0 if self._is_full else self._step_bytes
+
+    def _judge(self, context: WriteContext, used: int, incoming: int, limit: int, has_more: bool) -> NoSpace | None:
+        """Admit or refuse growing operations after an eviction. If there is more to evict, the next write continues."""
+        self._note_fill(used + incoming)
+        tolerated = (self._lowest_fill if self._is_shrinking else limit) + (limit >> 5)
+        if used + incoming <= (tolerated if has_more else limit):
+            return None
+        self._counters.no_space += 1
+        incidents.count(self._path, "no_space")
+        if incoming >= limit:
+            return NoSpace(
+                f"The call would store about {incoming:,} bytes, and {self._path} has room for {limit:,} in all. Nothing was "
+                f"written. Store less, or {'make room on the disk' if limit < self._max_bytes else 'raise max_bytes'}."
+            )
+        what = "No evictable records are left."
+        if has_more:
+            what = "One write cannot evict enough records, so a retry may succeed."
+        elif any(has_evictable(context, number) for number in context.environment.databases):
+            what = "No evictable records are left, apart from any held locks."
+        if limit < self._max_bytes:
+            return NoSpace(
+                f"The disk of {self._path} is full: the store has room for {limit:,} bytes and uses "
+                f"{used:,}. {what} Nothing was written. Delete records, or make room on the disk."
+            )
+        return NoSpace(
+            f"The store {self._path} is full: its data takes {used:,} bytes, and the limit max_bytes is {limit:,}. {what} "
+            "Nothing was written. Delete records, or raise max_bytes."
+        )
+
+    def _choose(
+        self, context: WriteContext, used: int, incoming: int, generator: Random
+    ) -> tuple[dict[Address, int], bool]:
+        """Choose what to evict, in the same rounds as :meth:`_evict`. Also return whether there is more to evict."""
+        target, enough = self._goals(used, incoming, self._limit)
+        chosen: dict[Address, int] = {}
+        for _ in range(_ROUNDS_MAX):
+            more = self._evictor.choose(context, used + incoming - target, generator, self._planned)
+            if not more:
+                return chosen, False
+            chosen |= more
+            self._planned |= more
+            used -= sum(more.values())
+            if used + incoming <= enough:
+                break
+        return chosen, True
+
+    def _evict_ahead(self, context: WriteContext, calls: Sequence[Call], used: int, incoming: int) -> bool:
+        """Evict in separate transactions before a large write.
+
+        Return False if there is enough room, or nothing to evict.
+
+        LMDB cannot reuse a page in the transaction that frees it, or in the next. So a large write needs other pages
+        for all that it adds and changes, and the file would grow by them.
+        """
+        # Each record touches one page, and its deadline entry another page that it shares with many.
+        changed = sum(map(written_keys, calls)) * context.environment.page_bytes * 3 // 2
+        file_bytes = self._limit + self._limit // 7  # the file may be somewhat larger than the limit of its data
+        room = file_bytes - incoming * 3 // 2  # the pages of new records are only two thirds full
+        lowest_target = (self._limit - incoming) // 4  # one write must not empty the store
+        target = max(_fill_before(room, changed), lowest_target)
+        if used > target and self._rounds_ahead < _ROUNDS_AHEAD_MAX:
+            step = min(used - target, max(self._limit >> 7, _STEP_BYTES))
+            if self.evict_some(context, step, step // _RECORD_BYTES_LEAST):
+                self._rounds_ahead += 1
+                return True
+        # After one more commit, the pages that the last write has freed can be reused too.
+        self._has_aged = not self._has_aged
+        self._rounds_ahead = 0
+        return self._has_aged
+
+    def evict_some(self, context: WriteContext, size_bytes: int = _STEP_BYTES, records_max: int = 0) -> bool:
+        """Evict about this many bytes, whatever the fill; by default one round. Return False if nothing may be evicted."""
+        chosen = self._evictor.choose(context, size_bytes, records_max=records_max or self._round_records)
+        if chosen:
+            self._counters.evicted += int(apply(context, ("evict", list(chosen))))
+            context.touched += len(chosen)
+        return bool(chosen)
+
+    def _evict(self, context: WriteContext, used: int, incoming: int, limit: int) -> tuple[int, bool]:
+        """Evict in short rounds until the fill is low enough for now. Later writes evict the rest.
+
+        Returns:
+            The fill afterwards, and whether there is more to evict.
+        """
+        target, enough = self._goals(used, incoming, limit)
+        records_max = self._round_records
+        self._round_records = min(self._round_records + 1, _ROUND_RECORDS_MAX)
+        # A shrinking store has not evicted ahead, so a large write may need more rounds.
+        for _ in count() if self._is_shrinking else range(_ROUNDS_MAX):
+            is_brief = used + incoming <= limit + (limit >> 6)
+            chosen = self._evictor.choose(context, used + incoming - target, records_max=records_max, is_brief=is_brief)
+            if not chosen:
+                return used, False
+            self._counters.evicted += int(apply(context, ("evict", list(chosen))))
+            context.touched += len(chosen)
+            used -= sum(chosen.values())  # an estimate; the next measurement is exact
+            if used + incoming > enough:
+                used = context.environment.used_bytes(context.txn)
+            if used + incoming <= enough:
+                break
+        return used, True
+
+
+def _fill_before(room: int, changed: int) -> int:
+    """Return the highest fill at which the copies of ``changed`` randomly chosen pages still fit into ``room``."""
+    low, high = 0, max(room, 1)
+    while high - low > _STEP_BYTES:
+        middle = (low + high) // 2
+        copies = middle * (1 - exp(-changed / middle))  # some records share a page
+        if middle + copies > room:
+            high = middle
+        else:
+            low = middle
+    return low
+
+
+def culls(call: Call) -> bool:
+    """Return whether an operation is, or contains, a write that culls."""
+    name = call[0]
+    if name == "once":
+        return culls(unwrap_once(call))
+    if name not in BLOCKS:
+        return False
+    inner_calls = call[-1]
+    if name == "batch" and is_culling_write(inner_calls):
+        return True
+    return any(map(culls, inner_calls))
+
+
+def grows(call: Call) -> bool:
+    """Return whether an operation, or one inside of it, may need new space."""
+    name = call[0]
+    if name in BLOCKS:
+        return any(grows(inner) for inner in call[-1])
+    if name == "once":
+        return grows(unwrap_once(call))
+    if name == "collection_write":
+        return command_of(call).grows
+    if name == "cas":
+        _, _, _, value, _ = call
+        if value is None:  # releasing a lock frees space
+            return False
+    return OPERATIONS[name].grows
+
+
+def incoming_bytes(call: Call) -> int:
+    """Estimate the bytes that an operation will add."""
+    name = call[0]
+    if name == "set_many":
+        _, _, pairs, _ = call
+        payloads = map(_PAYLOAD, map(_VALUE, pairs))  # Fast path: no loop in Python
+        return sum(map(len, payloads)) + _BESIDES_BYTES * len(pairs)
+    if name in BLOCKS:
+        return sum(incoming_bytes(inner) for inner in call[-1])
+    if name == "once":
+        return incoming_bytes(unwrap_once(call))
+    if name == "collection_write" and command_of(call).grows:
+        command = call[2]
+        words = call[3]
+        return collections.incoming_bytes(command, words)
+    return payload_bytes_of(call)
+
+
+def written_keys(call: Call) -> int:
+    """Return how many records an operation may write."""
+    name = call[0]
+    if name == "set_many":
+        _, _, pairs, _ = call
+        return len(pairs)
+    if name in BLOCKS:
+        return sum(written_keys(inner) for inner in call[-1])
+    return written_keys(unwrap_once(call)) if name == "once" else 1

@@ -1,0 +1,1 @@
+"""Tests of writes: their costs, the room for them, and their retries."""
