@@ -198,6 +198,8 @@ class Flight(Lease):
                 self._outages.tolerate(error)
             value = self._value_of(record)
             if value is _MISSING or record == stale_record:
+                # The guard is the condition for storing the result. There is none if the key has an unreadable record that
+                # must be kept, and then the result is only returned.
                 guard = None if value is _MISSING else unchanged(key, record)
                 if guard is None and (record is None or _is_replaceable(record)):
                     # Share the placeholder of a caller that has outlived its lease: the first result is stored.

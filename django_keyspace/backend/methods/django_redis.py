@@ -1,7 +1,6 @@
 """The methods that the cache has under django-redis' names: expiry and patterns.
 
-Their arguments and results follow the rest of the cache. ``backend/django_redis/`` has the subclass that behaves exactly as
-django-redis does.
+Their arguments and results follow the rest of the cache. ``backend/django_redis/`` has the subclass that follows django-redis.
 """
 
 from __future__ import annotations

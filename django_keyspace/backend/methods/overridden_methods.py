@@ -99,7 +99,7 @@ def _visible(method: Callable[..., Any], twin: Callable[..., Any], name: str) ->
         is_overridden = getattr(type(self), name) is not method
         if is_overridden or f"a{name}" in vars(self):
             return await twin(self, *args, **kwargs)
-        if name == "get" and self._reads_inline:
+        if name == "get" and self._reads_inline:  # a folder's read never waits, so it needs no thread
             return found(*args, **kwargs)
         return await sync_to_async(found)(*args, **kwargs)
 

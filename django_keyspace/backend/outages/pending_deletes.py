@@ -236,11 +236,11 @@ class InvalidatingEngine(EffectRunner):
         """Send pending deletes before an operation, and return it. Raises KeyspaceError if some that affect it are left."""
         self._check_fork()
         overtakes = name in (_OVERTAKE, "clear")
-        if name is _OVERTAKE:
+        if name is _OVERTAKE:  # the real call follows the marker
             name, arguments = arguments[0], arguments[1:]
         level = self._config.consistency
         call = (name, *arguments)
-        if name == "at":
+        if name == "at":  # a read with a level of its own
             level, _, _, call = arguments
         is_read = call[0] in _READS
         # Some reads work while writes fail. During an outage, all other calls end here, before any key is looked up.
@@ -254,7 +254,7 @@ class InvalidatingEngine(EffectRunner):
             next_targets = self._backlog.next_urgent if is_hurried else self._backlog.next_any
             try:
                 yield from self._sender.flush(next_targets, 0, is_limited=True)
-            except StorageError:
+            except StorageError:  # a full disk, for example, need not stop a read
                 if not is_read:
                     raise
         self._start_thread()
@@ -283,8 +283,8 @@ class InvalidatingEngine(EffectRunner):
         # the sender.
         is_patient = not is_read and not (is_blocking and sender.is_sending_on_this_thread())
         patience_s = sender.slice_s_max if is_patient else PATIENCE_S
-        if not (is_read and sender.is_long):
-            has_prune = keys is None and call[0] in BLOCKS
+        if not (is_read and sender.is_long):  # a read leaves a long backlog to the thread
+            has_prune = keys is None and call[0] in BLOCKS  # its keys are unknown, so it waits for the whole backlog
             yield from sender.flush(
                 lambda size: backlog.next_any(size) if is_covered() else [],
                 patience_s if has_prune else PATIENCE_S,

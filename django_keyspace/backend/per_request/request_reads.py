@@ -156,6 +156,7 @@ class RequestEngine:
         return self.engine.execute(*call)
 
     def _steps(self, call: Call) -> Steps[Any]:
+        """Run an operation: from the held records if it reads keys of the alias's database, otherwise on the node."""
         match call:
             case ("get", database, key, *_) if database == self._database:
                 (record,) = yield from self._records([key])
@@ -210,6 +211,7 @@ class RequestEngine:
         return answer
 
     def _records(self, keys: Sequence[bytes]) -> Steps[Sequence[bytes | None]]:
+        """Return the records from memory, or after a check, or else from a plain ``get_many``."""
         if keys and len(keys) <= _KEYS_MAX and not _old_nodes.has_refused(self):
             needed_ns = self._needed_ns(keys)
             records = self._from_memory(keys, needed_ns) or (yield from self._checked(keys, needed_ns))
@@ -227,7 +229,7 @@ class RequestEngine:
             request.listed_for = None
             if open_transactions():  # the request may have locked a row since the write
                 note_now(request.fresh_from)
-        if missed := request.missed:
+        if missed := request.missed:  # the second look at a missed key needs a new confirmation
             for key in keys:
                 if (found := missed.get((self, key))) is not None:
                     missed[self, key] = None
@@ -244,7 +246,7 @@ class RequestEngine:
         """Return the records after the check of another read, or else after a fetch of its own."""
         began_ns = boot_ns()
         process = process_id()
-        while self._copy.confirmed_ns <= needed_ns < _NEVER_NS:
+        while self._copy.confirmed_ns <= needed_ns < _NEVER_NS:  # a read outside a request shares no check
             mine = Check(boot_ns())
             check = self._checks.setdefault(process, mine)
             if check is mine or mine.began_ns >= check.began_ns + self._wait_ns:
@@ -295,11 +297,11 @@ class RequestEngine:
         """Return the records if all of them are held, and were confirmed after ``needed_ns``."""
         updates = self._updates
         copy = self._copy
-        if updates & 1 or copy.confirmed_ns <= needed_ns:
+        if updates & 1 or copy.confirmed_ns <= needed_ns:  # the copy is being changed, or is not fresh enough
             return None
         now_ns = boot_ns()
         records, lacking = self._held_records(copy, keys, now_ns)
-        if lacking or updates != self._updates:
+        if lacking or updates != self._updates:  # after an update, the records may be from two states
             return None
         if len(self._used) < _KEYS_MAX:
             self._used.update(keys)
@@ -352,7 +354,7 @@ class RequestEngine:
         records, lacking = self._held_records(copy, keys, sent_ns)
         if not copy.confirmed_ns:  # without the node's log time, any record may have expired
             lacking = set(keys)
-        wanted = [(key, key not in lacking) for key in keys]
+        wanted = [(key, key not in lacking) for key in keys]  # the node sends a held record only if it has changed
         call = ("changes", self._database, copy.asked_as, position, wanted, self._report(sent_ns))
         try:
             # Once the copy is confirmed, its node need not ask a majority for each further record.
@@ -362,7 +364,8 @@ class RequestEngine:
             identity, _, _, _, _ = answer
             if not is_safe and identity != copy.identity:  # another node has answered
                 is_safe = True
-                answer, _, _, node = yield from ops.at(level, 0, None, (*call[:-1], (0, 0, [])))
+                without_report = (*call[:-1], (0, 0, []))  # the first attempt has delivered it
+                answer, _, _, node = yield from ops.at(level, 0, None, without_report)
         except UnknownOperation:
             _old_nodes.note_refusal(self)
             self._hits = self._misses = 0
@@ -417,9 +420,9 @@ class RequestEngine:
             return None
         if identity != copy.identity and sent_ns <= copy.written_ns:
             return None  # another node's answer may lack that write
-        was_interrupted = self._updates & 1
+        was_interrupted = self._updates & 1  # an earlier update has stopped halfway
         self._updates |= 1
-        if changed is None or was_interrupted:
+        if changed is None or was_interrupted:  # it is unknown which held records are current, so start afresh
             self._copy = copy = _Copy(identity, node)
             self._held.forget(asked)
         elif changed:

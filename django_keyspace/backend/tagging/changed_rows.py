@@ -144,6 +144,7 @@ class Relations:
         source, target, is_silent, removes = relation
         is_through = not self._joins.keys().isdisjoint(source)
         has_tags = is_through or not registered_tags.isdisjoint(source)
+        # No signal announces the source's change, so the target's deletion has to be watched in its place.
         if is_silent and (has_tags or (removes and source[0] in self.watched)):
             roles = [self.watched, self._upstream]
             if is_through and not removes:  # the through row stays, and may then point to another object
@@ -296,13 +297,18 @@ class Deletion:
         return names
 
     def _foreign_keys_to(self, model: Any) -> Iterator[Any]:
+        """Yield the foreign keys that point to a model, and through which its deletion can change objects with tags."""
         for relation in model._meta.get_fields(include_parents=False, include_hidden=True):
-            if relation.auto_created and not relation.concrete and (relation.one_to_many or relation.one_to_one):
-                field = relation.field
-                is_silent = _is_silent(relation.field)
-                leads_on = _removes(field) and (is_silent or self._is_bulk) and self._relations.is_upstream(field.model)
-                if leads_on or (is_silent and self._relations.has_tags(field.model)):
-                    yield field
+            is_reverse = relation.auto_created and not relation.concrete
+            if not is_reverse or not (relation.one_to_many or relation.one_to_one):
+                continue
+            field = relation.field
+            is_silent = _is_silent(field)
+            # Django announces each row of an ordinary cascade, so only a bulk deletion follows that ahead of time.
+            is_followed = _removes(field) and (is_silent or self._is_bulk)
+            leads_on = is_followed and self._relations.is_upstream(field.model)
+            if leads_on or (is_silent and self._relations.has_tags(field.model)):
+                yield field
 
     def _referring(self, field: Any, pks: Iterable[object]) -> list[object]:
         """Return the keys of the rows whose foreign key points to some objects."""

@@ -253,18 +253,20 @@ def dependencies(key: object, tags: Collection[str], key_prefix: str, store: Sto
     running = list(enclosing())
     names = set(tags)
     for computation in running:
-        if len(computation.written) <= TAGS_MAX:
+        if len(computation.written) <= TAGS_MAX:  # beyond that, its result is not cached anyway
             computation.written |= names
     blocks = [each for each in running if each.fragment is None]  # other fragments may have failed to render long ago
-    owner = fragment = next((each for each in running if each.fragment is not None and each.fragment == key), None)
+    fragment = next((each for each in running if each.fragment is not None and each.fragment == key), None)
+    owner = fragment  # the computation whose result this value is, if any
     if fragment is not None:
         _current.set(fragment._parent)
     elif blocks and inherits_tags(key):
+        # get_or_set stores the result of the innermost computation. A page is the result of the outermost one.
         owner = running[0] if running[0].is_storing else blocks[-1]
     if owner is not None:
         names |= owner.names | owner.written
-        add(names)
-    elif blocks and tags:
+        add(names)  # the enclosing computations will use this result
+    elif blocks and tags:  # any other value with tags also depends on what its block has read so far
         names |= blocks[0].names
     if not names:
         return None

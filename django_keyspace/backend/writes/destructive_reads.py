@@ -111,7 +111,7 @@ class DestructiveReads:
         pops = {index: pop for index, pop in enumerate(map(_pop_of, calls)) if pop}
         foreseeable = dict(_foreseeable(calls, pops))
         found = yield from self._peek(list(foreseeable.values()))
-        kept = dict(self._unloadable(foreseeable, found))
+        kept = dict(self._unloadable(foreseeable, found))  # the answers of the pops that must remove nothing
         if call[0] in BLOCKS:
             return (yield from self._block(call, pops, kept))
         if kept:
@@ -211,16 +211,16 @@ class DestructiveReads:
         if self._can_load(pop, rows):
             return
         try:
-            if not pop.end:
+            if not pop.end:  # pop(): restore the record with its deadline, unless the key has a new value
                 (deadline_ms,) = deadline_of(answer)
                 value = (answer[TYPE_AT], answer[FLAGS_AT] & ~int(Flag.OVERLAID), answer[HEADER_BYTES:])
                 yield "set", self._database, pop.key, value, ("at", deadline_ms) if deadline_ms else None, "absent"
-            elif pop.target:
+            elif pop.target:  # lmove(): move the item back
                 calls = [self._drop(*pop.target, answer), self._push(pop, rows)]
                 _, (was_there, _) = yield "atomic", [], calls
                 if not was_there:  # another client has taken it from the second list
                     yield self._drop(pop.key, pop.end, answer)
-            else:
+            else:  # lpop() or rpop(): push the items back, the last one first
                 rows.reverse()
                 for start in range(0, len(rows), MEMBERS_PER_CALL_MAX):
                     yield self._push(pop, rows[start : start + MEMBERS_PER_CALL_MAX])

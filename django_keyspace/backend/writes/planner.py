@@ -252,6 +252,7 @@ class Planner:
             calls.append((yield from self._with_tags(call)))
         conditions = _conditions_of(block) if is_atomic else []
         swaps = [_condition_of(call) for call in calls if call[0] == "cas"]
+        # The store can check a revision alone. Other conditions must not see a record that counts as missing.
         keys = {key for kind, key, *_ in conditions + swaps if kind != "revision"}
         keys.update(_key_of(call) for call in calls if _depends_on_record(call))
         records = yield from self._discard_unreadable(list(keys))
