@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from django_keyspace.backend.methods.borrowed_names import REPLACED
+from django_keyspace.backend.methods.django_redis import REPLACED
 
 
 def public_names(cls: type) -> set[str]:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend.methods.borrowed_names import REPLACED
+from django_keyspace.backend.methods.django_redis import REPLACED
 from django_keyspace.exceptions import InvalidArgument, LockNotAcquired
 from tests.contract.faces import Face
 
