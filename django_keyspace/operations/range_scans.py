@@ -67,8 +67,14 @@ class RangeScan:
         with_values: bool = False,
         page_rows: int = PAGE_ROWS_MAX,
     ) -> None:
-        self._database, self._prefix, self._start, self._skip = database, prefix, start, skip
-        self._forward, self._left, self._with_values, self._page_rows = forward, limit, with_values, page_rows
+        self._database = database
+        self._prefix = prefix
+        self._start = start
+        self._skip = skip
+        self._forward = forward
+        self._left = limit
+        self._with_values = with_values
+        self._page_rows = page_rows
         self.more = True
 
     def __iter__(self) -> Iterator[Call]:
@@ -117,7 +123,9 @@ class RecordScan:
     def __init__(
         self, database: int, prefix: bytes, start: bytes, stop: bytes | None = None, wanted_rows: int = 0
     ) -> None:
-        self._database, self._prefix, self._stop = database, prefix, stop
+        self._database = database
+        self._prefix = prefix
+        self._stop = stop
         page_rows = min(wanted_rows or _FIRST_PAGE_ROWS, _FIRST_PAGE_ROWS)
         self._pages = RangeScan(database, prefix, start, with_values=stop is None, page_rows=page_rows)
         self._unread: list[bytes] = []
@@ -141,9 +149,11 @@ class RecordScan:
             return []
         rows, _ = answer
         if not rows:
-            self._unread, self._pages.more = [], False
+            self._unread = []
+            self._pages.more = False
             return []
-        (last_read, _), last_listed = rows[-1], self._unread[-1]
+        last_read, _ = rows[-1]
+        last_listed = self._unread[-1]
         del self._unread[: bisect_right(self._unread, last_read)]
         return [(key, record) for key, record in rows if key <= last_listed]  # some keys may have been deleted
 
@@ -167,7 +177,11 @@ class RangeCount:
         forward: bool = True,
         limit: int | None = None,
     ) -> None:
-        self._database, self._prefix, self._skip, self._forward, self._limit = database, prefix, skip, forward, limit
+        self._database = database
+        self._prefix = prefix
+        self._skip = skip
+        self._forward = forward
+        self._limit = limit
         self._last: bytes | None = start
         self.number = 0
 
@@ -202,10 +216,11 @@ def delete_range(
         except NoSpace:  # on a full disk, each slice can use the pages that the previous ones freed
             if atomic:
                 raise
-    scan, most = RangeScan(database, prefix, page_rows=SLICE_KEYS), SLICE_KEYS
+    scan = RangeScan(database, prefix, page_rows=SLICE_KEYS)
+    most = SLICE_KEYS
     with PartialWrite("Keys deleted") as progress:
         for call in scan:
-            page = (yield safe_read(call))[0]  # a stale listing would spare the newest keys
+            page, *_ = yield safe_read(call)  # a stale listing would spare the newest keys
             keys = list(filter(matches, scan.take(page)))
             while part := keys[:most]:
                 try:

@@ -1,4 +1,4 @@
-"""Checks the arguments of ``scan``. ``scanner.py`` says what they mean."""
+"""Checks the arguments of ``scan``. ``scan_questions.py`` says what they mean."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ _ITEMS_MAX: Final = 20_000
 """The most items in all lists of a question, which a node checks on its event loop."""
 
 # A form is a type, a range of integers, a list with the form of all its items, or a dict of named parts in their order.
-_NUMBER, _POSITIVE = range(INT64_MAX + 1), range(1, INT64_MAX + 1)
+_NUMBER: Final = range(INT64_MAX + 1)
+_POSITIVE: Final = range(1, INT64_MAX + 1)
 _PACKED: Final = "packed rows"  # bytes of any length, whose content the scan checks
 _RANGES: Final = [{"low": bytes, "high": bytes}]
 _RUNS: Final = {"prefix_bytes": _NUMBER, "columns": range(KEY_BYTES_MAX)}
@@ -98,7 +99,8 @@ def _check(name: str, value: Any, form: Any, items_left: int) -> int:
         for (part, inner), item in zip(form.items(), value, strict=True):
             items_left = _check(part, item, inner, items_left)
     else:
-        if (items_left := items_left - len(value)) < 0:
+        items_left -= len(value)
+        if items_left < 0:
             raise ValueTooLarge(f"A scan may have at most {_ITEMS_MAX:,} ranges and keys. Split the call.")
         for item in value:
             items_left = _check(name, item, form[0], items_left)

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import UnknownOperation
-from django_keyspace.kv.queries import cursor, groups, matches, paged_reader, scans, slices
-from django_keyspace.operations import scanner, unwrap
+from django_keyspace.kv.queries import cursor, groups, matches, paged_reader, scans, slice_scan, slices
+from django_keyspace.operations import scan_walker, scanner, unwrap
 
 SMALL_LIMITS = {
     "FIRST_ROWS": 2,
@@ -18,7 +18,11 @@ SMALL_LIMITS = {
     "PROBES_PER_OBJECT": 2,
     "_PROBES_PER_RIVAL_ROW": 2,
     "_UNPACKED_ROWS_MAX": 6,
+    "ROWS_MAX": 5,
     "_ROWS_MAX": 5,
+    "_TINY_RIVAL_ROWS": 8,
+    "_COMPARED_ROWS_MAX": 96,
+    "_STREAMED_ROWS_MAX": 10,
     "_SORTED_RUN_MAX": 3,
     "_SPARE_ROWS": 2,
 }
@@ -28,7 +32,7 @@ READERS = ["store", "old node", "over the limit"]
 
 def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make two dozen objects take the paths of large models."""
-    for module in (cursor, groups, matches, paged_reader, scanner, scans, slices):
+    for module in (cursor, groups, matches, paged_reader, scan_walker, scanner, scans, slice_scan, slices):
         for name in SMALL_LIMITS.keys() & vars(module):
             monkeypatch.setattr(module, name, SMALL_LIMITS[name])
     monkeypatch.setattr(matches, "PAGE_ROWS_MAX", 3)

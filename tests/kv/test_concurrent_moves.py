@@ -118,7 +118,7 @@ def test_an_object_that_stops_matching_is_left_out(monkeypatch: pytest.MonkeyPat
 @pytest.mark.slow
 def test_an_offset(monkeypatch: pytest.MonkeyPatch, order: tuple[str, str], reader: str) -> None:
     if is_deep := reader == "over the limit" and order[0] == "score":
-        monkeypatch.setattr("django_keyspace.kv.queries.slices.EXACT_MAX", 0)
+        monkeypatch.setattr("django_keyspace.kv.queries.slice_scan.EXACT_MAX", 0)
     Mover.objects.bulk_create(Mover(pk=pk, score=pk // 3, seat=pk) for pk in range(40))
     chance, keys = random.Random(0), Mover.objects.order_by(*order).values_list("pk", flat=True)
     before = list(keys.all())

@@ -235,7 +235,7 @@ def test_many_unique_values_are_looked_up_together(
 @pytest.mark.parametrize("tie", ["-pk", "z"])
 def test_ties_in_the_first_field_of_an_index(define: Define, monkeypatch: pytest.MonkeyPatch, tie: str) -> None:
     monkeypatch.setattr("django_keyspace.operations.scanner._SORTED_RUN_MAX", 5)
-    monkeypatch.setattr("django_keyspace.operations.scanner._FIRST_ROWS", 2)
+    monkeypatch.setattr("django_keyspace.operations.scan_walker._TINY_RIVAL_ROWS", 8)
     model = define(meta={"indexes": [("x", "y"), "z"]}, x=f.IntegerField(), y=f.IntegerField(), z=f.IntegerField())
     model.objects.bulk_create(model(pk=n, x=n % 2, y=n % 7, z=-n) for n in range(100))
     answers = between_calls(monkeypatch, model, lambda: None)

@@ -18,7 +18,7 @@ from django_keyspace.kv.queries.slices import Slice
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Found
 from django_keyspace.operations import PAGE_ROWS_MAX
-from django_keyspace.operations.scanner import SMALL, UNLIMITED
+from django_keyspace.operations.scan_questions import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -28,6 +28,10 @@ _FEW: Final = 10
 """A count up to this is checked against the records, so that it agrees with ``get()`` even on a damaged index."""
 PROBES_PER_OBJECT: Final = 24
 """Loading an object from a node and testing it costs about as much as counting this many rows with a probe."""
+_COMPARED_ROWS_MAX: Final = 16 * SMALL
+"""If all rows of a plan will be read, rivals are counted up to this size to find the smallest."""
+_STREAMED_ROWS_MAX: Final = 5 * FIRST_ROWS
+"""The largest page of ``iterator()``, which keeps its memory small."""
 
 
 class Cursor:
@@ -42,12 +46,14 @@ class Cursor:
     """
 
     def __init__(self, storage: Storage, where: Term, order: Order = (), low: int = 0, high: int | None = None) -> None:
-        self.storage, self._where = storage, where
+        self.storage = storage
         self.streams = False
+        self._where = where
         self._order = total_order(storage.meta, where, order) if order else ()
-        self._low, self._high = int(low), UNLIMITED if high is None else min(int(high), UNLIMITED)
+        self._low = int(low)
+        self._high = UNLIMITED if high is None else min(int(high), UNLIMITED)
         self._matches: Matches | None = None
-        self._position = 0
+        self._position = 0  # how many results have been passed, including those before the slice
 
     def _plans(self) -> Steps[list[QueryPlan]]:
         state = yield from self.storage.schema.for_reading()
@@ -55,51 +61,71 @@ class Cursor:
 
     def plan(self) -> Steps[QueryPlan]:
         """Return the plan for reading all results."""
-        return (yield from self._choose((yield from self._plans())))
+        plans = yield from self._plans()
+        return (yield from self._choose(plans))
 
     def _choose(self, plans: list[QueryPlan]) -> Steps[QueryPlan]:
+        """Return the smallest narrowed plan if any is small, and otherwise the planner's favourite."""
+        favourite = plans[0]
         rivals = [plan for plan in plans if plan.is_narrowed]
-        if rivals in ([], plans[:1]):
-            return plans[0]
-        # Without a slice, all of a plan is read, so that further counting pays.
-        reads_all = self._high == UNLIMITED and all(plan.rest.children for plan in rivals) and plans[0] is rivals[0]
-        small, _ = yield from cheapest(self.storage, rivals, 16 * SMALL if reads_all else SMALL)
-        return small or plans[0]
+        if not rivals or rivals == [favourite]:
+            return favourite
+        # Counting further pays if all of a plan will be read, and each plan loads objects that it then drops.
+        all_drop_objects = all(plan.rest.children for plan in rivals)
+        counting_pays = self._high == UNLIMITED and all_drop_objects and favourite is rivals[0]
+        rows_max = _COMPARED_ROWS_MAX if counting_pays else SMALL
+        smallest, _ = yield from cheapest(self.storage, rivals, rows_max)
+        return smallest or favourite
 
     def _open(self, plan: QueryPlan) -> Steps[Matches]:
         if not plan.uses_index:
             return KeyWalk(self.storage, plan)
-        listing = yield from Listing.of_all(self.storage, plan, self._where, FIRST_ROWS if self.streams else SMALL)
-        if self.streams:
-            listing.rows, listing.rows_max = FIRST_ROWS, 5 * FIRST_ROWS
+        if not self.streams:
+            return (yield from Listing.of_all(self.storage, plan, self._where, SMALL))
+        listing = yield from Listing.of_all(self.storage, plan, self._where, FIRST_ROWS)
+        listing.page_rows = FIRST_ROWS
+        listing.page_rows_max = _STREAMED_ROWS_MAX
         return listing
 
     def _is_one_page(self) -> bool:
         """Return whether the query is a slice that is returned at once."""
         if self._high == UNLIMITED:
-            return bool(self._low) and not self.streams
-        return not self.streams or bool(self._order) or self._high - self._low <= PAGE_ROWS_MAX
+            return self._low > 0 and not self.streams
+        is_short = self._high - self._low <= PAGE_ROWS_MAX
+        return is_short or bool(self._order) or not self.streams
 
     def next_page(self) -> Steps[list[Found] | None]:
         """Return the next records, which may be none; None at the end."""
-        low, high = self._low, self._high
-        if max(self._position, low) >= high:
+        if max(self._position, self._low) >= self._high:
             return None
         if self._matches is None:
             plans = yield from self._plans()
             if self._is_one_page():
-                self._position, wanted = high, Slice(self.storage, self._where, low, high)
-                if self._order and any(plan.is_ordered for plan in plans):
-                    return (yield from wanted.by_best(plans))
-                return (yield from wanted.by((yield from self._choose(plans))))
-            self._matches = yield from self._open(plan := (yield from self._choose(plans)))
-            if plan.sort or (self._order and plan.uses_index and not self.streams):
-                self._position = high
-                return (yield from self._matches.in_order(high))[low:]
-        if (page := (yield from self._matches.next_page())) is None:
+                self._position = self._high
+                return (yield from self._whole_slice(plans))
+            plan = yield from self._choose(plans)
+            self._matches = yield from self._open(plan)
+            # An index has the order as of its scan. Objects may have moved since, so they are sorted unless they stream.
+            may_need_sorting = bool(self._order) and plan.uses_index and not self.streams
+            if plan.sort or may_need_sorting:
+                self._position = self._high
+                in_order = yield from self._matches.in_order(self._high)
+                return in_order[self._low :]
+
+        page = yield from self._matches.next_page()
+        if page is None:
             return None
-        start, self._position = self._position, self._position + len(page)
-        return page[max(low - start, 0) : high - start]
+        start = max(self._low - self._position, 0)
+        stop = self._high - self._position
+        self._position += len(page)
+        return page[start:stop]
+
+    def _whole_slice(self, plans: list[QueryPlan]) -> Steps[list[Found]]:
+        wanted = Slice(self.storage, self._where, self._low, self._high)
+        if self._order and any(plan.is_ordered for plan in plans):
+            return (yield from wanted.by_best(plans))
+        plan = yield from self._choose(plans)
+        return (yield from wanted.by(plan))
 
     def all(self) -> Steps[list[Found]]:
         """Return all remaining records."""
@@ -110,29 +136,35 @@ class Cursor:
 
     def count(self) -> Steps[int]:
         """Return the number of records in the slice."""
-        plans, most = (yield from self._plans()), self._high
-        if most <= self._low:
+        plans = yield from self._plans()
+        if self._high <= self._low:
             return 0
-        plan = yield from (self._choose_for_count(plans) if most > _FEW else self._choose(plans))
-        number = (yield from self._count_keys(plan)) if most > _FEW and plan.is_decided else None
-        if number is None and most <= SMALL and not plan.sort:
-            number = len((yield from Slice(self.storage, self._where, 0, most).by(plan)))
-        elif number is None:
-            self.streams = most <= SMALL
-            matches, number = (yield from self._open(plan)), 0
-            while number < most and (page := (yield from matches.next_page())) is not None:
-                number += len(page)
-        return max(min(number, most) - self._low, 0)
+        number = None
+        if self._high <= _FEW:
+            plan = yield from self._choose(plans)
+        else:
+            plan = yield from self._choose_for_count(plans)
+            if plan.is_decided:
+                number = yield from self._count_keys(plan)
+        if number is None:
+            number = yield from self._count_objects(plan)
+        up_to_the_end = min(number, self._high)
+        return max(up_to_the_end - self._low, 0)
 
     def _choose_for_count(self, plans: list[QueryPlan]) -> Steps[QueryPlan]:
         """Prefer a plan whose keys decide, unless another one is small enough to be cheaper."""
         storage = self.storage
-        if exact := next((plan for plan in plans if not plan.rest.children and not plan.branches), None):
-            return exact
-        if plans[0].keys is None and (exact := covering_plan(storage.meta, self._where, storage.schema.known.ready)):
-            return exact
+        for plan in plans:
+            if not plan.rest.children and not plan.branches:  # each of its rows is one match
+                return plan
+        if plans[0].keys is None:  # looking up single keys would be cheaper still
+            covering = covering_plan(storage.meta, self._where, storage.schema.known.ready)
+            if covering is not None:
+                return covering
+
         rivals = [plan for plan in plans if plan.is_narrowed]
-        if not (decided := [plan for plan in rivals if plan.is_decided]):
+        decided = [plan for plan in rivals if plan.is_decided]
+        if not decided:
             return (yield from self._choose(plans))
         if len(rivals) == 1:
             return rivals[0]
@@ -141,14 +173,35 @@ class Cursor:
         return best or decided[0]
 
     def _count_keys(self, plan: QueryPlan) -> Steps[int | None]:
-        """Return the number of a plan's objects; None if they have to be loaded."""
+        """Return the number of a decided plan's objects; None if they have to be loaded."""
+        # The records of few keys are checked anyway, and very many keys are read in pages.
         if plan.keys is not None and not _FEW < len(plan.keys) < SMALL:
             return None
-        if not plan.ranges:
-            listing = yield from Listing.of_all(self.storage, plan, self._where, 0)
-            number, is_reliable = len(listing.keys), listing.is_snapshot
-        else:
+        if plan.ranges:
             bounds = plan.bounds()
-            number, _, is_snapshot = yield from scan(self.storage, bounds, "count", bounds, plan.probes, self._high)
-            is_reliable = is_snapshot or number > EXACT_MAX or not plan.uses_index
-        return number if is_reliable and not (0 < number <= _FEW and plan.uses_index) else None
+            answer = yield from scan(self.storage, bounds, ("count", bounds, plan.probes, self._high))
+            number: int = answer.result
+            # Without a snapshot, entries that moved may be miscounted. The manual allows that only in large counts.
+            is_reliable = answer.is_snapshot or number > EXACT_MAX or not plan.uses_index
+        else:  # single keys, or a union whose branches may list an object twice
+            listing = yield from Listing.of_all(self.storage, plan, self._where, 0)
+            number = len(listing.keys)
+            is_reliable = listing.is_snapshot
+        needs_a_check = plan.uses_index and 0 < number <= _FEW
+        return number if is_reliable and not needs_a_check else None
+
+    def _count_objects(self, plan: QueryPlan) -> Steps[int]:
+        """Load objects, and count the matches until the end of the slice is reached."""
+        is_short = self._high <= SMALL
+        if is_short and not plan.sort:
+            found = yield from Slice(self.storage, self._where, 0, self._high).by(plan)
+            return len(found)
+        self.streams = is_short  # small pages let the count stop early
+        matches = yield from self._open(plan)
+        number = 0
+        while number < self._high:
+            page = yield from matches.next_page()
+            if page is None:
+                break
+            number += len(page)
+        return number

@@ -18,102 +18,155 @@ from django_keyspace.kv.queries.paged_reader import Answer
 from django_keyspace.kv.queries.planner import QueryPlan
 from django_keyspace.kv.queries.scan_warning import note_examined
 from django_keyspace.kv.queries.scans import scan
-from django_keyspace.kv.queries.terms import Term
+from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.operations import PAGE_ROWS_MAX
-from django_keyspace.operations.scanner import SMALL, UNLIMITED
+from django_keyspace.operations.scan_questions import SMALL, UNLIMITED, KeysResult, Part
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.record import revision_of
 
 FIRST_ROWS: Final = 50
 """Rows of the first page; each further page has twice as many, up to the most that one call returns."""
 
+_Sortable = tuple[list[bytes], Found]
+"""A record behind the values that it is sorted by."""
+
 
 class Matches:
     """Base class of the sources of records.
 
     Attributes:
-        rows, rows_max: the size of the next page, and of the largest one.
+        page_rows, page_rows_max: the size of the next page, and of the largest one.
         examined: how many objects were loaded.
         warns: whether loading many objects may cause a ``ScanWarning``.
         newer: the keys of the objects that were written after their entries were read, and may be out of order.
     """
 
-    def __init__(self, storage: Storage, plan: QueryPlan, rows: int) -> None:
-        self._storage, self._plan, self.rows = storage, plan, rows
-        self.rows_max, self.examined, self.warns = PAGE_ROWS_MAX, 0, True
+    def __init__(self, storage: Storage, plan: QueryPlan, page_rows: int) -> None:
+        self._storage = storage
+        self._plan = plan
+        self.page_rows = page_rows
+        self.page_rows_max = PAGE_ROWS_MAX
+        self.examined = 0
+        self.warns = True
         self.newer: set[bytes] = set()
 
     def _load(self, rows: int) -> Steps[list[Found] | None]:
+        """Return about so many further records, whether they match or not; None at the end."""
         raise NotImplementedError
 
     def _matching(self, found: list[Found]) -> list[Found]:
+        """Return the records that meet the query's condition."""
         raise NotImplementedError
 
     def next_page(self) -> Steps[list[Found] | None]:
         """Return the next records that match, which may be none; None at the end."""
-        storage, rows = self._storage, min(self.rows, self.rows_max)
-        if (found := (yield from self._load(rows))) is None:
+        storage = self._storage
+        rows = min(self.page_rows, self.page_rows_max)
+        found = yield from self._load(rows)
+        if found is None:
             return None
         if self.warns:
             note_examined(storage, self._plan, self.examined, self.examined + len(found))
-        self.rows, self.examined = 2 * rows, self.examined + len(found)
-        return self._matching((yield from storage.filled(found)) if storage.schema.known.unfilled else found)
+        self.examined += len(found)
+        self.page_rows = 2 * rows
+        if storage.schema.known.unfilled:  # objects that are older than a field get its default before they are tested
+            found = yield from storage.filled(found)
+        return self._matching(found)
 
     def between(self, low: int, high: int, examined_max: int = UNLIMITED) -> Steps[list[Found] | None]:
         """Return a slice in the source's order; None if the matches so far put it beyond ``examined_max`` objects."""
-        found, position = list[Found](), 0
-        while position < high and (page := (yield from self.next_page())) is not None:
-            found += page[max(low - position, 0) : high - position]
-            position += len(page)
-            if position < high and examined_max != UNLIMITED:
-                if (needed := self.examined * high // (position + 1)) >= examined_max:
+        found: list[Found] = []
+        matches = 0
+        while matches < high:
+            page = yield from self.next_page()
+            if page is None:
+                break
+            start = max(low - matches, 0)
+            found += page[start : high - matches]
+            matches += len(page)
+            if matches < high and examined_max != UNLIMITED:
+                # Assume that matches stay as rare as so far. The added 1 stands in for a rate of zero.
+                expected_rows = self.examined * high // (matches + 1)
+                if expected_rows >= examined_max:
                     return None
-                self.rows = max(self.rows, needed)
+                self.page_rows = max(self.page_rows, expected_rows)
         return found
 
     def in_order(self, most: int = UNLIMITED) -> Steps[list[Found]]:
-        """Load all matches, and return the first ones in the plan's order."""
-        storage, order = self._storage, self._plan.presorted + self._plan.sort
-        found, keyed = list[Found](), list[tuple[list[bytes], Found]]()
+        """Load all matches, and return the first ``most`` in the plan's order."""
+        order = self._plan.presorted + self._plan.sort
+        # Records stay in the source's order until there is a reason to sort. From then on, all of them are in `sortable`.
+        as_listed: list[Found] = []
+        sortable: list[_Sortable] = []
         while (page := (yield from self.next_page())) is not None:
-            found += page
-            if self._plan.sort or (order and self.newer):
-                read = storage.row_reader(sort.term for sort in order)
-                rows = (read(storage.current_data(record)) for _, record in found)
-                keyed += zip([[sort.key(row) for sort in order] for row in rows], found, strict=True)
-                found = []
-                if len(keyed) > 2 * most + PAGE_ROWS_MAX:
-                    keyed = sorted(keyed, key=itemgetter(0))[:most]
-        return (found or [each for _, each in sorted(keyed, key=itemgetter(0))])[:most]
+            as_listed += page
+            has_moved_objects = bool(order) and bool(self.newer)
+            if self._plan.sort or has_moved_objects:
+                sortable += self._with_sort_keys(as_listed, order)
+                as_listed = []
+            if len(sortable) > 2 * most + PAGE_ROWS_MAX:  # keep the memory in proportion to the result
+                sortable.sort(key=itemgetter(0))
+                del sortable[most:]
+        if as_listed:
+            return as_listed[:most]
+        sortable.sort(key=itemgetter(0))
+        return [found for _, found in sortable[:most]]
+
+    def _with_sort_keys(self, records: list[Found], order: Order) -> list[_Sortable]:
+        read_row = self._storage.row_reader(sort.term for sort in order)
+        sortable = []
+        for found in records:
+            _, record = found
+            row = read_row(self._storage.current_data(record))
+            sort_keys = [sort.key(row) for sort in order]
+            sortable.append((sort_keys, found))
+        return sortable
 
 
 class KeyWalk(Matches):
-    """Reads a plan that uses no index."""
+    """Reads a plan that uses no index: it looks up the plan's keys, or lists its ranges of records."""
 
-    def __init__(self, storage: Storage, plan: QueryPlan, rows: int = 0) -> None:
-        super().__init__(storage, plan, rows or FIRST_ROWS)
-        self._keys, self._ranges = plan.keys, list(reversed(plan.ranges))
+    def __init__(self, storage: Storage, plan: QueryPlan, page_rows: int = 0) -> None:
+        super().__init__(storage, plan, page_rows or FIRST_ROWS)
+        self._prefix_bytes = len(plan.source.prefix)
+        self._rows_left = plan.keys or ()
+        self._ranges_left = list(reversed(plan.ranges))  # a stack, with the next range on top
 
     def _load(self, rows: int) -> Steps[list[Found] | None]:
-        storage, forward, start = self._storage, self._plan.forward, len(self._plan.source.prefix)
-        if self._keys:
-            keys, self._keys = self._keys[:PAGE_ROWS_MAX], self._keys[PAGE_ROWS_MAX:]
-            records = yield from storage.read_keys(keys)
-            return [(key[start:], record) for key, record in zip(keys, records, strict=True) if record]
-        if not self._ranges:
-            return None
-        wanted = self._ranges.pop()
-        listed, more = yield "list", storage.database, *wanted.walk(forward), rows, True
-        last, _ = listed[-1] if listed else (b"", b"")
-        if not wanted.covers(last):
-            listed = [(key, record) for key, record in listed if wanted.covers(key)]
-        elif more:
-            self._ranges.append(wanted._replace(low=last + b"\0") if forward else wanted._replace(high=last))
-        return [(key[start:], record) for key, record in listed]
+        if self._rows_left:
+            return (yield from self._look_up_next())
+        if self._ranges_left:
+            return (yield from self._list_next(rows))
+        return None
+
+    def _look_up_next(self) -> Steps[list[Found]]:
+        rows = self._rows_left[:PAGE_ROWS_MAX]
+        self._rows_left = self._rows_left[PAGE_ROWS_MAX:]
+        records = yield from self._storage.read_keys(rows)
+        start = self._prefix_bytes
+        return [(row[start:], record) for row, record in zip(rows, records, strict=True) if record]
+
+    def _list_next(self, rows: int) -> Steps[list[Found]]:
+        forward = self._plan.forward
+        wanted = self._ranges_left.pop()
+        listed, has_more = yield "list", self._storage.database, *wanted.walk(forward), rows, True
+        if not listed:
+            return []
+        last_row, _ = listed[-1]
+        if not wanted.covers(last_row):  # "list" knows no end, so it has passed that of the range
+            listed = [(row, record) for row, record in listed if wanted.covers(row)]
+        elif has_more and forward:
+            self._ranges_left.append(wanted._replace(low=last_row + b"\0"))
+        elif has_more:
+            self._ranges_left.append(wanted._replace(high=last_row))
+        start = self._prefix_bytes
+        return [(row[start:], record) for row, record in listed]
 
     def _matching(self, found: list[Found]) -> list[Found]:
-        return matching(self._storage, self._plan.rest, found) if self._plan.rest.children else found
+        if not self._plan.rest.children:
+            return found
+        return matching(self._storage, self._plan.rest, found)
 
 
 class Listing(Matches):
@@ -124,7 +177,7 @@ class Listing(Matches):
 
     Attributes:
         keys: the objects to load. The caller may change them before the first page.
-        records: the records that need no loading, by key.
+        is_snapshot: whether the keys come from one state of the store.
     """
 
     def __init__(
@@ -137,62 +190,88 @@ class Listing(Matches):
         records: Iterable[bytes | None] = (),
     ) -> None:
         super().__init__(storage, plan, PAGE_ROWS_MAX)
-        self._where, self._revision, self.is_snapshot = where, answer.revision, answer.is_snapshot
-        self.keys, self._position = list(dict.fromkeys(keys)), 0
-        self.records = dict(zip(keys, records, strict=False))
+        self.keys = list(dict.fromkeys(keys))  # several branches of a union may have listed an object
+        self.is_snapshot = answer.is_snapshot
+        self._where = where
+        self._revision = answer.revision
+        self._position = 0
+        self._scanned_records = dict(zip(keys, records, strict=False))
         self._branch_tests: dict[bytes, list[Callable[[Data], object]]] = {}
 
     @classmethod
     def of_all(cls, storage: Storage, plan: QueryPlan, where: Term, records_max: int = SMALL) -> Steps[Listing]:
-        """List all objects of a plan."""
+        """List all objects of a plan. Up to ``records_max`` records come with the scan."""
         leaves = plan.leaves()
-        parts = [(leaf.bounds(), leaf.probes, leaf.keys or ()) for leaf in leaves]
-        ranges = [each for bounds, *_ in parts for each in bounds]
-        answer = yield from scan(storage, ranges, "keys", parts, plan.forward, records_max)
-        keys_by_leaf, records = answer.result
-        listing = cls(storage, plan, where, answer, list(chain.from_iterable(keys_by_leaf)), records)
-        for leaf, keys in zip(leaves, keys_by_leaf, strict=True) if plan.branches else ():
-            passes = storage.evaluator(joined(*leaf.used, leaf.rest))
-            for key in keys:
-                listing._branch_tests.setdefault(key, []).append(passes)
+        parts = [Part(leaf.bounds(), leaf.probes, leaf.keys or ()) for leaf in leaves]
+        ranges = [bounds for part in parts for bounds in part.ranges]
+        answer = yield from scan(storage, ranges, ("keys", parts, plan.forward, records_max))
+        result = KeysResult._make(answer.result)
+        keys = list(chain.from_iterable(result.keys_by_part))
+        listing = cls(storage, plan, where, answer, keys, result.records)
+        if plan.branches:
+            listing._note_branches(leaves, result.keys_by_part)
         yield from listing.complete()
         return listing
 
     def complete(self) -> Steps[None]:
         """If the keys are no snapshot, add those of all objects that were written since, and so may have been missed."""
-        if self.is_snapshot or not self._plan.uses_index:
+        if self.is_snapshot or not self._plan.uses_index:  # only index entries move
             return
-        prefix, keys = self._storage.meta.record_prefix, dict.fromkeys(self.keys)
-        last: bytes | None = b""
-        while last is not None:
-            rows, last = yield from self._storage.page(prefix, last)
-            keys.update((key[len(prefix) :], None) for key, record in rows if self._is_newer(record))
+        prefix = self._storage.meta.record_prefix
+        keys = dict.fromkeys(self.keys)  # an ordered set
+        last_row: bytes | None = b""
+        while last_row is not None:
+            page, last_row = yield from self._storage.page(prefix, last_row)
+            for row, record in page:
+                if self._is_newer(record):
+                    keys[row[len(prefix) :]] = None
         self.keys = list(keys)
 
+    def _note_branches(self, leaves: list[QueryPlan], keys_by_leaf: list[list[bytes]]) -> None:
+        """Remember the conditions of the branches that have listed each object."""
+        for leaf, keys in zip(leaves, keys_by_leaf, strict=True):
+            passes = self._storage.evaluator(joined(*leaf.used, leaf.rest))
+            for key in keys:
+                self._branch_tests.setdefault(key, []).append(passes)
+
     def _is_newer(self, record: bytes) -> bool:
-        return bool(revision_of(record)[0] > self._revision)
+        """Return whether a record may have been written after the scan."""
+        revision: int = revision_of(record)[0]
+        return revision > self._revision
 
     def _load(self, rows: int) -> Steps[list[Found] | None]:
-        keys, self._position = self.keys[self._position : self._position + rows], self._position + rows
+        keys = self.keys[self._position : self._position + rows]
+        self._position += rows
         if not keys:
             return None
-        known, loaded = self.records, {}
-        if lacking := [key for key in keys if key not in known]:
-            loaded, revision = (
-                dict(zip(lacking, (yield from self._storage.read_many(lacking)), strict=True)),
-                (self._revision,),
-            )
-            self.newer.update([key for key, record in loaded.items() if record and revision_of(record) > revision])
-        return [(key, record) for key in keys if (record := loaded.get(key) or known.get(key))]
+        records = self._scanned_records  # a scan returns the records of all its keys, or none
+        if not records:
+            records = yield from self._read_records(keys)
+        # An object has no record if it was deleted after the scan.
+        return [(key, record) for key in keys if (record := records[key])]
+
+    def _read_records(self, keys: list[bytes]) -> Steps[dict[bytes, bytes | None]]:
+        """Load some records, and note those that are newer than the scan."""
+        loaded = yield from self._storage.read_many(keys)
+        records = dict(zip(keys, loaded, strict=True))
+        scanned = (self._revision,)  # Fast path: _is_newer() without the call, since revision_of() returns a tuple
+        newer = [key for key, record in records.items() if record and revision_of(record) > scanned]
+        self.newer.update(newer)
+        return records
 
     def _matching(self, found: list[Found]) -> list[Found]:
         if self._plan.branches:
             return list(filter(self._meets_its_branch, found))
-        return matching(self._storage, self._where, found) if self._where.children else found
+        if not self._where.children:
+            return found
+        return matching(self._storage, self._where, found)
 
     def _meets_its_branch(self, found: Found) -> bool:
         """Test an object against the branches that have listed it, since a union may have thousands."""
         key, record = found
-        tests = [self._storage.evaluator(self._where)] if self._is_newer(record) else self._branch_tests[key]
+        if self._is_newer(record):  # it may meet another branch now
+            tests = [self._storage.evaluator(self._where)]
+        else:
+            tests = self._branch_tests[key]
         data = self._storage.current_data(record)
         return any(passes(data) for passes in tests)

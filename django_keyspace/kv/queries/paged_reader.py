@@ -1,7 +1,8 @@
 """Answers a ``scan`` in the client, with ``list``, ``count`` and ``get_many``.
 
-This serves nodes that lack the operation, and scans beyond the store's limits. Pages are no snapshot. So if the store was
-written meanwhile, all pages are read again in one batch, and the scan is repeated on that copy.
+This serves nodes that lack the operation, and scans beyond the store's limits. Pages are no snapshot, so the reader keeps a
+copy of what it reads, and notes the store's revision at each read. If the revisions differ, one batch reads everything again,
+and the scan is repeated on that copy. If there is too much to copy, the answer says that it is no snapshot.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from typing import Any, Final, NamedTuple
 
 from django_keyspace.kv.queries.planner import RANGES_MAX, Range
 from django_keyspace.operations import PAGE_ROWS_MAX, Call, safe_read
-from django_keyspace.operations.scanner import Bounds, Page, Ranges, Scanner, beyond
+from django_keyspace.operations.scan_questions import Bounds, Ranges
+from django_keyspace.operations.scan_walker import Page, beyond
+from django_keyspace.operations.scanner import Scanner
+from django_keyspace.store.reads.scans import key_of_object
 from django_keyspace.store.records.record import HEADER_BYTES
 
 EXACT_MAX: Final = 10_000
@@ -21,9 +25,13 @@ EXACT_MAX: Final = 10_000
 _COPIED_MAX: Final = 50_000
 """The most rows that one batch reads again."""
 _ATTEMPTS: Final = 5
+"""A repeated scan may need rows outside its copies. Reading those can bring in another revision, and so another attempt."""
 _SPARE_ROWS: Final = 16
+"""A listing has this many more rows than are needed, in case some are deleted or inserted before it is read again."""
 _ROWS_MAX: Final = PAGE_ROWS_MAX * 4 // 5
 """A page leaves room for the rows that arrive before it is read again."""
+_SKIP_GROWTH: Final = 4
+"""While rows are skipped, a page has this many times the rows of all earlier ones."""
 
 
 class Answer(NamedTuple):
@@ -40,7 +48,7 @@ class Answer(NamedTuple):
 
 
 class _Copy(NamedTuple):
-    """All rows between two bounds, in ascending order, and their objects' keys."""
+    """All rows from ``low`` up to ``high``, in ascending order, and their objects' keys."""
 
     low: bytes
     high: bytes
@@ -49,32 +57,37 @@ class _Copy(NamedTuple):
 
 
 class PagedReader:
-    """A :class:`~django_keyspace.operations.scanner.Reader` that blocks in ``execute``."""
+    """A :class:`~django_keyspace.operations.scan_walker.Reader` that blocks in ``execute``."""
 
     def __init__(self, execute: Callable[[Call], Any], database: int, record_prefix: bytes) -> None:
-        self._execute, self._database, self._record_prefix = execute, database, record_prefix
-        self._copies: list[_Copy] = []
-        self._values: dict[bytes, bytes | None] = {}
+        self._execute = execute
+        self._database = database
+        self._record_prefix = record_prefix
+        self._copies: list[_Copy] = []  # in ascending order; they never overlap
+        self._values: dict[bytes, bytes | None] = {}  # the copies of single rows
         self._revisions: set[int] = set()
-        self._room, self._probes_may_lag = _COPIED_MAX, False
+        self._room = _COPIED_MAX  # how many more rows may be copied. Without room, no snapshot is attempted.
+        self._probes_may_lag = False
 
     def scan(self, question: Sequence[Any], rivals: Sequence[Ranges], ranges: Ranges) -> Answer:
-        """Answer a question. If it has several ranges, one batch reads the beginning of each."""
+        """Answer a question about some ranges."""
         name, *arguments = question
-        if name in ("cheapest", "spans"):  # these only prepare another question
+        if name in ("cheapest", "spans"):  # these only prepare another question, so they need no snapshot
             self._room = 0
-        for low, high in sorted(ranges)[:RANGES_MAX] if len(ranges) > 1 else ():
-            if not self._copies or self._copies[-1].high <= low:
-                self._copies.append(_Copy(low, high, [], []))
+        if len(ranges) > 1:
+            self._plan_first_batch(ranges)
         for _ in range(_ATTEMPTS):
             if self._copies or self._values:
                 self._read_again()
             result = Scanner(self, rivals)(name, arguments)
-            if len(self._revisions) <= 1 or self._room <= 0 or result is None:
+            has_given_way = result is None
+            if self._is_snapshot or self._room <= 0 or has_given_way:
                 break
-            # An object that matches throughout passes a filter's probe at any revision, unlike one that places it in an order.
-            self._probes_may_lag = name != "slice" or not any(other for other, *_ in arguments[0][1:])
-        return Answer(result, min(self._revisions, default=0), len(self._revisions) <= 1)
+            # An object that matches throughout passes a filter's probe at any revision. Reading such probes late therefore
+            # does not spoil the snapshot. A probe that places an object in an order does.
+            self._probes_may_lag = not _orders_by_probes(question)
+        oldest_revision = min(self._revisions, default=0)
+        return Answer(result, oldest_revision, self._is_snapshot)
 
     def page(self, bounds: Bounds, forward: bool, most: int) -> Page:
         """Return rows from a copy, which is made if there is none."""
@@ -82,41 +95,61 @@ class PagedReader:
         if low >= high:
             return Page([], [], None)
         copy = self._copy_at(bounds, forward, most)
-        inside, step = slice(bisect_left(copy.rows, low), bisect_left(copy.rows, high)), 1 if forward else -1
-        rows, keys = copy.rows[inside][::step], copy.keys[inside][::step]
+        start = bisect_left(copy.rows, low)
+        stop = bisect_left(copy.rows, high)
+        rows = copy.rows[start:stop]
+        keys = copy.keys[start:stop]
+        if not forward:
+            rows.reverse()
+            keys.reverse()
         if len(rows) > most:
-            return Page(rows[:most], keys[:most], beyond(bounds, rows[most - 1], forward))
-        return Page(rows, keys, (copy.high, high) if forward else (low, copy.low))
+            rest = beyond(bounds, rows[most - 1], forward)
+            return Page(rows[:most], keys[:most], rest)
+        beyond_the_copy = (copy.high, high) if forward else (low, copy.low)
+        return Page(rows, keys, beyond_the_copy)
 
     def skip(self, bounds: Bounds, forward: bool, most: int) -> tuple[int, Bounds | None]:
-        """List the first rows, and let the store count those beyond :data:`EXACT_MAX`."""
+        """Pass over ``most`` rows, or all. Returns their number, and the rest of the range.
+
+        Rows are listed for as long as a snapshot is attempted. After that the store counts them, which is cheaper.
+        """
         rest: Bounds | None = bounds
-        number, may_count = 0, True
+        number = 0
+        may_count = True
         while rest and number < most:
             if number > EXACT_MAX:
                 self._room = 0
-            if may_count and number > _SPARE_ROWS and self._room <= 0 and (wanted := Range.of(rest)).covers(wanted.low):
-                counted, last = self._read(("count", self._database, *wanted.walk(forward), 0))
-                if last is None and forward and wanted.high is None and number + counted <= most:
-                    return number + counted, None
-                if may_count := last is not None and wanted.covers(last) and number + counted <= most:
-                    number, rest = number + counted, beyond(rest, last, forward)
+            lacking = most - number
+            is_long = number > _SPARE_ROWS  # a short range ends within the first page, which saves the count
+            if may_count and is_long and self._room <= 0:
+                counted = self._count_some(rest, forward, lacking)
+                if counted is None:
+                    may_count = False
+                    continue
+                passed, rest = counted
             else:
-                rows, _, rest = self.page(rest, forward, min(most - number, 4 * (number + _SPARE_ROWS)))
-                number += len(rows)
+                size = min(lacking, _SKIP_GROWTH * (number + _SPARE_ROWS))
+                rows, _, rest = self.page(rest, forward, size)
+                passed = len(rows)
+            number += passed
         return number, rest
 
     def contains(self, rows: list[bytes]) -> Sequence[object]:
-        """Probe rows."""
-        return self._get(rows, self._execute if self._probes_may_lag else self._read)
+        """Return a true value for each of these rows that exists."""
+        read = self._execute if self._probes_may_lag else self._read
+        return self._get(rows, read)
 
     def look_up(self, rows: Iterable[bytes]) -> list[bytes]:
-        """Return the objects' keys for the rows that exist."""
+        """Return the objects' keys for those of some rows that exist."""
         rows = list(rows)
         if len(rows) > self._room:  # too many to read again in one batch
             self._room = 0
-        prefix, pairs = self._record_prefix, zip(rows, self._get(rows, self._read), strict=True)
-        return [row[len(prefix) :] if row.startswith(prefix) else value[HEADER_BYTES:] for row, value in pairs if value]
+        values = self._get(rows, self._read)
+        keys = []
+        for row, value in zip(rows, values, strict=True):
+            if value is not None:
+                keys.append(key_of_object(row, value, self._record_prefix))
+        return keys
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return none, so that the query loads them."""
@@ -125,65 +158,136 @@ class PagedReader:
     def reserve(self, items: Sequence[bytes]) -> None:
         """No-op: this answer is not sent anywhere."""
 
+    @property
+    def _is_snapshot(self) -> bool:
+        return len(self._revisions) <= 1
+
+    def _plan_first_batch(self, ranges: Ranges) -> None:
+        """Add an empty copy of each range. Reading those again fetches the beginnings of all ranges in one call."""
+        for low, high in sorted(ranges)[:RANGES_MAX]:
+            overlaps = bool(self._copies) and low < self._copies[-1].high
+            if not overlaps:
+                self._copies.append(_Copy(low, high, [], []))
+
+    def _count_some(self, bounds: Bounds, forward: bool, most: int) -> tuple[int, Bounds | None] | None:
+        """Let the store count the next few thousand rows. Returns their number and the rest of the range.
+
+        ``count`` knows only a prefix and a start. Returns None if it has therefore passed the range's end, or ``most`` rows.
+        """
+        wanted = Range.of(bounds)
+        if not wanted.covers(wanted.low):  # the range is empty
+            return None
+        counted, last_row = self._read(("count", self._database, *wanted.walk(forward), 0))
+        if counted > most:
+            return None
+        if last_row is None:  # the count has reached the end of the prefix
+            ends_with_its_prefix = forward and wanted.high is None
+            return (counted, None) if ends_with_its_prefix else None
+        if not wanted.covers(last_row):
+            return None
+        return counted, beyond(bounds, last_row, forward)
+
     def _get(self, rows: Sequence[bytes], read: Callable[[Call], Any]) -> list[bytes | None]:
+        """Return the values of some rows, from their copies if they have any."""
         known = self._values if self._room > 0 else {}
         unknown = [row for row in rows if row not in known]
         # A node answers get_many on its event loop, so other clients would wait for a long one.
         for start in range(0, len(unknown), PAGE_ROWS_MAX):
             part = unknown[start : start + PAGE_ROWS_MAX]
-            known.update(zip(part, read(("get_many", self._database, part)), strict=True))
+            values = read(("get_many", self._database, part))
+            known.update(zip(part, values, strict=True))
         return [known[row] for row in rows]
 
     def _copy_at(self, bounds: Bounds, forward: bool, most: int) -> _Copy:
-        """Return the copy that covers one end of a range. Copies never overlap."""
-        (low, high), copies = bounds, self._copies
-        first, end = bisect_right(copies, low, key=attrgetter("high")), bisect_left(copies, high, key=attrgetter("low"))
+        """Return the copy that covers the end of a range at which a walk starts. Makes one if there is none."""
+        low, high = bounds
+        # The copies from `first` up to `end` overlap the range.
+        first = bisect_right(self._copies, low, key=attrgetter("high"))
+        end = bisect_left(self._copies, high, key=attrgetter("low"))
         if first < end:
-            nearest = copies[first if forward else end - 1]
-            if nearest.low <= low if forward else high <= nearest.high:
+            if forward:
+                nearest = self._copies[first]
+                gap = low, nearest.low
+            else:
+                nearest = self._copies[end - 1]
+                gap = nearest.high, high
+            gap_low, gap_high = gap
+            if gap_low >= gap_high:
                 return nearest
-            bounds = (low, nearest.low) if forward else (nearest.high, high)
-        listing = self._listing(bounds, forward, min(most + _SPARE_ROWS, _ROWS_MAX))
-        copy = self._copy(bounds, forward, *self._read(listing))
+            bounds = gap  # the new copy must not overlap the nearest one
+
+        size = min(most + _SPARE_ROWS, _ROWS_MAX)
+        listed, has_more = self._read(self._listing(bounds, forward, size))
+        copy = self._copy_of(bounds, forward, listed, has_more)
         if self._room > 0:
-            copies.insert(first if forward else end, copy)
+            self._copies.insert(first if forward else end, copy)
             self._room -= len(copy.rows)
         return copy
 
     def _read_again(self) -> None:
-        calls = [
-            self._listing((low, high), True, min(len(rows) * 5 // 4 + _SPARE_ROWS, PAGE_ROWS_MAX))
-            for low, high, rows, _ in self._copies
-        ]
+        """Replace all copies with what one batch reads."""
+        calls = []
+        for copy in self._copies:
+            grown_rows = len(copy.rows) * 5 // 4 + _SPARE_ROWS  # rows may have arrived
+            size = min(grown_rows, PAGE_ROWS_MAX)
+            calls.append(self._listing((copy.low, copy.high), True, size))
         calls.append(("get_many", self._database, list(self._values)))
+
         self._revisions.clear()
-        # A read that failed in the batch raises its error when it is sent alone.
-        *listings, entries = (
-            answer if status == "ok" else self._read(call)
-            for call, (status, answer) in zip(calls, self._read(("batch", calls)), strict=True)
-        )
-        self._copies = [
-            self._copy((old.low, old.high), True, *new) for old, new in zip(self._copies, listings, strict=True)
-        ]
-        self._values = dict(zip(self._values, entries, strict=True))
+        *listings, values = self._read_batch(calls)
+
+        copies = []
+        for old, (listed, has_more) in zip(self._copies, listings, strict=True):
+            copies.append(self._copy_of((old.low, old.high), True, listed, has_more))
+        self._copies = copies
+        self._values = dict(zip(self._values, values, strict=True))
 
     def _listing(self, bounds: Bounds, forward: bool, rows: int) -> Call:
+        """Return the call that lists the first rows of a range. It may list further ones of the same prefix."""
         wanted = Range.of(bounds)
-        return "list", self._database, *wanted.walk(forward), rows, not wanted.low.startswith(self._record_prefix)
+        needs_values = not wanted.low.startswith(self._record_prefix)  # an index entry has its object's key there
+        return "list", self._database, *wanted.walk(forward), rows, needs_values
 
-    def _copy(self, bounds: Bounds, forward: bool, listed: list[Any], more: bool) -> _Copy:
-        (low, high), listed = bounds, listed if forward else listed[::-1]
+    def _copy_of(self, bounds: Bounds, forward: bool, listed: list[Any], has_more: bool) -> _Copy:
+        """Return the copy that the answer to a :meth:`_listing` makes."""
+        low, high = bounds
+        if not forward:
+            listed = listed[::-1]
         if low.startswith(self._record_prefix):
             rows = [row for row in listed if low <= row < high]
             keys = [row[len(self._record_prefix) :] for row in rows]
         else:
-            rows = [row for row, _ in listed if low <= row < high]
-            keys = [value[HEADER_BYTES:] for row, value in listed if low <= row < high]
-        if more and len(rows) == len(listed):
-            low, high = (low, rows[-1] + b"\0") if forward else (rows[0], high)
+            entries = [(row, value) for row, value in listed if low <= row < high]
+            rows = [row for row, _ in entries]
+            keys = [value[HEADER_BYTES:] for _, value in entries]
+
+        has_stopped_inside = has_more and len(rows) == len(listed)
+        if has_stopped_inside:  # the copy covers only as much of the range as was listed
+            if forward:
+                high = rows[-1] + b"\0"
+            else:
+                low = rows[0]
         return _Copy(low, high, rows, keys)
 
+    def _read_batch(self, calls: list[Call]) -> list[Any]:
+        outcomes = self._read(("batch", calls))
+        answers = []
+        for call, (status, answer) in zip(calls, outcomes, strict=True):
+            # A read that failed in the batch raises its error when it is sent alone.
+            answers.append(answer if status == "ok" else self._read(call))
+        return answers
+
     def _read(self, call: Call) -> Any:
+        """Send a read, and note the revision of its answer."""
         answer, revision, *_ = self._execute(safe_read(call))
         self._revisions.add(revision)
         return answer
+
+
+def _orders_by_probes(question: Sequence[Any]) -> bool:
+    """Return whether a question is a slice whose ties are ordered by walking another index."""
+    name, *arguments = question
+    if name != "slice":
+        return False
+    levels, *_ = arguments
+    return any(level.ranges for level in levels[1:])

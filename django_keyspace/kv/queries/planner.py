@@ -25,7 +25,7 @@ from django_keyspace.operations.ordered_encoding import (
     short_entry,
 )
 from django_keyspace.operations.scan_arguments import BOUND_BYTES_MAX
-from django_keyspace.operations.scanner import Bounds
+from django_keyspace.operations.scan_questions import Bounds
 
 if TYPE_CHECKING:
     from django_keyspace.kv.meta_options import Options
@@ -65,13 +65,20 @@ class Range(NamedTuple):
     def bounds(self) -> Bounds:
         """The range as a scan takes it."""
         end = end_of_prefix(self.prefix) or b""
-        return self.low[:BOUND_BYTES_MAX], min(self.high or end, end)[:BOUND_BYTES_MAX]
+        high = min(self.high or end, end)
+        return self.low[:BOUND_BYTES_MAX], high[:BOUND_BYTES_MAX]
 
     def walk(self, forward: bool) -> tuple[bytes, bytes, bool | str, bool]:
-        """Return ``prefix``, ``start_key``, ``skip`` and ``forward`` for a listing. A cut bound sorts below the real one."""
-        start = self.low if forward else self.high or b""
-        excludes_start = len(start) > KEY_BYTES_MAX if forward else 0 < len(start) <= KEY_BYTES_MAX
-        return self.prefix, start[:KEY_BYTES_MAX], excludes_start and AFTER, forward
+        """Return ``prefix``, ``start_key``, ``skip`` and ``forward`` for a listing."""
+        # A bound that is longer than any key has to be cut, and then sorts below the real one.
+        if forward:
+            start = self.low
+            excludes_start = len(start) > KEY_BYTES_MAX
+        else:
+            start = self.high or b""
+            excludes_start = 0 < len(start) <= KEY_BYTES_MAX
+        skip = AFTER if excludes_start else False
+        return self.prefix, start[:KEY_BYTES_MAX], skip, forward
 
     def covers(self, key: bytes) -> bool:
         """Return True if a key lies in the range."""
@@ -114,11 +121,16 @@ class Source:
     def names_through(self, wanted: Collection[str]) -> list[str]:
         """Return the names of as many leading columns as it takes to include some fields; of all, if one is missing."""
         names = [plan.name for plan in self.columns]
-        return next((names[:end] for end in range(len(names)) if set(names[:end]).issuperset(wanted)), names)
+        for end in range(len(names)):
+            leading = names[:end]
+            if set(leading).issuperset(wanted):
+                return leading
+        return names
 
     def values_in(self, key: bytes, names: Iterable[str]) -> Row:
         """Return the values of the leading columns in an unhashed key."""
-        values, end = Row(), len(self.prefix)
+        values = Row()
+        end = len(self.prefix)
         for name in names:
             values[name], end = read_ordered(key, end)
         return values
@@ -170,9 +182,10 @@ class QueryPlan(NamedTuple):
 
     def bounds(self) -> list[Bounds]:
         """Return all ranges that the plan reads, as a scan takes them."""
-        return sorted(
-            [each.bounds for each in self.ranges] + [each for plan in self.branches for each in plan.bounds()]
-        )
+        bounds = [each.bounds for each in self.ranges]
+        for branch in self.branches:
+            bounds += branch.bounds()
+        return sorted(bounds)
 
     @property
     def lookups(self) -> int:
@@ -218,10 +231,8 @@ class QueryPlan(NamedTuple):
         elif not self.ranges:
             parts = ["nothing"]
         else:
-            what = "scan of the" if self.is_scan else "range of the" if self.used else "all of the"
-            if len(self.ranges) > 1:
-                what = f"{len(self.ranges):,} ranges of the"
-            parts = [f"{what} {self.source}" + ("" if self.forward else ", backwards")]
+            direction = "" if self.forward else ", backwards"
+            parts = [f"{self._describe_ranges()} of the {self.source}{direction}"]
         if self.used:
             parts.append("by " + " and ".join(map(str, self.used)))
         if self.rest.children:
@@ -229,6 +240,13 @@ class QueryPlan(NamedTuple):
         if self.sort:
             parts.append(f"sort {'ties ' if self.presorted else ''}by {', '.join(map(str, self.sort))}")
         return "; ".join(parts)
+
+    def _describe_ranges(self) -> str:
+        if len(self.ranges) > 1:
+            return f"{len(self.ranges):,} ranges"
+        if self.is_scan:
+            return "scan"
+        return "range" if self.used else "all"
 
 
 def total_order(meta: Options, where: Term, order: Order) -> Order:
@@ -238,12 +256,18 @@ def total_order(meta: Options, where: Term, order: Order) -> Order:
     """
     single = fixed_fields(operands(where))
     needed = _needed(meta, order, single)
-    rest, descends, fixed = meta.key_plans, False, (-1, 0)
+    tie_breakers = meta.key_plans
+    descends = False
+    best_fit = (-1, 0)
     for source in sources(meta, meta.indexes) if needed else ():
-        fit = sum(plan.name in single for plan in source.columns), -len(source.columns)
-        if fit > fixed and presorted(source, needed, single) == len(needed):
-            rest, descends, fixed = source.columns + meta.key_plans, needed[0].descends, fit
-    return order + tuple(Sort(Column(plan.name, plan.kind), descends) for plan in rest)
+        # Prefer the source with the most fields that the query fixes, and then the one with the fewest fields.
+        fixed_columns = sum(plan.name in single for plan in source.columns)
+        fit = fixed_columns, -len(source.columns)
+        if fit > best_fit and presorted(source, needed, single) == len(needed):
+            tie_breakers = source.columns + meta.key_plans
+            descends = needed[0].descends
+            best_fit = fit
+    return order + tuple(Sort(Column(plan.name, plan.kind), descends) for plan in tie_breakers)
 
 
 def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str]) -> list[QueryPlan]:
@@ -264,45 +288,70 @@ def make_plans(meta: Options, where: Term, order: Order, ready: Collection[str])
     single = fixed_fields(required)
     needed = _needed(meta, order, single)
     useful = {*by_field, needed[0].field} if needed else by_field
-    ranked: list[tuple[int, QueryPlan]] = []
+    ranked: list[_Ranked] = []
     usable = [each for each in indexes if each.columns[0].name in useful]
     is_key_useful = records.columns[0].name in useful
     for source in (records, *usable) if is_key_useful else (*usable, records):
         if source is records and any(plan.used for _, plan in ranked):
             break  # a scan in no useful order cannot beat a narrowed index
-        if candidate := _candidate(source, required, by_field, needed, single):
-            if candidate[1].keys is not None and len(candidate[1].keys) <= _FEW_KEYS:
-                return [candidate[1]]
-            ranked.append(candidate)
+        candidate = _candidate(source, required, by_field, needed, single)
+        if candidate is None:
+            continue
+        keys = candidate.plan.keys
+        if keys is not None and len(keys) <= _FEW_KEYS:  # no other plan is worth a comparison
+            return [candidate.plan]
+        ranked.append(candidate)
     for child in required:
-        if len(alternatives := operands(child, any_of=True)) > 1:
-            branches = [
-                next((plan for plan in make_plans(meta, each, (), ready) if plan.is_narrowed), None)
-                for each in alternatives
-            ]
-            if all(branches):
-                rest = Group(tuple(other for other in required if other is not child))
-                sort = needed or total_order(meta, where, ())
-                union = QueryPlan(records, None, (), True, (), rest, (), sort, _merged(filter(None, branches)))
-                # A scan would test each object against each branch.
-                ranked.append((_DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0, union))
-    plans = [plan for _, plan in sorted(ranked, key=lambda candidate: -candidate[0])]
-    return [_with_probes(plan, indexes, by_field, single) for plan in plans]
+        if branches := _branches_of(meta, child, ready):
+            rest = Group(tuple(other for other in required if other is not child))
+            sort = needed or total_order(meta, where, ())
+            union = QueryPlan(records, None, (), True, (), rest, sort=sort, branches=_merged(branches))
+            # A union of many branches ranks high, since any other plan would test each object against each branch.
+            score = _DIRECT_UNIQUE if len(branches) > _FEW_KEYS else 0
+            ranked.append(_Ranked(score, union))
+    ranked.sort(key=lambda candidate: -candidate.score)
+    return [_with_probes(plan, indexes, by_field, single) for _, plan in ranked]
+
+
+def _branches_of(meta: Options, condition: Term, ready: Collection[str]) -> list[QueryPlan]:
+    """Return a narrowed plan for each alternative of an OR; none if it is no OR, or if some alternative needs a scan."""
+    alternatives = operands(condition, any_of=True)
+    if len(alternatives) <= 1:
+        return []
+    branches = []
+    for alternative in alternatives:
+        narrowed = [plan for plan in make_plans(meta, alternative, (), ready) if plan.is_narrowed]
+        if not narrowed:
+            return []
+        branches.append(narrowed[0])
+    return branches
 
 
 def _with_probes(
     plan: QueryPlan, indexes: list[Source], by_field: dict[str, list[Condition]], single: set[str]
 ) -> QueryPlan:
     """Let a plan look its objects up in the indexes for whose fields the query has one value each."""
-    probes, undecided = [], list(plan.rest.children)
-    for source in indexes if plan.source.index and plan.ranges and undecided else ():
-        if (index := source.index) and not index.unique and single.issuperset(index.field_names):
-            beginnings, columns, _, _, used = _narrow(Source(index, index.prefix, index.plans), by_field, 1)
-            if columns == len(index.plans) and not {*used}.isdisjoint(undecided):
-                if len(prefix := index.prefix + beginnings[0]) < EXACT_BYTES:
-                    probes.append(prefix)
-                    undecided = [each for each in undecided if each not in used]
-    return plan._replace(probes=tuple(probes), probed=len(plan.rest.children) - len(undecided)) if probes else plan
+    undecided = list(plan.rest.children)
+    if not plan.source.index or not plan.ranges or not undecided:  # only a walk through an index probes
+        return plan
+    probes = []
+    for source in indexes:
+        index = source.index
+        # The entries of a unique index do not end with their objects' keys, so a prefix cannot find them.
+        if index is None or index.unique or not single.issuperset(index.field_names):
+            continue
+        narrowed = _narrow(Source(index, index.prefix, index.plans), by_field, beginnings_max=1)
+        decides_something = not set(narrowed.used).isdisjoint(undecided)
+        if narrowed.columns < len(index.plans) or not decides_something:
+            continue
+        prefix = index.prefix + narrowed.beginnings[0]
+        if len(prefix) < EXACT_BYTES:  # a hash may have replaced the end of a longer one
+            probes.append(prefix)
+            undecided = [each for each in undecided if each not in narrowed.used]
+    if not probes:
+        return plan
+    probed = len(plan.rest.children) - len(undecided)
+    return plan._replace(probes=tuple(probes), probed=probed)
 
 
 def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
@@ -315,7 +364,8 @@ def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
         else:
             lookups.setdefault(plan.source.prefix, []).append(plan)
     for same in lookups.values():
-        others.append(same[0]._replace(keys=tuple({key for plan in same for key in plan.keys or ()}), used=()))
+        keys = {key for plan in same for key in plan.keys or ()}
+        others.append(same[0]._replace(keys=tuple(keys), used=()))
     return tuple(others)
 
 
@@ -326,7 +376,8 @@ def fixed_fields(required: list[Term]) -> set[str]:
 
 def _needed(meta: Options, order: Order, single: set[str]) -> Order:
     """Return an order without the terms that cannot change it."""
-    needed, known = [], set(single)
+    needed = []
+    known = set(single)
     for sort in order:
         if known.issuperset(meta.key_names):
             break
@@ -364,7 +415,9 @@ class _Narrowed(NamedTuple):
 
 
 def _narrow(source: Source, by_field: dict[str, list[Condition]], beginnings_max: int) -> _Narrowed:
-    beginnings, used = [b""], list[Condition]()
+    """Narrow a source by values for as many leading fields as possible, and then by bounds for the next one."""
+    beginnings = [b""]
+    used: list[Condition] = []
     for number, plan in enumerate(source.columns):
         conditions = by_field.get(plan.name, [])
         condition = min(
@@ -373,7 +426,8 @@ def _narrow(source: Source, by_field: dict[str, list[Condition]], beginnings_max
             default=None,
         )
         values = _values_of(condition) if condition is not None else None
-        if condition is None or values is None or len(values) * len(beginnings) > beginnings_max:
+        are_too_many = values is not None and len(values) * len(beginnings) > beginnings_max
+        if condition is None or values is None or are_too_many:
             low, high, bounds = _bounds_of(plan, conditions)
             return _Narrowed(beginnings, number, low, high, used + bounds)
         beginnings = [beginning + value for beginning in beginnings for value in values]
@@ -392,7 +446,9 @@ def _values_of(condition: Condition) -> list[bytes] | None:
 
 def _bounds_of(plan: FieldPlan, conditions: list[Condition]) -> tuple[bytes, bytes | None, list[Condition]]:
     """Return ``(low, high, conditions)`` for one field: its bounds, if any, and the conditions that they enforce."""
-    low, high, used = b"", None, list[Condition]()
+    low = b""
+    high: bytes | None = None
+    used: list[Condition] = []
     for condition in conditions:
         if condition.lookup in _BOUNDS and (condition.lookup != "startswith" or plan.kind is str):
             try:
@@ -405,7 +461,8 @@ def _bounds_of(plan: FieldPlan, conditions: list[Condition]) -> tuple[bytes, byt
             continue
         used.append(condition)
         low = max(low, least)
-        high = above if high is None else high if above is None else min(high, above)
+        if above is not None:
+            high = above if high is None else min(high, above)
     return low, high, used
 
 
@@ -426,50 +483,84 @@ def _bounds(condition: Condition) -> tuple[bytes, bytes | None]:
 # ------------------------------------------------------------------------------------------------- choosing
 
 _FEW_KEYS: Final = 20
-_DIRECT, _DIRECT_UNIQUE = 1_000, 900
+# The scores of plans. Looking up single keys beats any walk.
+_DIRECT: Final = 1_000
+_DIRECT_UNIQUE: Final = 900
+_PER_COLUMN: Final = 10
 # Bounds score higher than records in the right order: a range reads some objects, and a scan reads all of them.
-_PER_COLUMN, _FOR_BOUNDS, _FOR_ORDER, _FOR_RECORDS = 10, 6, 3, 2
+_FOR_BOUNDS: Final = 6
+_FOR_ORDER: Final = 3
+_FOR_RECORDS: Final = 2
+
+
+class _Ranked(NamedTuple):
+    score: int
+    plan: QueryPlan
 
 
 def _candidate(
     source: Source, required: list[Term], by_field: dict[str, list[Condition]], needed: Order, single: set[str]
-) -> tuple[int, QueryPlan] | None:
-    """Return ``(score, plan)`` for one source, or None if some object might have no entry in it."""
+) -> _Ranked | None:
+    """Return the plan for one source, or None if some object might have no entry in it."""
     narrowed = _narrow(source, by_field, BATCH_OPERATIONS_MAX)
     is_unique = source.index is None or source.index.unique
     is_direct = is_unique and narrowed.columns == len(source.columns)
-    if not is_direct and len(narrowed.beginnings) > RANGES_MAX:
+    if not is_direct and len(narrowed.beginnings) > RANGES_MAX:  # a query may look up more keys than it may walk ranges
         narrowed = _narrow(source, by_field, RANGES_MAX)
     if source.index is not None and source.index.unique and not _is_complete(source, narrowed):
         return None
-    used, shared = tuple(narrowed.used), presorted(source, needed, single)
-    dropped = set(used)
-    rest = Group(tuple(child for child in required if child not in dropped))
-    plan = QueryPlan(
-        source, None, (), not (shared and needed[0].descends), used, rest, needed[:shared], needed[shared:]
-    )
+
+    used = tuple(narrowed.used)
+    enforced = set(used)
+    rest = Group(tuple(child for child in required if child not in enforced))
+    provided = presorted(source, needed, single)
+    is_backwards = provided > 0 and needed[0].descends
+    plan = QueryPlan(source, None, (), not is_backwards, used, rest, needed[:provided], needed[provided:])
     beginnings = [source.prefix + beginning for beginning in narrowed.beginnings]
-    if not plan.forward:
+    if is_backwards:
         beginnings.reverse()
+
     if is_direct:
         if source.index is None:  # no record has a key above the length limit
             keys = tuple(beginning for beginning in beginnings if len(beginning) <= KEY_BYTES_MAX)
-            return _DIRECT, plan._replace(keys=keys)
-        return _DIRECT_UNIQUE, plan._replace(keys=tuple(map(short_entry, beginnings)))
-    low, high = narrowed.low, narrowed.high
-    walked = [make_range(start, start + low, None if high is None else start + high) for start in beginnings]
-    if low and high is not None and low >= high:  # the bounds contradict each other
-        walked = []
+            return _Ranked(_DIRECT, plan._replace(keys=keys))
+        entries = tuple(map(short_entry, beginnings))
+        return _Ranked(_DIRECT_UNIQUE, plan._replace(keys=entries))
+
+    walked = _ranges_after(beginnings, narrowed.low, narrowed.high)
     if source.index is None:
         ranges = tuple(wanted for wanted in walked if len(wanted.prefix) <= KEY_BYTES_MAX)
     else:
         ranges = tuple(dict.fromkeys(map(_exact, walked)))
-        if ranges != tuple(walked):  # wider than the conditions
+        if ranges != tuple(walked):  # wider than the conditions, so each object has to be tested against all of them
             plan = plan._replace(rest=Group(tuple(required)))
-    score = _PER_COLUMN * narrowed.columns - (len(narrowed.beginnings) > 1)
-    score += _FOR_BOUNDS * (low != b"" or high is not None)
-    score += _FOR_ORDER * (bool(needed) and not plan.sort) + _FOR_RECORDS * (source.index is None)
-    return score, plan._replace(ranges=ranges)
+    has_the_order = bool(needed) and not plan.sort
+    return _Ranked(_score(source, narrowed, has_the_order), plan._replace(ranges=ranges))
+
+
+def _ranges_after(beginnings: list[bytes], low: bytes, high: bytes | None) -> list[Range]:
+    """Return, for each prefix, the range in which the next field lies between two bounds."""
+    if low and high is not None and low >= high:  # the bounds contradict each other
+        return []
+    ranges = []
+    for start in beginnings:
+        end = None if high is None else start + high
+        ranges.append(make_range(start, start + low, end))
+    return ranges
+
+
+def _score(source: Source, narrowed: _Narrowed, has_the_order: bool) -> int:
+    """Return how promising a walk through a narrowed source is."""
+    score = _PER_COLUMN * narrowed.columns
+    if len(narrowed.beginnings) > 1:  # several values select more objects than one
+        score -= 1
+    if narrowed.low or narrowed.high is not None:
+        score += _FOR_BOUNDS
+    if has_the_order:
+        score += _FOR_ORDER
+    if source.index is None:
+        score += _FOR_RECORDS
+    return score
 
 
 def _exact(wanted: Range) -> Range:

@@ -24,16 +24,24 @@ def covering_plan(meta: Options, where: Term, ready: Collection[str]) -> QueryPl
     for source in sources(meta, ready):
         if not source.has_every_object or not names <= {plan.name for plan in source.columns}:
             continue
-        if (found := _matching(meta, source, where)) is not None and len(found) <= _RANGES_MAX:
-            end = _end(source.prefix)
-            ranges = tuple(make_range(source.prefix, low, None if high == end else high) for low, high in found)
-            return QueryPlan(source, None, ranges, True, (), EVERYTHING)
+        intervals = _matching(meta, source, where)
+        if intervals is None or len(intervals) > _RANGES_MAX:
+            continue
+        end = _end(source.prefix)
+        ranges = []
+        for low, high in intervals:
+            ranges.append(make_range(source.prefix, low, None if high == end else high))
+        return QueryPlan(source, keys=None, ranges=tuple(ranges), forward=True, used=(), rest=EVERYTHING)
     return None
 
 
 def _matching(meta: Options, source: Source, where: Term) -> Intervals | None:
-    """Return the keys that meet a condition, as sorted intervals that do not overlap."""
-    required, excluded = operands(where), Intervals()
+    """Return the keys that meet a condition, as sorted intervals that do not overlap; None if intervals cannot express it.
+
+    Each part of the condition excludes some intervals. The matches are the gaps between all of those.
+    """
+    required = operands(where)
+    excluded = Intervals()
     if plain := tuple(each for each in required if isinstance(each, Condition)):
         if (found := _planned(meta, source, Group(plain))) is None:
             return None
@@ -51,7 +59,9 @@ def _matching(meta: Options, source: Source, where: Term) -> Intervals | None:
 
 
 def _planned(meta: Options, source: Source, where: Term) -> Intervals | None:
-    for plan in make_plans(meta, where, (), [source.index.name] if source.index else []):
+    """Return the intervals that the planner finds for plain conditions; None unless they enforce all of them."""
+    indexes = [source.index.name] if source.index else []
+    for plan in make_plans(meta, where, (), indexes):
         if plan.source.index is source.index and not plan.rest.children:
             ranges = [(each.low, each.high or _end(each.prefix)) for each in plan.ranges]
             return ranges + [(key, _end(key)) for key in plan.keys or ()]
@@ -59,8 +69,11 @@ def _planned(meta: Options, source: Source, where: Term) -> Intervals | None:
 
 
 def _gaps(source: Source, intervals: Intervals) -> Intervals:
-    gaps, start, end = Intervals(), source.prefix, _end(source.prefix)
-    for low, high in [*sorted(intervals), (end, end)]:
+    """Return the parts of a source that lie in none of some intervals."""
+    gaps = Intervals()
+    start = source.prefix
+    end = _end(source.prefix)
+    for low, high in [*sorted(intervals), (end, end)]:  # the empty interval closes the last gap
         if start < low:
             gaps.append((start, low))
         start = max(start, high)

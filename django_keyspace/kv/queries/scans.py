@@ -15,7 +15,7 @@ from django_keyspace.kv.queries.planner import QueryPlan
 from django_keyspace.operations import safe_read
 from django_keyspace.operations.packed_rows import pack_rows
 from django_keyspace.operations.scan_arguments import TIME_MS_MAX
-from django_keyspace.operations.scanner import Ranges
+from django_keyspace.operations.scan_questions import Bounds, Candidate, Choice, Ranges
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
@@ -28,35 +28,34 @@ _UNPACKED_ROWS_MAX: Final = 5_000
 _ask_from_s: WeakKeyDictionary[Storage, float] = WeakKeyDictionary()
 
 
-def scan(storage: Storage, ranges: Ranges, *question: Any, rivals: Sequence[QueryPlan] = ()) -> Steps[Answer]:
-    """Return the answer to a question about some ranges. Its result is None if a rival has turned out to be cheaper."""
-    database, prefix = storage.database, storage.meta.record_prefix
-    others = [plan.bounds() for plan in rivals if not plan.lookups]
+def scan(storage: Storage, ranges: Ranges, question: Sequence[Any], rivals: Sequence[QueryPlan] = ()) -> Steps[Answer]:
+    """Return the answer to a question. Its result is None if a rival has turned out to be cheaper.
+
+    Arguments:
+        ranges: those that the question is about. If it is answered in pages, one batch reads the beginning of each.
+        question: the name of a method of the scanner, followed by its arguments.
+    """
+    database = storage.database
+    prefix = storage.meta.record_prefix
+    # A scan measures a rival by its ranges alone, so one that also looks rows up would seem cheaper than it is.
+    rival_ranges = [plan.bounds() for plan in rivals if not plan.lookups]
     if monotonic() >= _ask_from_s.get(storage, 0):
-        time_ms = min(storage.alias_state.config.timeout_ms * 2 // 5, TIME_MS_MAX)  # leaves time for a retry
+        timeout_ms = storage.alias_state.config.timeout_ms
+        time_ms = min(timeout_ms * 2 // 5, TIME_MS_MAX)  # less than half, which leaves time for a retry
+        call = "scan", database, prefix, _packed_if_long(question), rival_ranges, time_ms
         try:
-            call = "scan", database, prefix, _packed_if_long(question), others, time_ms
-            (is_done, result), revision, *_ = yield safe_read(call)
-            if is_done:
-                return Answer(result, revision)
-        except UnknownOperation:
+            outcome, revision, *_ = yield safe_read(call)
+        except UnknownOperation:  # the node is of an earlier release
             _ask_from_s[storage] = monotonic() + _OLD_NODE_RETRY_S
         except ValueTooLarge:
-            pass  # too many keys for one call
+            pass  # too many ranges or bytes for one call
+        else:
+            is_done, result = outcome
+            if is_done:
+                return Answer(result, revision)
     reader = PagedReader(storage._execute, database, prefix)
-    answer: Answer = yield CallBlocking(partial(reader.scan, question, others, ranges))
+    answer: Answer = yield CallBlocking(partial(reader.scan, question, rival_ranges, ranges))
     return answer
-
-
-def _packed_if_long(question: Sequence[Any]) -> Sequence[Any]:
-    """Return a question in a form that does not hold up a node. Short ones stay as they are, which older nodes understand."""
-    if question[0] != "keys":
-        return question
-    _, parts, forward, records_max = question
-    if sum(len(rows) for _, _, rows in parts) <= _UNPACKED_ROWS_MAX:
-        return question
-    packed = [(ranges, probes, pack_rows(rows)) for ranges, probes, rows in parts]
-    return "keys_of_packed", packed, forward, records_max
 
 
 def cheapest(
@@ -65,11 +64,28 @@ def cheapest(
     """Return the plan with the fewest rows, and their number; None and ``cost_max`` if each has that many.
 
     Arguments:
-        weights: how many times a row of each plan counts.
+        weights: how many times a row of each plan counts; once by default.
     """
-    candidates = [
-        (plan.bounds(), plan.lookups, weight) for plan, weight in zip(plans, weights or [1] * len(plans), strict=True)
-    ]
-    ranges = [each for bounds, *_ in candidates for each in bounds]
-    position, cost = (yield from scan(storage, ranges, "cheapest", candidates, cost_max)).result
-    return None if position is None else plans[position], cost
+    weights = weights or [1] * len(plans)
+    candidates = []
+    ranges: list[Bounds] = []
+    for plan, weight in zip(plans, weights, strict=True):
+        candidate = Candidate(plan.bounds(), plan.lookups, weight)
+        candidates.append(candidate)
+        ranges += candidate.ranges
+    answer = yield from scan(storage, ranges, ("cheapest", candidates, cost_max))
+    choice = Choice._make(answer.result)
+    if choice.position is None:
+        return None, choice.cost
+    return plans[choice.position], choice.cost
+
+
+def _packed_if_long(question: Sequence[Any]) -> Sequence[Any]:
+    """Return a question in a form that does not hold up a node. Short ones stay as they are, which older nodes understand."""
+    if question[0] != "keys":
+        return question
+    _, parts, forward, records_max = question
+    if sum(len(part.rows) for part in parts) <= _UNPACKED_ROWS_MAX:
+        return question
+    packed = [(part.ranges, part.probes, pack_rows(part.rows)) for part in parts]
+    return "keys_of_packed", packed, forward, records_max

@@ -1,129 +1,145 @@
-"""Finds a slice of a query's results, without loading the objects before or after it where keys can tell."""
+"""Chooses how to read a slice of a query's results, so that few objects before or after it are loaded.
+
+A plan is *ordered* if its source has the wanted order. Walking it can stop after the slice, but may pass many objects that do
+not match. A *rival* is a plan that the conditions narrow. It passes only likely matches, but has to sort them all. There are
+no statistics that would tell which is cheaper, so the ordered plan is tried first, with a limit on the work that it may waste.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.kv.queries.matches import FIRST_ROWS, KeyWalk, Listing
-from django_keyspace.kv.queries.paged_reader import EXACT_MAX
+from django_keyspace.kv.queries.matches import FIRST_ROWS, KeyWalk, Listing, Matches
 from django_keyspace.kv.queries.planner import QueryPlan
-from django_keyspace.kv.queries.scan_warning import note_examined
-from django_keyspace.kv.queries.scans import cheapest, scan
+from django_keyspace.kv.queries.scans import cheapest
+from django_keyspace.kv.queries.slice_scan import SliceScan, first_window
 from django_keyspace.kv.queries.terms import Term
-from django_keyspace.kv.queries.ties import levels_of
 from django_keyspace.kv.records import Found
-from django_keyspace.operations.scanner import SMALL, UNLIMITED
+from django_keyspace.operations.scan_questions import SMALL, UNLIMITED
 from django_keyspace.operations.steps import Steps
 
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
-_SPARE_ROWS: Final = 10
-"""The first read has this many more rows than the slice, if some of them may not match."""
+_ROWS_PER_WASTED_LOAD: Final = 2
+"""A walk may load one object in vain for this many rows of the rival. Giving up then adds half to the rival's cost."""
+_KEYS_PER_WASTED_LOAD: Final = 8
+"""The same for a rival that only has to list its keys, which is cheaper than loading its objects."""
 
 
 class Slice:
     """The results from ``low`` up to ``high``."""
 
     def __init__(self, storage: Storage, where: Term, low: int, high: int) -> None:
-        self._storage, self._where, self._low, self._high = storage, where, low, high
+        self._storage = storage
+        self._where = where
+        self._low = low
+        self._high = high
         self._has_given_way = False
 
     def by_best(self, plans: list[QueryPlan]) -> Steps[list[Found]]:
-        """Walk a plan that has the order, until that costs as much as sorting the objects of a narrower plan."""
-        ordered = min((plan for plan in plans if plan.is_ordered), key=lambda plan: not plan.is_decided)
-        rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered and ordered.rest.children]
-        if not rivals:
+        """Read the slice by an ordered plan, or by a rival if that turns out to be cheaper. Some plan must be ordered."""
+        ordered = _best_ordered(plans)
+        rivals = [plan for plan in plans if plan.is_narrowed and plan is not ordered]
+        wastes_nothing = not ordered.rest.children  # each of its rows is a match
+        if wastes_nothing or not rivals:
             return (yield from self.by(ordered))
         if ordered.is_decided:
-            if (found := (yield from self._walk(ordered, UNLIMITED, rivals))) is not None:
-                return found
-            narrow, _ = (yield from cheapest(self._storage, rivals, UNLIMITED)) if len(rivals) > 1 else (None, 0)
-            return (yield from self.by(narrow or rivals[0]))
-        # In the order of the key, a decided rival needs to load only the slice. That makes it cheaper.
-        is_by_key = not ordered.uses_index and not ordered.sort
-        decided = next((plan for plan in rivals if plan.is_decided and is_by_key), None)
-        narrow, most = None, SMALL
-        while narrow is None:
-            narrow, size = yield from cheapest(self._storage, rivals, most)
-            if self._high <= (loaded_max := size // (8 if decided else 2)) // 2 and not self._has_given_way:
-                if (found := (yield from self._walk(ordered, loaded_max, rivals))) is not None:
-                    return found
-            narrow, most = narrow or decided, UNLIMITED
-        return (yield from self._by_key(narrow, ordered.forward) if is_by_key and narrow.sort else self.by(narrow))
+            return (yield from self._by_probing(ordered, rivals))
+        return (yield from self._by_testing_objects(ordered, rivals))
 
     def by(self, plan: QueryPlan) -> Steps[list[Found]]:
         """Read the slice by one plan."""
-        if plan.is_ordered:
-            return (yield from self._walk(plan, UNLIMITED, [])) or []
-        return (yield from self._of_all(plan))
+        if not plan.is_ordered:
+            return (yield from self._of_all(plan))
+        found = yield from self._walk(plan, UNLIMITED, rivals=[])
+        return found or []  # a walk without limits never gives up
+
+    def _by_probing(self, ordered: QueryPlan, rivals: list[QueryPlan]) -> Steps[list[Found]]:
+        """Walk a plan whose probes decide which objects match. The scan itself notices if a rival is cheaper."""
+        found = yield from self._walk(ordered, UNLIMITED, rivals)
+        if found is not None:
+            return found
+        smallest = None
+        if len(rivals) > 1:
+            smallest, _ = yield from cheapest(self._storage, rivals, UNLIMITED)
+        return (yield from self.by(smallest or rivals[0]))
+
+    def _by_testing_objects(self, ordered: QueryPlan, rivals: list[QueryPlan]) -> Steps[list[Found]]:
+        """Walk a plan whose objects have to be loaded and tested. The size of the smallest rival limits the waste."""
+        is_in_key_order = not ordered.uses_index and not ordered.sort
+        # In the order of the key, a decided rival can sort its keys, and then loads only the slice.
+        rival_of_keys = None
+        if is_in_key_order:
+            rival_of_keys = next((plan for plan in rivals if plan.is_decided), None)
+        rows_per_load = _KEYS_PER_WASTED_LOAD if rival_of_keys else _ROWS_PER_WASTED_LOAD
+
+        # Counting large rivals takes time, so the first pass counts only up to SMALL. A second pass counts them fully.
+        rival = None
+        counted_max = SMALL
+        while rival is None:
+            rival, rival_rows = yield from cheapest(self._storage, rivals, counted_max)
+            wasted_max = rival_rows // rows_per_load
+            # The walk loads all objects up to the end of the slice, so it has a chance only if the limit is well above that.
+            has_a_chance = 2 * self._high <= wasted_max and not self._has_given_way
+            if has_a_chance:
+                found = yield from self._walk(ordered, wasted_max, rivals)
+                if found is not None:
+                    return found
+            rival = rival or rival_of_keys  # even a large one is cheap enough
+            counted_max = UNLIMITED
+
+        if is_in_key_order and rival.sort:
+            return (yield from self._by_sorting_keys(rival, ordered.forward))
+        return (yield from self.by(rival))
 
     def _of_all(self, plan: QueryPlan) -> Steps[list[Found]]:
-        storage = self._storage
-        matches = (yield from Listing.of_all(storage, plan, self._where)) if plan.uses_index else KeyWalk(storage, plan)
+        """Read a plan from its beginning, and sort its matches if the query has an order."""
+        matches: Matches
+        if plan.uses_index:
+            matches = yield from Listing.of_all(self._storage, plan, self._where)
+        else:
+            matches = KeyWalk(self._storage, plan)
         if not plan.sort and not plan.presorted:
-            return (yield from matches.between(self._low, self._high)) or []
-        return (yield from matches.in_order(self._high))[self._low :]
+            found = yield from matches.between(self._low, self._high)
+            return found or []
+        in_order = yield from matches.in_order(self._high)
+        return in_order[self._low :]
 
-    def _by_key(self, plan: QueryPlan, forward: bool) -> Steps[list[Found]]:
-        """Sort the keys of a plan instead of its objects."""
+    def _by_sorting_keys(self, plan: QueryPlan, forward: bool) -> Steps[list[Found]]:
+        """Read a slice in the order of the key: sort the keys of a plan, and load objects only until the slice is full."""
         listing = yield from Listing.of_all(self._storage, plan, self._where, FIRST_ROWS)
+        # The objects before the slice need no loading if each key is known to be a match.
         skipped = self._low if plan.is_decided and listing.is_snapshot else 0
-        listing.keys, listing.rows = sorted(listing.keys, reverse=not forward)[skipped:], self._high - skipped
-        return (yield from listing.between(self._low - skipped, self._high - skipped)) or []
+        keys = sorted(listing.keys, reverse=not forward)
+        listing.keys = keys[skipped:]
+        listing.page_rows = self._high - skipped
+        found = yield from listing.between(self._low - skipped, self._high - skipped)
+        return found or []
 
-    def _walk(self, plan: QueryPlan, loaded_max: int, rivals: list[QueryPlan]) -> Steps[list[Found] | None]:
-        """Read an ordered plan. Returns None if that takes too many objects or probes."""
-        offset = self._low if plan.is_decided else 0
-        size = self._high - offset + (0 if plan.is_decided else _SPARE_ROWS)
-        needs_scan = plan.sort or (plan.is_exact and (offset or len(plan.ranges) > 1))
-        if plan.uses_index or needs_scan:
-            return (
-                yield from self._scan(plan, offset, size, loaded_max, rivals) if plan.ranges else self._of_all(plan)
-            )
-        walk = KeyWalk(self._storage, plan, size)
-        walk.warns = loaded_max == UNLIMITED
-        return (yield from walk.between(self._low, self._high, loaded_max))
+    def _walk(self, plan: QueryPlan, wasted_max: int, rivals: list[QueryPlan]) -> Steps[list[Found] | None]:
+        """Read an ordered plan. Returns None if it gives way to a rival, or would load ``wasted_max`` objects in vain."""
+        offset, size = first_window(plan, self._low, self._high)
+        # Records can be listed directly. A scan pays only if it orders ties, skips an offset, or joins several ranges.
+        saves_calls = plan.is_exact and (offset > 0 or len(plan.ranges) > 1)
+        if not plan.uses_index and not plan.sort and not saves_calls:
+            walk = KeyWalk(self._storage, plan, size)
+            walk.warns = wasted_max == UNLIMITED  # with a limit, the query has an index to fall back on
+            return (yield from walk.between(self._low, self._high, wasted_max))
 
-    def _scan(
-        self, plan: QueryPlan, offset: int, size: int, loaded_max: int, rivals: list[QueryPlan]
-    ) -> Steps[list[Found] | None]:
-        """List some keys and load their objects. If too few match, list up to twice as many from the same start.
+        if not plan.ranges:  # the plan looks up single keys, so there is nothing to walk
+            return (yield from self._of_all(plan))
 
-        The answer thus comes from the last listing alone. An object that is newer than its listing may have moved out of
-        the slice, so it does not count towards enough.
-        """
-        storage, levels, dropped = self._storage, levels_of(self._storage, plan), set[bytes]()
-        ranges, *_ = levels[0]
-        examined = 0
-        while True:
-            question = "slice", levels, plan.probes, offset, min(size, UNLIMITED), 0 if dropped else SMALL
-            answer = yield from scan(storage, ranges, *question, rivals=rivals if plan.probes else ())
-            if answer.result is None:
-                self._has_given_way = True
-                return None
-            keys, lead, is_full, records = answer.result
-            if len(keys) > size + loaded_max:
-                return None
-            if not answer.is_snapshot and offset <= EXACT_MAX and ((offset and plan.uses_index) or levels[1:]):
-                offset, size, levels = 0, offset + size, levels[:1]  # moving objects may have shifted the positions
-                continue
-            listing = Listing(storage, plan, self._where, answer, keys, records)
-            listing.keys, listing.warns = [key for key in listing.keys if key not in dropped], False
-            if not offset:
-                yield from listing.complete()
-            low, high = self._low - offset + lead, self._high - offset + lead
-            found = yield from listing.in_order(high + size)
-            settled = [key for key, _ in found if key not in listing.newer]
-            if len(settled) >= high:
-                return found[low:high]
-            if loaded_max == UNLIMITED:
-                note_examined(storage, plan, examined, len(keys))
-            if not is_full:
-                return found[low:high]
-            if len(dropped) + listing.examined - len(found) >= loaded_max:
-                return None
-            if len(found) < high + size:
-                dropped |= set(keys).difference(key for key, _ in found)
-            examined = len(keys)
-            size = examined + min(examined, 2 * (high - len(settled)) * examined // (len(settled) + 1)) + _SPARE_ROWS
+        scan = SliceScan(self._storage, self._where, plan, self._low, self._high, wasted_max, rivals)
+        found = yield from scan.read()
+        self._has_given_way = scan.has_given_way
+        return found
+
+
+def _best_ordered(plans: list[QueryPlan]) -> QueryPlan:
+    """Return the first ordered plan whose keys decide which objects match, or else the first ordered one."""
+    ordered = [plan for plan in plans if plan.is_ordered]
+    for plan in ordered:
+        if plan.is_decided:
+            return plan
+    return ordered[0]

@@ -1,4 +1,4 @@
-"""Runs a ``scan`` in one transaction, within its limits of time and reply size. See ``operations/scanner.py``.
+"""Runs a ``scan`` in one transaction, within its limits of time and size. ``operations/scanner.py`` computes the answer.
 
 A scan never enters the log, so whether it finishes may depend on the clock.
 """
@@ -10,7 +10,9 @@ from itertools import islice, takewhile
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.operations.scanner import Bounds, Page, Ranges, Scanner, beyond
+from django_keyspace.operations.scan_questions import Bounds, Ranges
+from django_keyspace.operations.scan_walker import Page, beyond
+from django_keyspace.operations.scanner import Scanner
 from django_keyspace.store.records.record import HEADER_BYTES, deadline_of
 from django_keyspace.store.retention.expiry import are_all_live
 
@@ -20,12 +22,16 @@ if TYPE_CHECKING:
 REPLY_BYTES_MAX: Final = 15 * 2**20
 """This fits into a frame of any node."""
 RECORD_BYTES_MAX: Final = 8 * 2**20
+"""A reply has at most this many bytes of records. With more, it has only their keys."""
 _BYTES_PER_ITEM: Final = 5
+"""The most that msgpack adds to a string of bytes."""
+_FIRST_STRIDE: Final = 32
 _STRIDE_MAX: Final = 1024
+"""The most rows that are skipped without a look at the clock, or at the end of the range."""
 
 
 class _OverLimit(Exception):
-    pass
+    """The scan has used up its time, or the room in its reply."""
 
 
 def scan(
@@ -40,56 +46,46 @@ def scan(
 ) -> tuple[bool, Any]:
     """Return ``(True, answer)``, or ``(False, None)`` if that would take too long or be too large."""
     name, *arguments = question
+    scanner = Scanner(_Snapshot(txn, store, now_ms, database, prefix, time_ms), rivals)
     try:
-        return True, Scanner(_Snapshot(txn, store, now_ms, database, prefix, time_ms), rivals)(name, arguments)
+        return True, scanner(name, arguments)
     except _OverLimit:
         return False, None
 
 
 class _Snapshot:
-    """A :class:`~django_keyspace.operations.scanner.Reader`. It reads deadlines only while a record may have expired."""
+    """A :class:`~django_keyspace.operations.scan_walker.Reader` of one transaction.
+
+    It reads deadlines only if some record of the database has expired. A deadline of 0 means that a row never expires.
+    """
 
     def __init__(self, txn: Any, store: Environment, now_ms: int, database: int, prefix: bytes, time_ms: int) -> None:
-        self._cursor, self._record_prefix, self._now_ms = txn.cursor(db=store.databases[database]), prefix, now_ms
+        self._cursor = txn.cursor(db=store.databases[database])
+        self._record_prefix = prefix
+        self._now_ms = now_ms
         self._are_all_live = are_all_live(txn, store, now_ms, database)
-        self._ends_s, self._room_bytes = monotonic() + time_ms / 1000, REPLY_BYTES_MAX
+        self._ends_s = monotonic() + time_ms / 1000
+        self._room_bytes = REPLY_BYTES_MAX
 
     def page(self, bounds: Bounds, forward: bool, most: int) -> Page:
-        (low, high), now_ms = bounds, self._now_ms
-        if low.startswith(self._record_prefix):  # records may be large, so no list holds them
-            rows = self._keys(bounds, forward, most)
-            rest = beyond(bounds, rows[-1], forward) if len(rows) == most else None
-            if not self._are_all_live:
-                deadlines = self._deadlines(bounds, forward, len(rows))
-                rows = [row for row, (at_ms,) in zip(rows, deadlines, strict=True) if not 0 < at_ms <= now_ms]
-            start = len(self._record_prefix)
-            return Page(rows, [row[start:] for row in rows], rest)
-        is_inside = (high,).__gt__ if forward else (low,).__le__
-        pairs: list[Any] = list(takewhile(is_inside, islice(self._walk(bounds, forward, True, True), most)))
-        rest = beyond(bounds, pairs[-1][0], forward) if len(pairs) == most else None
-        if not self._are_all_live:
-            pairs = [(row, value) for row, value in pairs if not 0 < deadline_of(value)[0] <= now_ms]
-        return Page([row for row, _ in pairs], [value[HEADER_BYTES:] for _, value in pairs], rest)
+        low, _ = bounds
+        if low.startswith(self._record_prefix):
+            return self._page_of_records(bounds, forward, most)
+        return self._page_of_entries(bounds, forward, most)
 
     def skip(self, bounds: Bounds, forward: bool, most: int) -> tuple[int, Bounds | None]:
-        number, stride, (low, high) = 0, 16, bounds
+        # Fast path: C code passes a whole stride of rows, and only its last row is compared with the bounds.
+        low, high = bounds
+        number = 0
+        stride = _FIRST_STRIDE
         while number < most:
-            stride = min(2 * stride, _STRIDE_MAX, most - number)
-            # Fast path: C code takes a whole stride, and only its last key is compared.
-            if self._are_all_live:
-                live, last = stride, next(islice(self._walk(bounds, forward, True, False), stride - 1, None), b"")
-            else:
-                deadlines = self._deadlines(bounds, forward, stride)
-                live = stride - len([None for (at_ms,) in deadlines if 0 < at_ms <= self._now_ms])
-                last = self._cursor.key() if len(deadlines) == stride else b""
-            if not low <= last < high:
-                rows = (
-                    self._keys(bounds, forward, stride)
-                    if self._are_all_live
-                    else self.page(bounds, forward, stride).rows
-                )
-                return number + len(rows), None
-            number, bounds = number + live, beyond(bounds, last, forward)
+            stride = min(stride, _STRIDE_MAX, most - number)
+            live, last_row = self._pass_stride(bounds, forward, stride)
+            if not low <= last_row < high:  # the range ends within this stride
+                return number + self._count_live(bounds, forward, stride), None
+            number += live
+            bounds = beyond(bounds, last_row, forward)
+            stride *= 2
         return number, bounds
 
     def contains(self, rows: list[bytes]) -> Sequence[object]:
@@ -99,53 +95,127 @@ class _Snapshot:
         return [self._get(row) is not None for row in rows]
 
     def look_up(self, rows: Iterable[bytes]) -> list[bytes]:
-        keys, prefix = [], self._record_prefix
+        keys = []
         for row in rows:
             self._check_time()
-            if value := self._get(row):
-                key = row[len(prefix) :] if row.startswith(prefix) else value[HEADER_BYTES:]
-                self._use_room(len(key) + _BYTES_PER_ITEM)
-                keys.append(key)
+            value = self._get(row)
+            if value is None:
+                continue
+            key = key_of_object(row, value, self._record_prefix)
+            self._use_room(len(key) + _BYTES_PER_ITEM)
+            keys.append(key)
         return keys
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        found, room_bytes = [], min(self._room_bytes, RECORD_BYTES_MAX)
+        found = []
+        room_bytes = min(self._room_bytes, RECORD_BYTES_MAX)
         for key in keys:
             self._check_time()
             record = self._get(self._record_prefix + key)
-            if (room_bytes := room_bytes - len(record or b"") - _BYTES_PER_ITEM) < 0:
+            room_bytes -= len(record or b"") + _BYTES_PER_ITEM
+            if room_bytes < 0:
                 return []
             found.append(record)
         return found
 
     def reserve(self, items: Sequence[bytes]) -> None:
-        self._use_room(sum(map(len, items)) + _BYTES_PER_ITEM * len(items))
+        content_bytes = sum(map(len, items))
+        self._use_room(content_bytes + _BYTES_PER_ITEM * len(items))
+
+    def _page_of_records(self, bounds: Bounds, forward: bool, most: int) -> Page:
+        """Records may be large, so no list holds them. A second walk reads their deadlines."""
+        rows = self._rows(bounds, forward, most)
+        rest = beyond(bounds, rows[-1], forward) if len(rows) == most else None
+        if not self._are_all_live:
+            now_ms = self._now_ms
+            deadlines = self._deadlines(bounds, forward, len(rows))
+            rows = [row for row, (at_ms,) in zip(rows, deadlines, strict=True) if not 0 < at_ms <= now_ms]
+        start = len(self._record_prefix)
+        keys = [row[start:] for row in rows]
+        return Page(rows, keys, rest)
+
+    def _page_of_entries(self, bounds: Bounds, forward: bool, most: int) -> Page:
+        """The value of an index entry is a header, followed by its object's key."""
+        low, high = bounds
+        # Fast path: C code compares each (row, value) with a tuple of the bound alone, which sorts just before that row.
+        is_inside = (high,).__gt__ if forward else (low,).__le__
+        walked = islice(self._walk(bounds, forward, keys=True, values=True), most)
+        entries: list[Any] = list(takewhile(is_inside, walked))
+        rest = None
+        if len(entries) == most:
+            last_row, _ = entries[-1]
+            rest = beyond(bounds, last_row, forward)
+        if not self._are_all_live:
+            now_ms = self._now_ms
+            entries = [(row, value) for row, value in entries if not 0 < deadline_of(value)[0] <= now_ms]
+        rows = [row for row, _ in entries]
+        keys = [value[HEADER_BYTES:] for _, value in entries]
+        return Page(rows, keys, rest)
+
+    def _pass_stride(self, bounds: Bounds, forward: bool, stride: int) -> tuple[int, bytes]:
+        """Pass some rows, even beyond the range. Returns how many are live, and the last of them.
+
+        That row is empty if the database ends first.
+        """
+        if self._are_all_live:
+            rows = self._walk(bounds, forward, keys=True, values=False)
+            from_the_last = islice(rows, stride - 1, None)
+            return stride, next(from_the_last, b"")
+        deadlines = self._deadlines(bounds, forward, stride)
+        if len(deadlines) < stride:
+            return 0, b""
+        expired = [at_ms for (at_ms,) in deadlines if 0 < at_ms <= self._now_ms]
+        return stride - len(expired), self._cursor.key()
+
+    def _count_live(self, bounds: Bounds, forward: bool, most: int) -> int:
+        """Return how many of the first rows of a range are live."""
+        if self._are_all_live:
+            return len(self._rows(bounds, forward, most))
+        return len(self.page(bounds, forward, most).rows)
+
+    def _get(self, row: bytes) -> bytes | None:
+        """Return the value of a row; None if it is missing or has expired."""
+        value: bytes | None = self._cursor.get(row)
+        if value is None:
+            return None
+        (at_ms,) = deadline_of(value)
+        return None if 0 < at_ms <= self._now_ms else value
+
+    def _rows(self, bounds: Bounds, forward: bool, most: int) -> list[bytes]:
+        """Return the first rows of a range, including expired ones."""
+        low, high = bounds
+        is_inside = high.__gt__ if forward else low.__le__
+        walked = islice(self._walk(bounds, forward, keys=True, values=False), most)
+        return list(takewhile(is_inside, walked))
+
+    def _deadlines(self, bounds: Bounds, forward: bool, most: int) -> list[tuple[int]]:
+        values = islice(self._walk(bounds, forward, keys=False, values=True), most)
+        return list(map(deadline_of, values))
+
+    def _walk(self, bounds: Bounds, forward: bool, *, keys: bool, values: bool) -> Iterator[Any]:
+        """Return the rows from one end of a range. They continue past the other end."""
+        self._check_time()
+        cursor = self._cursor
+        low, high = bounds
+        if forward:
+            is_found = cursor.set_range(low)
+            return iter(cursor.iternext(keys, values) if is_found else ())
+        has_row_above = cursor.set_range(high)
+        is_found = cursor.prev() if has_row_above else cursor.last()
+        return iter(cursor.iterprev(keys, values) if is_found else ())
 
     def _use_room(self, size_bytes: int) -> None:
         self._room_bytes -= size_bytes
         if self._room_bytes < 0:
             raise _OverLimit
 
-    def _get(self, row: bytes) -> bytes | None:
-        record: bytes | None = self._cursor.get(row)
-        return None if record is None or 0 < deadline_of(record)[0] <= self._now_ms else record
-
-    def _keys(self, bounds: Bounds, forward: bool, most: int) -> list[bytes]:
-        (low, high), keys = bounds, self._walk(bounds, forward, True, False)
-        return list(takewhile(high.__gt__ if forward else low.__le__, islice(keys, most)))
-
-    def _deadlines(self, bounds: Bounds, forward: bool, most: int) -> list[tuple[int]]:
-        return list(map(deadline_of, islice(self._walk(bounds, forward, False, True), most)))
-
-    def _walk(self, bounds: Bounds, forward: bool, keys: bool, values: bool) -> Iterator[Any]:
-        """Return the rows from one end of a range. They continue past the other end."""
-        self._check_time()
-        cursor, (low, high) = self._cursor, bounds
-        if forward:
-            return iter(cursor.iternext(keys, values) if cursor.set_range(low) else ())
-        is_found = cursor.prev() if cursor.set_range(high) else cursor.last()
-        return iter(cursor.iterprev(keys, values) if is_found else ())
-
     def _check_time(self) -> None:
         if monotonic() >= self._ends_s:
             raise _OverLimit
+
+
+def key_of_object(row: bytes, value: bytes, record_prefix: bytes) -> bytes:
+    """Return the key of a row's object. A record has it after its prefix, and an index entry in its value."""
+    if row.startswith(record_prefix):
+        return row[len(record_prefix) :]
+    return value[HEADER_BYTES:]
