@@ -30,7 +30,6 @@ from django_keyspace.backend.locks import Seconds
 from django_keyspace.backend.methods.collections import METHOD_NAMES
 from django_keyspace.backend.methods.overridden_methods import show_async_calls
 from django_keyspace.backend.sync_async.twins import twins
-from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import (
     CommandError,
     ConfigurationError,
@@ -44,6 +43,7 @@ from django_keyspace.exceptions import (
     WrongType,
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, Expire, ops
+from django_keyspace.operations.long_keys import stored_key
 from django_keyspace.operations.range_scans import RangeScan, RecordScan
 from django_keyspace.operations.status_codes import Status
 from django_keyspace.operations.steps import Steps

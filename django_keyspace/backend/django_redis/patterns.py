@@ -6,9 +6,9 @@ import re
 from typing import Final
 
 from django_keyspace.backend.arguments.keys import utf8_key
-from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import KeyTooLong
 from django_keyspace.operations import KEY_BYTES_MAX
+from django_keyspace.operations.long_keys import stored_key
 from django_keyspace.protocol.redis_patterns import Pattern
 
 _SHORTENED: Final = re.compile(rb"(?P<beginning>.{949,952})#sha256-[0-9a-f]{64}", re.DOTALL)

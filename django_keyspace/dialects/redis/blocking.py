@@ -8,10 +8,10 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_keyspace._platform import steady_s
-from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.dialects.redis.protocol import NULL_ARRAY, ErrorReply, flattened
 from django_keyspace.dialects.redis.table import COMMANDS, Context, command, syntax_error
 from django_keyspace.operations import ops
+from django_keyspace.operations.long_keys import stored_key
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import is_float
 from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT

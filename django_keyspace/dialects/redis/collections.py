@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from django_keyspace.dialects.redis.long_keys import with_stored_keys
 from django_keyspace.dialects.redis.protocol import NULL_ARRAY, OK, ErrorReply, MapReply, PairsReply, SetReply
 from django_keyspace.dialects.redis.table import Context, command
 from django_keyspace.operations import INT64_MIN, collections
+from django_keyspace.operations.long_keys import with_stored_keys
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.records.plain_values import is_integer
 

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.dialects.redis.table import ONE_KEY, Context, command, syntax_error
 from django_keyspace.dialects.redis.values import integer_of
 from django_keyspace.exceptions import WrongType
 from django_keyspace.operations import ops
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call
+from django_keyspace.operations.long_keys import stored_key
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import score_of
 from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from types import GeneratorType
 from typing import Final, Literal, TypeVar
 
-from django_keyspace.dialects.redis.long_keys import with_stored_keys
 from django_keyspace.dialects.redis.protocol import ErrorReply, RedisRequest
 from django_keyspace.dialects.redis.values import EVICTABLE, data_of
 from django_keyspace.operations import KEY_BYTES_MAX, Limits, ops
+from django_keyspace.operations.long_keys import with_stored_keys
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import frame_bytes_max_for
 from django_keyspace.store.records.record import TYPE_AT, ValueType

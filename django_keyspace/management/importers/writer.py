@@ -14,7 +14,6 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.backend.values.collection_items import decode_item, encode_item, encode_member, item_of
-from django_keyspace.dialects.redis.long_keys import stored_key
 from django_keyspace.exceptions import KeyspaceError, LocalError, NoSpace, ValueTooLarge
 from django_keyspace.management.importers.base import Page, Row
 from django_keyspace.management.importers.values import SkippedRecord, is_packed_pickle, value_of
@@ -23,6 +22,7 @@ from django_keyspace.management.transfer.collection_copy import CollectionWriter
 from django_keyspace.management.transfer.record_pages import Database
 from django_keyspace.operations import Call, Value, check_key, value_too_large
 from django_keyspace.operations.collections import MEMBER_BYTES_MAX
+from django_keyspace.operations.long_keys import stored_key
 from django_keyspace.protocol.locations import holds_store
 from django_keyspace.store.records.plain_values import is_integer, tag_of
 from django_keyspace.store.records.record import TYPE_AT, Flag, ValueType
