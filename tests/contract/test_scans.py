@@ -10,6 +10,7 @@ import pytest
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.operations.ordered_encoding import ordered
 from django_keyspace.operations.packed_rows import pack_rows
+from django_keyspace.operations.scan_questions import Level, SliceResult
 from django_keyspace.store.records.record import payload_of
 from tests.contract.records import Do
 
@@ -58,3 +59,23 @@ def test_limits(do: Do) -> None:
     fill(do)
     assert ask(do, "slice", [(INDEX, True, 1, 0, False)], [b"x"], 0, 1, 1, rivals=[[(b"x", b"y")]]) is None
     assert do("scan", MODELS_BASE, b"r", ("count", INDEX, [], 999), [], 0) == (False, None)
+
+
+@pytest.mark.covers("scan")
+def test_the_example_of_the_internals(do: Do) -> None:
+    jobs = {1: ("done", 10), 2: ("new", 50), 3: ("done", 20), 4: ("new", 30), 5: ("new", 60), 6: ("new", 40)}
+    do("clear", MODELS_BASE, True)
+    for pk, (status, created) in jobs.items():
+        key = ordered(pk)
+        for row in (b"s" + ordered(status) + key, b"c" + ordered(created) + key):
+            do("set_many", MODELS_BASE, [(row, (1, 0, key))], None)
+    is_new = b"s" + ordered("new")
+    by_created = Level([(b"c", b"d")], forward=True, prefix_bytes=1, columns=0, can_probe=False)
+    by_status = Level([(b"s", b"t")], forward=True, prefix_bytes=1, columns=1, can_probe=True)
+
+    page = SliceResult(*ask(do, "slice", [by_created], [is_new], 1, 2, 0))
+    assert page.keys == [ordered(6), ordered(2)]
+    assert ask(do, "slice", [by_created], [is_new], 1, 2, 0, rivals=[[(is_new, b"t")]]) is None
+    short_run = SliceResult(*ask(do, "slice", [by_status, by_created], [], 3, 2, 0))
+    assert short_run.keys == [ordered(pk) for pk in (2, 4, 5, 6)]
+    assert short_run.lead == 1
