@@ -58,7 +58,8 @@ class SessionStore(cache_sessions.SessionStore):
         """Store the session atomically. Raises ``UpdateError`` if it has ended, as after a logout in another tab."""
         if must_create or not self._can_update():
             return super().save(must_create)
-        data, age_s = dict(self.items()), self.get_expiry_age()
+        data = dict(self.items())
+        age_s = self.get_expiry_age()
         if self.session_key is None:  # loading has found no session
             raise UpdateError
         if type(self._cache).set in _OWN_SETS:
@@ -72,7 +73,8 @@ class SessionStore(cache_sessions.SessionStore):
         """Async version of :meth:`save`."""
         if must_create or not self._can_update():
             return await super().asave(must_create)
-        data, age_s = dict(await self.aitems()), await self.aget_expiry_age()
+        data = dict(await self.aitems())
+        age_s = await self.aget_expiry_age()
         if self.session_key is None:
             raise UpdateError
         if type(self._cache).set in _OWN_SETS:

@@ -89,7 +89,8 @@ class _Request(computation):
     """
 
     def __init__(self, usage: Usage, failing: set[StoreId]) -> None:
-        self._usage, self._failing = usage, failing
+        self._usage = usage
+        self._failing = failing
 
     def note_response(self, request: HttpRequest, response: object) -> None:
         is_read = getattr(request, "method", None) in ("GET", "HEAD")
@@ -98,7 +99,8 @@ class _Request(computation):
     def _begin(self, usage: Usage | None = None) -> Iterator[KeyspaceCache]:
         usage = self._usage
         for cache in super()._begin(usage):
-            store, starts = cache._alias_state.store_id, self._computation.starts
+            store = cache._alias_state.store_id
+            starts = self._computation.starts
             is_needless = not usage.has_tagged_values and (usage.was_shown or store in self._failing)
             if is_needless and cache._alias_state.config.is_remote:
                 starts[store] = UNKNOWN_START
@@ -243,7 +245,8 @@ def _invalidate(names: Collection[str]) -> bool:
 
 def _caches() -> tuple[list[KeyspaceCache], list[Exception]]:
     """Return the evictable aliases, and the errors of those with invalid settings."""
-    caches, errors = list[KeyspaceCache](), list[Exception]()
+    caches = list[KeyspaceCache]()
+    errors = list[Exception]()
     for alias in keyspace_aliases():
         try:
             if (cache := keyspace_cache(alias))._alias_state.config.evictable:

@@ -88,7 +88,8 @@ def has_holes(status: os.stat_result) -> bool:
 
 def data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each part of a file that is not a hole."""
-    position, end = 0, os.fstat(descriptor).st_size
+    position = 0
+    end = os.fstat(descriptor).st_size
     while (start := _seek(descriptor, position, os.SEEK_DATA, end, position)) < end:
         position = _seek(descriptor, start, os.SEEK_HOLE, end, end)
         yield start, position

@@ -26,7 +26,8 @@ _library: Final = ctypes.PyDLL(None, use_errno=True)
 
 def _function(name: str, result: Any, *arguments: Any) -> Any:
     function = _library[name]
-    function.restype, function.argtypes = result, arguments
+    function.restype = result
+    function.argtypes = arguments
     return function
 
 

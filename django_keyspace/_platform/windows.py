@@ -28,7 +28,8 @@ _kernel32: Final = ctypes.WinDLL("kernel32", use_last_error=True)
 
 def _function(name: str, result: Any, *arguments: Any) -> Any:
     function = getattr(_kernel32, name)
-    function.restype, function.argtypes = result, arguments
+    function.restype = result
+    function.argtypes = arguments
     return function
 
 
@@ -58,14 +59,16 @@ _compressed_size: Final = _function("GetCompressedFileSizeW", DWORD, LPCWSTR, LP
 
 _INVALID_HANDLE: Final = HANDLE(-1).value
 _INVALID_SIZE: Final = 0xFFFF_FFFF
-_GENERIC_READ, _GENERIC_WRITE = 0x8000_0000, 0x4000_0000
+_GENERIC_READ = 0x8000_0000
+_GENERIC_WRITE = 0x4000_0000
 _ACCESS: Final = {os.O_RDONLY: _GENERIC_READ, os.O_WRONLY: _GENERIC_WRITE, os.O_RDWR: _GENERIC_READ | _GENERIC_WRITE}
 _APPEND_ONLY: Final = 0x0010_0084
 """SYNCHRONIZE, FILE_READ_ATTRIBUTES and FILE_APPEND_DATA. Without the right to overwrite, appends are atomic."""
 _SHARE_ALL: Final = 7
 _CREATE_NEW, _CREATE_ALWAYS, _OPEN_EXISTING, _OPEN_ALWAYS, _TRUNCATE_EXISTING = range(1, 6)
 _NORMAL_FILE: Final = 0x80
-_ERROR_LOCK_VIOLATION, _ERROR_HANDLE_EOF = 33, 38
+_ERROR_LOCK_VIOLATION = 33
+_ERROR_HANDLE_EOF = 38
 _TRANSFER_BYTES_MAX: Final = 2**30
 _BUSY_WAIT_S: Final = 1.0
 """How long to wait for a reader, a virus scanner or the search indexer to close a file."""
@@ -91,7 +94,9 @@ def open_file(path: str, flags: int, mode: int = 0o600) -> int:
 
 def pread(descriptor: int, size_bytes: int, position: int, /) -> bytes:
     size_bytes = min(size_bytes, _TRANSFER_BYTES_MAX)
-    buffer, count, where = ctypes.create_string_buffer(size_bytes), DWORD(), _Overlapped(position=position)
+    buffer = ctypes.create_string_buffer(size_bytes)
+    count = DWORD()
+    where = _Overlapped(position=position)
     if not _read_file(msvcrt.get_osfhandle(descriptor), buffer, size_bytes, byref(count), byref(where)):
         if ctypes.get_last_error() != _ERROR_HANDLE_EOF:
             raise _last_error()
@@ -99,7 +104,9 @@ def pread(descriptor: int, size_bytes: int, position: int, /) -> bytes:
 
 
 def pwrite(descriptor: int, data: bytes, position: int, /) -> int:
-    data, count, where = bytes(data[:_TRANSFER_BYTES_MAX]), DWORD(), _Overlapped(position=position)
+    data = bytes(data[:_TRANSFER_BYTES_MAX])
+    count = DWORD()
+    where = _Overlapped(position=position)
     if not _write_file(msvcrt.get_osfhandle(descriptor), data, len(data), byref(count), byref(where)):
         raise _last_error()
     return count.value
@@ -201,7 +208,8 @@ class Channel:
 
     def __init__(self) -> None:
         receiving, self.descriptor = os.pipe()
-        self._receiving, self._sending = io.FileIO(receiving), io.FileIO(self.descriptor, "w")
+        self._receiving = io.FileIO(receiving)
+        self._sending = io.FileIO(self.descriptor, "w")
         self._reading = threading.RLock()  # closing must not free the number under a reader
 
     def receive(self, size_bytes: int) -> bytes:
@@ -315,7 +323,8 @@ def read_boot_id() -> str:
     if query(_TIME_OF_DAY_INFORMATION, fields, ctypes.sizeof(fields), None):
         raise OSError(errno.ENOSYS, "Windows does not tell when it started")
     # Setting the clock moves the boot time, and adds the same amount to its bias.
-    boot_time, bias = fields[0], fields[4]
+    boot_time = fields[0]
+    bias = fields[4]
     return f"windows-{boot_time - bias:x}"
 
 

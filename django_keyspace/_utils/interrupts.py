@@ -36,7 +36,8 @@ def is_from_signal_handler(error: BaseException) -> bool:
 
 
 def _has_argument(frame: FrameType, wanted: object) -> bool:
-    code, values = frame.f_code, frame.f_locals
+    code = frame.f_code
+    values = frame.f_locals
     arguments = [values.get(name) for name in code.co_varnames[: code.co_argcount]]
     if code.co_flags & CO_VARARGS:
         rest = values.get(code.co_varnames[code.co_argcount + code.co_kwonlyargcount])

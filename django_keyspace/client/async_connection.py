@@ -90,7 +90,8 @@ class LoopConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Hand each received reply to the call that waits for it."""
         waiting = self._waiting
-        self._has_heard, self.is_late = True, False
+        self._has_heard = True
+        self.is_late = False
         try:
             for answer in self.link.receive(data):
                 request_id = answer[0]
@@ -187,7 +188,8 @@ class LoopConnection(asyncio.Protocol):
         return len(self._waiting) - len(self._output)
 
     def _flush(self) -> None:
-        self._flush_scheduled, self._unsent_question = False, None
+        self._flush_scheduled = False
+        self._unsent_question = None
         output, self._output = self._output, []
         if self.usable:
             self._sent_id = self.link.last_id
@@ -207,7 +209,8 @@ class LoopConnection(asyncio.Protocol):
         if self._has_heard or unsent_bytes != self._unsent_bytes:
             self._has_answered = self._has_answered or self._has_heard
             self._has_heard = self._is_asked = False
-            self._unsent_bytes, self._silent_s = unsent_bytes, 0.0
+            self._unsent_bytes = unsent_bytes
+            self._silent_s = 0.0
         elif self._silent_s + self._patience_s < max(work_s(call[2:]) for call in self._waiting.values()):
             self._silent_s += self._patience_s  # the node is at work
         elif self._is_asked:

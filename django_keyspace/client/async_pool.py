@@ -165,7 +165,8 @@ class LoopConnections:
         if self._connecting.get(loop) is task:
             del self._connecting[loop]
         if not task.cancelled() and task.exception() is None:
-            before, made = self._connections.get(loop), task.result()
+            before = self._connections.get(loop)
+            made = task.result()
             self._connections[loop] = made if before is None else before.replaced_by(made)
             self._recent = None
 

@@ -110,7 +110,8 @@ class Breaker:
             self.succeeded()
             return
         self.failures += 1
-        self._last, self.is_refused = error, is_refused
+        self._last = error
+        self.is_refused = is_refused
         if is_refused:
             self._open_s = self._open_s_least
         elif self._is_probing:
@@ -124,6 +125,7 @@ class Breaker:
     def succeeded(self) -> None:
         """Note that a node has answered."""
         self.failures = 0
-        self._open_s, self._open_until_s = self._open_s_least, 0.0
+        self._open_s = self._open_s_least
+        self._open_until_s = 0.0
         self._is_probing = self.is_refused = False
         self._last = None

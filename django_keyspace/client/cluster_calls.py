@@ -140,7 +140,9 @@ class BlockingCluster(_Driver[BlockingPool]):
 
     def _witnessed(self, ask: Ask, witnesses: Sequence[Witness]) -> Answer | Failure:
         """Make a safe read's attempt. It sends on all connections before it receives, so it needs no thread."""
-        claim, began_s, replies = Extra(CLAIM_EXTRA), steady_s(), []
+        claim = Extra(CLAIM_EXTRA)
+        began_s = steady_s()
+        replies = []
         asked: list[BlockingConnection | None] = []
         try:
             for witness in witnesses:
@@ -191,7 +193,9 @@ class LoopCluster(_Driver[LoopConnections]):
 
     async def _witnessed(self, ask: Ask, witnesses: Sequence[Witness]) -> Answer | Failure:
         """Make a safe read's attempt."""
-        claim, began_s, replies = Extra(CLAIM_EXTRA), steady_s(), []
+        claim = Extra(CLAIM_EXTRA)
+        began_s = steady_s()
+        replies = []
         questions = [self._ask_term(witness, ask.until_s) for witness in witnesses]
         outcome = await self._ask(ask, claim if all(questions) else None)
         if not _succeeded(outcome):

@@ -125,7 +125,8 @@ class Sessions:
             self.forget()
         holder = holder or partial(bool)
         while True:
-            session, now_s = self._current, steady_s()
+            session = self._current
+            now_s = steady_s()
             if session is None or (now_s - session.used_s >= IDLE_S_MAX and not session.out):
                 clock = self._clock
                 if clock is None:

@@ -39,7 +39,8 @@ def time_is_over(endpoint: Endpoint, timeout_ms: int, error: KeyspaceError | Non
 
 def no_connection(endpoint: Endpoint, reason: object) -> NoConnection:
     """Return the error for an unreachable node. It suggests no new folder: the node may be a stopped member with data."""
-    problem, start = f"No node answers at {endpoint} ({reason}).", "Start it"
+    problem = f"No node answers at {endpoint} ({reason})."
+    start = "Start it"
     if endpoint.port == KYOTO_PORT_DEFAULT:
         return NoConnection(
             f"{problem} That is the default port of the Kyoto clients. For a node on its own default port, pass "

@@ -352,7 +352,8 @@ class Replica:
                 left.end()
             self.copy = copy = self.find()
             logger.info("Local reads from node %s: %s", copy.node, copy.store.path)
-            self._delay_s, self.last_error = SEEK_S_LEAST, None
+            self._delay_s = SEEK_S_LEAST
+            self.last_error = None
         except Exception as error:
             self._log(error)
             # Add jitter, so that many processes do not search at the same moment.

@@ -35,7 +35,8 @@ class Outage:
 
     def end(self) -> None:
         """Note that a node has answered."""
-        self._began_s, self._has_answered = None, True
+        self._began_s = None
+        self._has_answered = True
 
 
 _outages: dict[tuple[Endpoint, ...], Outage] = {}

@@ -104,7 +104,9 @@ class RemoteEngine(Steppable):
     def _make_cluster_clients(self) -> _ClusterClients:
         """Return the topology of a cluster with its sync and async clients."""
         cluster = Cluster(self.endpoints)
-        security, sessions, timeout_ms = self._security, self._sessions, self.timeout_ms
+        security = self._security
+        sessions = self._sessions
+        timeout_ms = self.timeout_ms
         attempt_ms = int(attempt_s(timeout_ms) * 1000)
 
         def meet(endpoint: Endpoint, node: NodeHello) -> None:

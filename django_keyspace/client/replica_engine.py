@@ -210,7 +210,9 @@ def _leveled_reader(
     Arguments:
         elsewhere: runs the call if no local copy can.
     """
-    boot_ns, is_session, replica = clock.boot_ns, level == SESSION, engine.replica
+    boot_ns = clock.boot_ns
+    is_session = level == SESSION
+    replica = engine.replica
 
     def read(name: str, *arguments: Any) -> Any:
         copy = replica.copy

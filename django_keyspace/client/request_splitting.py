@@ -57,7 +57,8 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
             error.
         UnknownOutcome: some parts of a write were applied, and a later one got no reply.
     """
-    name, division = call[0], _division_of(call)
+    name = call[0]
+    division = _division_of(call)
     if division is None or node is None:
         raise error
     parts = _parts(division.items)
@@ -152,12 +153,15 @@ def _merge_batches(answers: list[Any], merges: list[Callable[[list[Any]], Any]])
 
 def _parts(items: Sequence[Any]) -> list[Sequence[Any]]:
     """Split items into parts within the limits on count and size. An oversized item gets a part of its own."""
-    parts, begin, part_bytes = [], 0, 0
+    parts = []
+    begin = 0
+    part_bytes = 0
     for place, item in enumerate(items):
         item_bytes = _size(item)
         if place > begin and (part_bytes + item_bytes > PART_BYTES or place - begin >= BATCH_OPERATIONS_MAX):
             parts.append(items[begin:place])
-            begin, part_bytes = place, 0
+            begin = place
+            part_bytes = 0
         part_bytes += item_bytes
     return [*parts, items[begin:]]
 

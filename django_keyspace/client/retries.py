@@ -273,7 +273,8 @@ class SingleNode:
             KeyspaceError: the node's error, or the reason why it could not be reached in time.
         """
         breaker = self.breaker if self._leader_timeout_ms is None else None
-        endpoint, restarts = self.endpoint, self._restarts
+        endpoint = self.endpoint
+        restarts = self._restarts
         is_probe = is_refused = False
         # Otherwise the call was already sent, and its outcome must be determined.
         if breaker is not None and failure is None and breaker.is_open:
@@ -290,7 +291,8 @@ class SingleNode:
                 if failure is not None:
                     _, now_s = yield Pause(attempts.after(failure, now_s, has_session=request.has_session))
                     is_new = request.prepare(failure)
-                parts, asked_s = request.parts(), now_s
+                parts = request.parts()
+                asked_s = now_s
                 outcome, now_s = yield Ask(endpoint, *parts, deadline_at_s, attempts.connect_by_s, is_new, request)
                 if type(outcome) is not tuple:
                     failure = cast("Failure", outcome)
@@ -367,7 +369,8 @@ class Route(RetryLimits):
 
         Pass its outcome to :meth:`took`.
         """
-        request, cluster = self._request, self._cluster
+        request = self._request
+        cluster = self._cluster
         if cluster.learn_at_s <= self._now_s or request.name in _OTHER_WAYS:
             return None
         endpoint = cluster.leader if self._normalize_request() else self._next_reader()
@@ -445,7 +448,8 @@ class Route(RetryLimits):
 
     def _at_leader(self) -> Steps:
         """Find the leader and ask it."""
-        request, cluster = self._request, self._cluster
+        request = self._request
+        cluster = self._cluster
         while True:
             endpoint = cluster.next_for_leader(self._asked, self._now_s, insists=self._insists())
             if endpoint is None:
@@ -528,7 +532,9 @@ class Route(RetryLimits):
 
     def _judge(self, endpoint: Endpoint, failure: Failure, name: str) -> None:
         """Handle an attempt that failed or was refused. Raises any error that ends the call."""
-        cluster, error, request = self._cluster, failure.error, self._request
+        cluster = self._cluster
+        error = failure.error
+        request = self._request
         self._last = self._errors[endpoint] = error
         self._asked.add(endpoint)
         self._reached = self._reached or failure.reached
@@ -580,7 +586,8 @@ class Route(RetryLimits):
 
     def _result(self, endpoint: Endpoint) -> Any:
         """Return the result of the call from a node's answer."""
-        request, cluster = self._request, self._cluster
+        request = self._request
+        cluster = self._cluster
         result = shape_result(request.name, request.arguments, self._answer[2])
         index = 0
         if request.name == "at":

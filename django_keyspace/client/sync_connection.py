@@ -280,7 +280,9 @@ class BlockingConnection:
         awaited = link.last_id
         # Unix sockets are never dropped silently, and a new connection has just proved itself with the hello.
         may_be_silent = awaited > 1 and not link.endpoint.path
-        questions, is_asked, found = 0, False, None
+        questions = 0
+        is_asked = False
+        found = None
         self.is_hurried = True
         while True:
             for answer in link.receive(data):
@@ -295,14 +297,16 @@ class BlockingConnection:
                 raise TimeoutError
             self._socket.settimeout(min(left_s, self._patience_s))
             try:
-                data, is_asked = self._socket.recv(4 * RECEIVE_BYTES), False
+                data = self._socket.recv(4 * RECEIVE_BYTES)
+                is_asked = False
             except (BlockingIOError, TimeoutError) as error:
                 reraise_interrupt(error)
                 if is_asked:
                     raise self._forgotten() from None
                 if may_be_silent and left_s > self._patience_s and steady_s() >= probe_from_s:
                     self._socket.sendall(link.request("members", ()))
-                    questions, is_asked = questions + 1, True
+                    questions = questions + 1
+                    is_asked = True
                 data = b""
                 continue
             if not data:

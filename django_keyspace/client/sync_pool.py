@@ -245,7 +245,8 @@ class BlockingPool:
 
     def close(self) -> int:
         """Close the idle connections, and return their number. Those in use are closed or kept by their calls."""
-        closed, self._connecting_until_s = 0, 0.0
+        closed = 0
+        self._connecting_until_s = 0.0
         while self._idle:
             with contextlib.suppress(IndexError):
                 self._idle.pop().close()

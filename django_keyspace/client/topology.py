@@ -116,7 +116,8 @@ class Cluster:
                     f"location to {known:.80}. Nothing was sent to it. Correct LOCATION."
                 )
             self.leader, self._members, self._names, self._hellos = None, (), {}, set()
-            self.learn_at_s, self._strangers = float("-inf"), {}
+            self.learn_at_s = float("-inf")
+            self._strangers = {}
             self._answered_s = now_s  # or the next hello of the old cluster would bring it back
             self.allow_probe()
             self.id = self._first["id"] = node.cluster
@@ -280,7 +281,8 @@ class Cluster:
 
         LOCATION comes first: behind published ports, the address that a member advertises leads nowhere, and may hang.
         """
-        members, names = self._members, self._names.copy()
+        members = self._members
+        names = self._names.copy()
         member = next((member for member in members if member.name == name), None)
         if member is None:
             return None
@@ -297,7 +299,8 @@ class Cluster:
     def _order(self) -> None:
         """Rebuild the lists of addresses from the members and LOCATION."""
         while True:
-            members, names = self._members, self._names.copy()
+            members = self._members
+            names = self._names.copy()
             found: dict[Endpoint, None] = {}
             fallbacks = []
             for member in sorted(members, key=lambda member: not member.is_voter):
@@ -318,7 +321,8 @@ class Cluster:
 
 
 def _member(row: Any) -> Member:
-    name, address = row["name"], row["address"]
+    name = row["name"]
+    address = row["address"]
     if type(name) is not str or not (address is None or type(address) is str):
         raise TypeError(row)
     return Member(name, _endpoint(address), row["role"] == "voter")

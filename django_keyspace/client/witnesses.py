@@ -50,7 +50,8 @@ class Witness:
 
     def helped(self, delay_s: float, now_s: float, leader_took_s: float) -> None:
         """Record a useful reply. A follower that keeps doubling the time of reads is no faster than the leader's round."""
-        self._delay_s, self._measured_s = (3 * self.delay_s(now_s) + delay_s) / 4, now_s
+        self._delay_s = (3 * self.delay_s(now_s) + delay_s) / 4
+        self._measured_s = now_s
         self._slow_replies = self._slow_replies + 1 if delay_s > leader_took_s + _JITTER_S else 0
         if self._slow_replies >= _SLOW_REPLIES_MAX:
             self.failed(now_s)
@@ -60,7 +61,8 @@ class Witness:
     def failed(self, now_s: float) -> None:
         """Record that it was unreachable, too slow, or no voter in the leader's term."""
         if now_s >= self.aside_until_s:
-            self._delay_s, self._measured_s = WAIT_S_MOST, now_s
+            self._delay_s = WAIT_S_MOST
+            self._measured_s = now_s
             self.aside_until_s, self._aside_s = now_s + self._aside_s, min(2 * self._aside_s, ASIDE_S_MOST)
 
 
@@ -87,10 +89,13 @@ class Witnesses:
             self._busy_until_s = now_s + BUSY_S
         if now_s < self._busy_until_s:
             return ()
-        cluster, known, (level, _, _, read) = self._cluster, self._known, ask.arguments
+        cluster = self._cluster
+        known = self._known
+        level, _, _, read = ask.arguments
         if level != "safe" or not cluster.gives_claims.get(ask.endpoint) or not may_be_provisional(read):
             return ()
-        needed, usable = len(cluster.voters) // 2, []
+        needed = len(cluster.voters) // 2
+        usable = []
         for endpoint in cluster.voters:
             if endpoint is not None and endpoint != ask.endpoint:
                 witness = known.get(endpoint) or known.setdefault(endpoint, Witness(endpoint))

@@ -47,7 +47,8 @@ def resolve(keys: Keys, name: str) -> bytes | None:
 
 def find_page(keys: Keys, stored: bytes, cursor: str = "", *, forward: bool = True) -> Page:
     """Return the keys with a stored prefix that come after a cursor, or before it. Raises ``Http404`` for an invalid cursor."""
-    signer, start = Signer(salt=_SALT), b""
+    signer = Signer(salt=_SALT)
+    start = b""
     if cursor:
         try:  # signed, because a freely chosen start would reveal an id by bisection
             name = signer.unsign(cursor)

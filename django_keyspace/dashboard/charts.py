@@ -66,7 +66,8 @@ def hit_ratio(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:
     """Return the hit ratio between consecutive history lines. An interval with a counter reset is left out."""
     points = []
     for before, after in pairwise(history):
-        hits, misses = after["hits"] - before["hits"], after["misses"] - before["misses"]
+        hits = after["hits"] - before["hits"]
+        misses = after["misses"] - before["misses"]
         if hits >= 0 and misses >= 0 and hits + misses:
             points.append((after["at_ms"], hits / (hits + misses)))
     return points

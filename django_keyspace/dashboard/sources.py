@@ -60,7 +60,9 @@ def overview(alias: str) -> dict[str, Any]:
 def figures_of_alias(target: Target) -> dict[str, Any]:
     """Return a store's statistics, formatted for display."""
     figures = target.status()
-    used, most, ratio = figures["used_bytes"], figures["max_bytes"], figures.get("hit_ratio")
+    used = figures["used_bytes"]
+    most = figures["max_bytes"]
+    ratio = figures.get("hit_ratio")
     return {
         "where": plain(target.name),
         "where_parts": re.split("(?<=[,/])", plain(target.name)),

@@ -110,7 +110,8 @@ class StoreViews:
 
     def _search(self, request: HttpRequest, alias: str) -> dict[str, object]:
         """Return one page of the keys with a prefix."""
-        prefix, before = request.GET["prefix"], request.GET.get("before")
+        prefix = request.GET["prefix"]
+        before = request.GET.get("before")
         alias, keys, stored = _interpret(alias, prefix)
         page = find_page(keys, stored, before or request.GET.get("after", ""), forward=not before)
         now_ms = keys.now_ms()
@@ -207,7 +208,8 @@ def _interpret(alias: str, prefix: str) -> tuple[str, Keys, bytes]:
     The site's own form of a key is tried first. The page's tables show the stored keys of all databases, so that form
     is tried next.
     """
-    keys, pasted = _keys_of(alias), prefix.strip().encode()
+    keys = _keys_of(alias)
+    pasted = prefix.strip().encode()
     try:
         own = keys.stored_prefix(prefix)
     except NotSupported:  # with a KEY_FUNCTION, the site's form of a key is unknown

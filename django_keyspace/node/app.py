@@ -162,7 +162,8 @@ def _probes(config: NodeConfig, stack: contextlib.ExitStack) -> StartingPages | 
 @contextlib.asynccontextmanager
 async def _serving(node: Node, server: Server, process: Process) -> AsyncIterator[None]:
     """Open all listeners and announce the node. The HTTP pages are served until the block ends."""
-    config, folder = server.config, node.folder
+    config = server.config
+    folder = node.folder
     pages = pages_of(server, node.current_store, node.member)
     with _listener_errors():
         # The server closes its copy. The original keeps clients queued while the node becomes a member.
@@ -220,7 +221,8 @@ async def _listen_for_redis(server: Server) -> list[tuple[str, str]]:
 
 async def _finishes_before(work: Coroutine[object, object, None], event: asyncio.Event) -> bool:
     """Run a coroutine. If the event is set first, cancel the coroutine and return False."""
-    task, waiter = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+    task = asyncio.ensure_future(work)
+    waiter = asyncio.ensure_future(event.wait())
     try:
         await asyncio.wait((task, waiter), return_when=asyncio.FIRST_COMPLETED)
         if task.done():
@@ -279,7 +281,8 @@ def _print_summary(
 def _is_logged() -> bool:
     """Return whether standard output and the log go to the same file."""
     try:
-        output, log = os.fstat(1), os.fstat(2)
+        output = os.fstat(1)
+        log = os.fstat(2)
     except OSError:
         return False
     return (output.st_dev, output.st_ino) == (log.st_dev, log.st_ino)

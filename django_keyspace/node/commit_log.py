@@ -356,7 +356,9 @@ def _are_small_blocks(calls: list[Call]) -> bool:
 
     Such blocks stay within the limits of ``store/writes/costs.py``, like a single write, so they need no estimate.
     """
-    parts, keys, costly = list(calls), 0, 0
+    parts = list(calls)
+    keys = 0
+    costly = 0
     while parts:
         call = parts.pop()
         name = call[0]

@@ -42,7 +42,9 @@ class Node(ABC):
     member: ServedMember | None = None
 
     def __init__(self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop) -> None:
-        self.config, self.folder, self._loop = config, folder, loop
+        self.config = config
+        self.folder = folder
+        self._loop = loop
         self._tls = tls_of(config)
         self.credentials = CredentialReloader(config, self._tls)
         self.stopping = asyncio.Event()
@@ -77,7 +79,8 @@ class Node(ABC):
         self.stopping.set()
 
     def _server(self, log: ReplicatedLog, metrics: Metrics, links: Callable[[], PeerLink] | None = None) -> Server:
-        store, member = self.current_store(), self.member
+        store = self.current_store()
+        member = self.member
         sources = load_sources(store, self.config.scripts)
         scripts = ScriptService(store, log, self._loop, sources, current=self.current_store)
         cluster = member.runtime.cluster if member else None
@@ -99,8 +102,11 @@ class StandaloneNode(Node):
 
     def __init__(self, config: NodeConfig, folder: DataFolder, loop: asyncio.AbstractEventLoop, store: Store) -> None:
         super().__init__(config, folder, loop)
-        self._store, self._metrics, self._scheduler = store, Metrics(), LoopScheduler(loop)
-        store.keeps_history, store.may_lose_descriptors = True, False
+        self._store = store
+        self._metrics = Metrics()
+        self._scheduler = LoopScheduler(loop)
+        store.keeps_history = True
+        store.may_lose_descriptors = False
         self._log = LocalLog(
             store, loop, may_write_inline=config.durability != "commit", on_group=self._metrics.group_written
         )
@@ -155,7 +161,8 @@ class MemberNode(Node):
             raise
 
     def start(self) -> Server:
-        metrics, runtime = Metrics(), self.member.runtime
+        metrics = Metrics()
+        runtime = self.member.runtime
         runtime.on_group = metrics.group_written
         server = self._server(runtime, metrics, self._links)
         server.forwarder = self._forwarder()

@@ -69,7 +69,11 @@ class Conversion:
         scheduler: LoopScheduler,
         stop: Callable[[], None],
     ) -> None:
-        self._config, self._folder, self._store, self._log, self._scheduler = config, folder, store, log, scheduler
+        self._config = config
+        self._folder = folder
+        self._store = store
+        self._log = log
+        self._scheduler = scheduler
         self._turn: Any = None
         self.is_done = False
         self._stop = stop
@@ -110,7 +114,8 @@ class Conversion:
 
     def _make_member(self) -> Identity:
         """Create all of a member's files except its identity, which is returned. Runs on a background thread."""
-        disk, config = self._folder.disk, self._config
+        disk = self._folder.disk
+        config = self._config
         for name in disk.list():
             if name in OF_CLUSTERS or _STORE_FOLDER.fullmatch(name):
                 disk.remove(name)  # left by an attempt that crashed
@@ -121,7 +126,8 @@ class Conversion:
         with copy_store(self._store) as copy:
             if copy.facts is None:
                 raise ChangeRefused("The copy of the store was interrupted. Nothing was changed. Try again.")
-            last_index, log_ms = copy.facts["revision"], copy.facts["log_ms"]
+            last_index = copy.facts["revision"]
+            log_ms = copy.facts["log_ms"]
             term = 1 if last_index else 0
             if last_index:
                 SnapshotStore(disk).build(Snapshot(last_index, term, members, log_ms, identity.cluster), copy)
@@ -153,7 +159,8 @@ class Conversion:
 
 def _waiting_room(path: str) -> socket.socket | None:
     """Return a Unix socket that queues local clients until the member listens, or None if it cannot be created."""
-    waiting, mask = socket.socket(socket.AF_UNIX), os.umask(0o177)
+    waiting = socket.socket(socket.AF_UNIX)
+    mask = os.umask(0o177)
     try:
         waiting.bind(path)
         waiting.listen(BACKLOG)

@@ -73,10 +73,12 @@ def joining_command(name: str, members: Sequence[str], options: Mapping[str, str
     words += _files(options)
     folder = f"keyspace-{name}"
     if all(is_loopback(host) for host, _ in places):
-        python, data = shlex.quote(sys.executable or "python"), shlex.quote(os.path.abspath(folder))
+        python = shlex.quote(sys.executable or "python")
+        data = shlex.quote(os.path.abspath(folder))
         listen = format_address(first_host, _free_port(first_host, max(port for _, port in places) + 1))
     else:
-        python, data = "python", f'"$HOME"/{shlex.quote(folder)}'
+        python = "python"
+        data = f'"$HOME"/{shlex.quote(folder)}'
         listen = f'"$(hostname -I | cut -d" " -f1):{first_port}"'
     return f"{python} {shlex.join(words)} --data {data} --listen {listen}"
 
@@ -99,7 +101,8 @@ def adding_command(names: Sequence[str], location: str, options: Mapping[str, st
         options: the files for the command, as for :func:`joining_command`; and ``using``, the alias in the settings.
     """
     name = next(f"n{number}" for number in range(1, len(names) + 2) if f"n{number}" not in names)
-    python, action = sys.executable or "python", ["keyspace_members", "add", name]
+    python = sys.executable or "python"
+    action = ["keyspace_members", "add", name]
     if location:
         words = [python, "-m", MANAGEMENT_MODULE, *action, "--location", location, *_files(options)]
     else:

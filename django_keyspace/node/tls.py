@@ -46,7 +46,8 @@ class _Contexts:
         """Run a handshake between two nodes with these files, in memory. Verifies ``host``, if given."""
         if self.dialling is None:
             return
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        there = ssl.MemoryBIO()
+        back = ssl.MemoryBIO()
         self.dialling.check_hostname = host is not None
         try:
             client = self.dialling.wrap_bio(back, there, server_hostname=host)
@@ -81,7 +82,9 @@ class ServerTls:
     """
 
     def __init__(self, cert: str, key: str, ca: str | None) -> None:
-        self._cert, self._key, self._ca = cert, key, ca
+        self._cert = cert
+        self._key = key
+        self._ca = ca
         self._peer_ca: str | None = None
         self._host: str | None = None
         self._meets_peers = False
@@ -103,7 +106,9 @@ class ServerTls:
             ca: file with the authorities of the nodes' certificates; None for those of clients, or the system's.
             host: the host that this node advertises, which a renewed certificate must still name.
         """
-        self._peer_ca, self._host, self._meets_peers = ca, host, True
+        self._peer_ca = ca
+        self._host = host
+        self._meets_peers = True
         self._now = self._read()
         self.context = self._now.accepting
         self._listen_with(self.context)
@@ -123,7 +128,8 @@ class ServerTls:
 
         The files must be the same as at the previous call, because half of a chain or a bundle can look valid.
         """
-        before, self._seen = self._seen, self._contents()
+        before = self._seen
+        self._seen = self._contents()
         if self._seen != before or self._seen == self._now.contents:
             return False
         try:

@@ -85,13 +85,15 @@ class WriteQueue:
 
     def put(self, proposal: Proposal) -> None:
         """Queue a proposal. Raises :class:`Overloaded` if too many writes are pending."""
-        calls, size_bytes = self.calls + len(proposal.calls), self.bytes + proposal.size_bytes
+        calls = self.calls + len(proposal.calls)
+        size_bytes = self.bytes + proposal.size_bytes
         # Accept an oversized proposal if nothing else is pending, or it could never be accepted.
         if self.calls and (calls > self._calls_max or size_bytes > self._bytes_max):
             raise Overloaded(
                 f"The node has {self.calls:,} writes of {self.bytes:,} bytes waiting. Nothing was done. Try again later."
             )
-        self.calls, self.bytes = calls, size_bytes
+        self.calls = calls
+        self.bytes = size_bytes
         self._bulk.put(proposal)
 
     def _enqueue(self, proposal: Proposal) -> None:
@@ -111,7 +113,8 @@ class WriteQueue:
         """
         group: list[Proposal] = []
         calls = size_bytes = 0
-        waiting, bytes_max = self._waiting, min(bytes_max, self._group_bytes_max)
+        waiting = self._waiting
+        bytes_max = min(bytes_max, self._group_bytes_max)
         while waiting and calls < self._group_calls_max:
             proposal = waiting[0]
             if group and size_bytes + proposal.size_bytes > bytes_max:

@@ -110,7 +110,8 @@ class ArrivingBody:
 
     def _make_room(self) -> None:
         """Allocate a large value's whole buffer once enough of it has arrived. Growing it gradually would copy it again."""
-        value, left = self._values[-1], self._left
+        value = self._values[-1]
+        left = self._left
         if value.tell() * _ROOM_PER_BYTE >= left > 0 and not self._has_room:
             self._has_room = True
             # The system allocates these zero pages only when they are written.
@@ -119,7 +120,8 @@ class ArrivingBody:
 
     def _take_small(self, data: memoryview) -> memoryview:
         """Consume the data up to the next large value, and return the rest."""
-        small, at = self.small, self._next
+        small = self.small
+        at = self._next
         small += data
         while at < len(small) and self._walked < _WALKED_MAX:
             length_bytes = _LENGTH_BYTES[small[at]]
@@ -132,7 +134,8 @@ class ArrivingBody:
                 small[at:] = _PLACE
                 self._next = len(small)
                 self._values.append(BytesIO())
-                self._left, self._has_room = length, False
+                self._left = length
+                self._has_room = False
                 return rest
             at = begin + length if length_bytes else at + _PART_BYTES[small[at]]
             self._walked += 1

@@ -68,8 +68,10 @@ def _time(der: bytes, at: int) -> tuple[float, int]:
 
 def _element(der: bytes, at: int) -> tuple[int, int, int]:
     """Return the tag of a DER element, and the start and end of its content."""
-    size, begin = der[at + 1], at + 2
+    size = der[at + 1]
+    begin = at + 2
     if size & 0x80:
         count = size & 0x7F
-        size, begin = int.from_bytes(der[begin : begin + count], "big"), begin + count
+        size = int.from_bytes(der[begin : begin + count], "big")
+        begin = begin + count
     return der[at], begin, begin + size

@@ -281,7 +281,8 @@ class FrameReader:
         body.feed(memoryview(data)[:missing])
         if len(data) < missing:
             return []
-        self._arriving, self._wanted_bytes = None, HEADER_BYTES
+        self._arriving = None
+        self._wanted_bytes = HEADER_BYTES
         if self.one_by_one:
             self._pending += data[missing:]
             return [body]

@@ -58,7 +58,8 @@ class _Name:
 
     def ask(self) -> None:
         """Start a lookup, unless a recent one or too many are running."""
-        now_s, asked_s = steady_s(), self.asked_s
+        now_s = steady_s()
+        asked_s = self.asked_s
         most = GREENLETS_PER_NAME if threads_are_greenlets() else THREADS_PER_NAME
         if (asked_s is not None and now_s - asked_s < REPEAT_S) or len(self._running) >= most:
             return
@@ -83,7 +84,8 @@ class _Name:
             with delaying_forks(_FORK_DELAY_S):
                 outcome = addresses = _resolve(self._host)
         except Exception as error:
-            outcome, addresses = error, []
+            outcome = error
+            addresses = []
         finally:
             self._running.remove(began_s)
         now_s = steady_s()
@@ -108,7 +110,8 @@ def look_up(host: str, deadline_at_s: float) -> list[str]:
     if _is_numeric(host):
         return [host]
     outcomes: list[_Outcome] = []
-    name, answered = _name(host), threading.Lock()
+    name = _name(host)
+    answered = threading.Lock()
     answered.acquire()
 
     def take(outcome: _Outcome) -> None:
@@ -133,7 +136,8 @@ async def alook_up(host: str) -> list[str]:
     """Async version of :func:`look_up`. The caller cancels it at its deadline."""
     if _is_numeric(host):
         return [host]
-    name, loop = _name(host), asyncio.get_running_loop()
+    name = _name(host)
+    loop = asyncio.get_running_loop()
     answered: asyncio.Future[_Outcome] = loop.create_future()
 
     def take(outcome: _Outcome) -> None:

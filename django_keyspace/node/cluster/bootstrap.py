@@ -91,8 +91,10 @@ class State:
     def from_fields(cls, fields: Any) -> State:
         """Parse the result of :meth:`fields`. Raises :class:`ProtocolError`."""
         try:
-            first, now = membership_from_bytes(fields["first"]), membership_from_bytes(fields["now"])
-            names, is_moved = tuple(fields["names"]), fields.get("is_moved") is True
+            first = membership_from_bytes(fields["first"])
+            now = membership_from_bytes(fields["now"])
+            names = tuple(fields["names"])
+            is_moved = fields.get("is_moved") is True
             state = cls(fields["node"], fields["address"], fields["cluster"], first, now, names, is_moved)
         except (BadMessage, LookupError, TypeError) as error:
             raise ProtocolError(f"A node sent an invalid status: {error!r:.100}") from error
@@ -380,10 +382,12 @@ async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Ide
         PeerRefused, ConfigurationError: the cluster refuses the node.
     """
     log = RateLimitedLog(logger, 10.0)
-    turn, hint = 0, ""
+    turn = 0
+    hint = ""
     while True:
         address = hint or addresses[turn % len(addresses)]
-        turn, hint = turn + (not hint), ""
+        turn = turn + (not hint)
+        hint = ""
         try:
             answer = await ask(seeker, address, (JOIN,), JOIN_TIMEOUT_S)
             if not isinstance(answer, dict) or not isinstance(answer.get("cluster"), str):

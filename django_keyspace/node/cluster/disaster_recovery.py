@@ -158,7 +158,8 @@ class Recovery:
         self._machine.close(clean=self._machine.is_trustworthy)
 
     def _inspect_folder(self) -> Findings:
-        journal, machine = self._journal, self._machine
+        journal = self._journal
+        machine = self._machine
         changes = list(journal.changes())
         membership = journal.snapshot().membership
         if changes:
@@ -190,7 +191,8 @@ class Recovery:
 
     def _tail(self) -> Iterator[Entry]:
         """The entries that the store has not applied yet."""
-        at, last = self._machine.applied_index + 1, self._journal.last_index()
+        at = self._machine.applied_index + 1
+        last = self._journal.last_index()
         while at <= last:
             entries = self._journal.entries(at, last, CHUNK_BYTES)
             yield from entries
@@ -235,7 +237,8 @@ class Recovery:
             SnapshotStore(disk).build(snapshot, copy)
 
     def _copy_log(self, disk: HostDisk, members: Membership) -> None:
-        old, applied = self._journal, self._machine.applied_index
+        old = self._journal
+        applied = self._machine.applied_index
         bootstrap = SnapshotMeta(applied, old.term(applied), members)
         journal = Journal.open(disk, bootstrap=bootstrap, segment_bytes=self._segment_bytes)
         try:
@@ -249,7 +252,8 @@ class Recovery:
                 size_bytes += entry.size_bytes
                 if size_bytes >= CHUNK_BYTES:
                     journal.append([Batch(None, batch)])
-                    batch, size_bytes = [], 0
+                    batch = []
+                    size_bytes = 0
             journal.append([Batch(HardState(term, "", old.last_index()), batch)])
             journal.close()
         except BaseException:

@@ -45,4 +45,5 @@ class DiskWatch:
             logger.warning(
                 "The disk of node %s has recovered after %.1f seconds.", self._name, monotonic() - self._since_s
             )
-        self._since_s, self._checks = since_s, 0
+        self._since_s = since_s
+        self._checks = 0

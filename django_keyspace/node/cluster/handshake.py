@@ -207,7 +207,8 @@ class OutgoingHandshake:
             raise ProtocolError(
                 f"The other node replied with peer protocol version {peer.version}, which this node did not offer."
             )
-        secret, own = self._secret, self._own
+        secret = self._secret
+        own = self._own
         if secret is None:
             if peer.nonce is not None:
                 raise AuthenticationFailed(f"Node {peer.name} requires a secret, but this node has none.")
@@ -215,7 +216,8 @@ class OutgoingHandshake:
             return None
         if own.nonce is None or peer.nonce is None or len(peer.nonce) != NONCE_BYTES:
             raise AuthenticationFailed(f"Node {peer.name} has no secret, but this node requires one.")
-        nonces, nodes = (own.nonce, peer.nonce), (own.node, peer.node)
+        nonces = (own.nonce, peer.nonce)
+        nodes = (own.node, peer.node)
         sentence = f"Node {peer.name} has a different secret than this node."
         proofs = (peer.proof, *peer.more_proofs)
         shared = shared_secret(
@@ -276,7 +278,8 @@ class IncomingHandshake:
 
     def _meet(self, peer: PeerHello) -> PeerHello:
         secret = self._secret
-        version, last_start = min(peer.version, PEER_VERSION), self._last_start(peer.node)
+        version = min(peer.version, PEER_VERSION)
+        last_start = self._last_start(peer.node)
         own = replace(self._own, version=version, purpose=peer.purpose, last_start=last_start)
         self.peer = peer
         if secret is None:
@@ -285,7 +288,8 @@ class IncomingHandshake:
             return own
         if peer.nonce is None or len(peer.nonce) != NONCE_BYTES:
             raise AuthenticationFailed(f"Node {own.name} requires a secret, but the connecting node has none.")
-        nonces, nodes = (peer.nonce, new_nonce()), (peer.node, own.node)
+        nonces = (peer.nonce, new_nonce())
+        nodes = (peer.node, own.node)
         self._expected = lambda one: peer_proof(one, _DIALLER, nonces, nodes, peer.cluster)
         proof, *more = (peer_proof(one, _ACCEPTOR, nonces, nodes, own.cluster) for one in secrets_of(secret))
         return replace(own, nonce=nonces[1], proof=proof, more_proofs=tuple(more))

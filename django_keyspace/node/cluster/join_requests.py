@@ -127,7 +127,8 @@ class JoinHandler:
         That requires the member's own address, which means the same machine with a new disk. A node at another address may be
         a second machine with a copied configuration, while the member is merely restarting.
         """
-        known, is_running = address_of(membership, member), member in self._peers.connected()
+        known = address_of(membership, member)
+        is_running = member in self._peers.connected()
         running = ", and it is running" if is_running or member == self._identity.member_id else ""
         in_use = (
             f"A node named {peer.name} is already a member ({member}){running}. Nothing was changed. Give the new node "

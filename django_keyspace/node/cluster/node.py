@@ -129,7 +129,8 @@ class RaftMember(ServedMember):
         Raises:
             ConfigurationError, PeerRefused: the node can never become a member this way.
         """
-        folder, config = self._folder, self.config
+        folder = self._folder
+        config = self.config
         config.require_reachable()
         folder.become(folder.identity.with_incarnation())
         if folder.identity.cluster:
@@ -154,11 +155,15 @@ class RaftMember(ServedMember):
             ConfigurationError: the folder was copied or moved, and only an operator can tell which.
             PeerRefused: the node was removed.
         """
-        disk, address = self._folder.disk, self.config.address
-        membership, member = self.membership(), self._folder.identity.member_id
-        known, history = address_of(membership, member) or "", read_start_history(disk)
+        disk = self._folder.disk
+        address = self.config.address
+        membership = self.membership()
+        member = self._folder.identity.member_id
+        known = address_of(membership, member) or ""
+        history = read_start_history(disk)
         is_lone = set(membership.members) <= {member}
-        is_moved, moved = history is not None and history.is_moved, dict[str, tuple[str, str]]()
+        is_moved = history is not None and history.is_moved
+        moved = dict[str, tuple[str, str]]()
         if known != address:
             if is_lone:
                 is_moved = True  # a copy has no other member to disturb
@@ -166,7 +171,8 @@ class RaftMember(ServedMember):
                 return  # a folder of an earlier release starts unchecked: see _warn_about_flags
             elif history.address != address:
                 found = await self._find_out(listening, membership)
-                is_moved, moved = found is not None, dict(found or {})
+                is_moved = found is not None
+                moved = dict(found or {})
         is_moved = is_moved and known != address
         fence = Fence.begin(disk, address, self._save, is_moved=is_moved)
         self.peers.enter(fence, known if is_moved else None, moved)
@@ -176,7 +182,8 @@ class RaftMember(ServedMember):
 
     async def _find_out(self, listening: socket.socket, membership: Membership) -> Moved | None:
         """Ask the other members whether the folder was moved. Raises the errors of :meth:`settle`."""
-        config, seeker = self.config, self._seeker()
+        config = self.config
+        seeker = self._seeker()
         configured = [*(address for _, address in config.peers), *config.join]
         relocation = Relocation(seeker, membership, configured, self._report_waiting)
         try:
@@ -188,7 +195,8 @@ class RaftMember(ServedMember):
 
     def _seeker(self) -> Applicant:
         """Return this node's identity and credentials for discovery."""
-        identity, config = self._folder.identity, self.config
+        identity = self._folder.identity
+        config = self.config
         return Applicant(
             identity,
             self._hello(ASK),
@@ -216,7 +224,8 @@ class RaftMember(ServedMember):
             await peers.stop()
 
     def _hello(self, purpose: str) -> PeerHello:
-        identity, options = self._folder.identity, self.config.store_options()
+        identity = self._folder.identity
+        options = self.config.store_options()
         drift = self.config.lease_drift_max
         return PeerHello(
             identity.member_id,
@@ -241,7 +250,8 @@ class RaftMember(ServedMember):
         Raises:
             KeyspaceError: something is missing or damaged; nothing was changed.
         """
-        folder, identity = self._folder, self._folder.identity
+        folder = self._folder
+        identity = self._folder.identity
         group = group_id(self.config.replica_group)
         known = [address for node, address in self._known_addresses() if name_of(node) != identity.node]
         remedy = f"move {folder.path} away and run:\n  {rejoin_command(self.config, known)}"
@@ -335,7 +345,8 @@ class RaftMember(ServedMember):
 
     def _warn_about_flags(self) -> None:
         """Warn if the flags disagree with the membership in the log, which always wins."""
-        config, members = self.config, self.membership()
+        config = self.config
+        members = self.membership()
         names = {name_of(node) for node in members.members}
         configured = {config.node_id, *(name for name, _ in config.peers)}
         if config.peers and names and names != configured:

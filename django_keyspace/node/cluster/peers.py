@@ -157,7 +157,8 @@ class Peers:
             moved: the recorded and the actual address of each member that has moved, by member id.
         """
         host = fence.history.host if fence.history is not None else ""
-        self.fence, self._moved = fence, moved
+        self.fence = fence
+        self._moved = moved
         self._hello = replace(self._hello, start=fence.start, host=host, moved_from=moved_from)
 
     def start(self, runtime: PeerRuntime, membership: Membership) -> None:
@@ -260,7 +261,8 @@ class Peers:
 
     def _admit(self, peer: PeerHello) -> None:
         """Raise the error with which to refuse a peer, if there is one."""
-        own, name = self._hello, peer.name
+        own = self._hello
+        name = peer.name
         if peer.node == own.node:
             raise PeerRefused(f"Node {own.name} connected to itself. Check the addresses of the members.")
         if peer.purpose == ASK and self._answer is not None:
@@ -327,7 +329,8 @@ class Peers:
 
     def link_up(self, link: PeerLink) -> None:
         """Register a link whose handshake is complete."""
-        peer, wants_certificates = link.peer, self._credentials.tls is not None
+        peer = link.peer
+        wants_certificates = self._credentials.tls is not None
         if wants_certificates and not link.shows_certificate:
             raise AuthenticationFailed(f"Node {peer.name} presented no certificate, but this cluster requires one.")
         if link.expected is not None:
@@ -498,7 +501,8 @@ class Peers:
 
     def _check_links(self) -> None:
         """Send keep-alives on idle links, and close links that have been silent for too long."""
-        loop, now_s = asyncio.get_running_loop(), monotonic()
+        loop = asyncio.get_running_loop()
+        now_s = monotonic()
         was_away = now_s - self._checked_at_s > 2 * ALIVE_S
         self._checked_at_s = now_s
         self._watch = loop.call_later(ALIVE_S, self._check_links)

@@ -106,7 +106,8 @@ class Relocation:
         """Answer a discovery request from another node."""
         identity = self._seeker.identity
         if frame == (STATE,):
-            address, cluster = self._seeker.hello.address, identity.cluster
+            address = self._seeker.hello.address
+            cluster = identity.cluster
             take(
                 State(identity.member_id, address, cluster, identity.members, self._membership, is_moved=True).fields()
             )
@@ -115,7 +116,8 @@ class Relocation:
 
     async def run(self) -> Moved | None:
         """Ask the others until :func:`decide` no longer raises :class:`NotYet`, and return its result."""
-        identity, address = self._seeker.identity, self._seeker.hello.address
+        identity = self._seeker.identity
+        address = self._seeker.hello.address
         give_up_s = monotonic() + PATIENCE_S
         while True:
             states = [

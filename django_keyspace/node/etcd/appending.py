@@ -159,7 +159,9 @@ class Appender:
                 if is_due:  # every node watches this key, so it is not written with each entry
                     time = Put(self._keys.time, pack_published(Published(self._log_clock.now_ms(), request.head.index)))
                     request = request._replace(puts=[*request.puts, time], has_time=True)
-                self._request, self._may_be_applied, self._unanswered_since_ms = request, False, None
+                self._request = request
+                self._may_be_applied = False
+                self._unanswered_since_ms = None
                 self._send(request)
 
     def end(self) -> None:
@@ -258,7 +260,8 @@ class Appender:
         if isinstance(error, EtcdFull):
             is_retry = self._may_be_applied
             # etcd applies the transaction that crosses its quota, and still reports this error.
-            self._may_be_applied, self._unanswered_since_ms = True, None
+            self._may_be_applied = True
+            self._unanswered_since_ms = None
             self._set_quota_full(is_full=True)
             if is_retry and request.entries:
                 # A full etcd refuses a retry without comparing. If the entries are in the log, safe reads wait for them.
@@ -266,7 +269,8 @@ class Appender:
             else:
                 self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
         elif isinstance(error, EtcdUnknown):
-            self._may_be_applied, now_ms = True, self._clock.monotonic_ms()
+            self._may_be_applied = True
+            now_ms = self._clock.monotonic_ms()
             if self._unanswered_since_ms is None:
                 self._unanswered_since_ms = now_ms
             if now_ms - self._unanswered_since_ms < UNANSWERED_MS:

@@ -70,7 +70,8 @@ class CatchUp:
 
     def begin(self, index: int) -> None:
         """Start catching up, because the entry at ``index`` is missing from etcd."""
-        driver, snapshots = self._driver, self._parts.snapshots
+        driver = self._driver
+        snapshots = self._parts.snapshots
         addresses = [facts.address for facts in driver.directory.nodes.values() if facts.id != driver.node]
         self._parts.random.shuffle(addresses)  # spread the load of several new nodes
 
@@ -91,7 +92,8 @@ class CatchUp:
             self._fetch(index, addresses)
 
     def _fetch(self, index: int, addresses: list[str]) -> None:
-        driver, parts = self._driver, self._parts
+        driver = self._driver
+        parts = self._parts
         if driver.is_over or driver.is_stopping:
             return
         if not addresses:
@@ -107,7 +109,8 @@ class CatchUp:
         StoreFetch(self._ask, address, driver, parts.snapshots, parts.scheduler, done)
 
     def _fetch_shared(self, index: int) -> None:
-        shared, snapshots = self._shared, self._parts.snapshots
+        shared = self._shared
+        snapshots = self._parts.snapshots
         if shared is None:
             self._wait(index)
             return
@@ -150,7 +153,8 @@ class CatchUp:
             return
         self._driver.waits_for = f"The node is installing a snapshot at entry {snapshot.last_index}."
         self._driver.installing()
-        machine, snapshots = self._parts.machine, self._parts.snapshots
+        machine = self._parts.machine
+        snapshots = self._parts.snapshots
         self._parts.scheduler.in_thread(
             APPLIER, lambda: machine.install(snapshots, snapshot), lambda error: self._installed(snapshot, error)
         )
@@ -244,7 +248,8 @@ class StoreFetch:
         self._request(("copy_read", self._copy, self._number), self._take)
 
     def _take(self, piece: bytes) -> None:
-        writer, snapshot = self._writer, self._snapshot
+        writer = self._writer
+        snapshot = self._snapshot
         if writer is None or snapshot is None:
             return
         if not piece:

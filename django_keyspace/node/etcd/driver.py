@@ -99,7 +99,9 @@ class EtcdDriver(LogDriver):
         self._facts = facts
         self.etcd = etcd = MonitoredEtcd(etcd, parts.clock)
         self._keys = keys
-        clock, scheduler, machine = parts.clock, parts.scheduler, parts.machine
+        clock = parts.clock
+        scheduler = parts.scheduler
+        machine = parts.machine
         self.history = history = History(etcd, keys, cluster, self.fail)
         self._reset_history()
         self.directory = Directory(self, etcd, keys, history, scheduler)
@@ -580,7 +582,8 @@ class EtcdDriver(LogDriver):
 
     def members(self) -> Members:
         """Return the running nodes, as the result of the operation ``members``."""
-        leader, nodes = self._leader, sorted(self.directory.nodes.items())
+        leader = self._leader
+        nodes = sorted(self.directory.nodes.items())
         rows = [MemberRow(name=name, address=facts.address, role=NODE) for name, facts in nodes]
         return {"cluster": self.cluster, "leader": name_of(leader) if leader else None, "nodes": rows}
 
@@ -592,7 +595,8 @@ class EtcdDriver(LogDriver):
         leader = self._leader
         last_index = self.history.last.index
         age_ms = self.reads.age_ms
-        long_log, is_log_full = self._pruner.warning, self._pruner.is_full
+        long_log = self._pruner.warning
+        is_log_full = self._pruner.is_full
         return {
             "role": "leader" if self.leads else "follower",
             "log": "etcd",

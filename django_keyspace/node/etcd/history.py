@@ -76,7 +76,8 @@ class History:
 
     def reset(self, index: int, log_ms: int) -> None:
         """Start from the position of a store that was just opened or installed."""
-        self.last, self.log_ms = Head(index), log_ms
+        self.last = Head(index)
+        self.log_ms = log_ms
         self.invalidate()
 
     def extend(self, entries: Sequence[Entry]) -> None:
@@ -125,7 +126,8 @@ class History:
                 self.read(reads, done)
 
     def _verify(self, last: Head, log_ms: int) -> _Steps:
-        keys, index = self._keys, last.index
+        keys = self._keys
+        index = last.index
         layout, cluster, heads, terms = yield [
             Read(keys.format),
             Read(keys.cluster),

@@ -105,12 +105,19 @@ class Keys:
 
     def __init__(self, name: str) -> None:
         stem = f"keyspace/{name}/".encode()
-        self.cluster, self.head = stem + b"cluster", stem + b"head"
-        self.format, self._terms = stem + b"format", stem + b"term/"
+        self.cluster = stem + b"cluster"
+        self.head = stem + b"head"
+        self.format = stem + b"format"
+        self._terms = stem + b"term/"
         self.terms_end = _after(self._terms)
-        self._log, self._parts, self._now = stem + b"log/", stem + b"part/", stem + b"now/"
-        self.lead, self.time, self.nodes = self._now + b"lead", self._now + b"time", self._now + b"node/"
-        self.versions, self.size = self._now + b"version/", self._now + b"size"
+        self._log = stem + b"log/"
+        self._parts = stem + b"part/"
+        self._now = stem + b"now/"
+        self.lead = self._now + b"lead"
+        self.time = self._now + b"time"
+        self.nodes = self._now + b"node/"
+        self.versions = self._now + b"version/"
+        self.size = self._now + b"size"
 
     def entry(self, index: int) -> bytes:
         """The key of an entry."""

@@ -143,7 +143,8 @@ class Leadership:
 
     def _begin_to_lead(self, lease: int, term: int, found: Sequence[Sequence[KeyValue]]) -> None:
         self._is_trying = False
-        self._lease, self.term = lease, term
+        self._lease = lease
+        self.term = term
         self._renew_at_ms = self._clock.monotonic_ms()
         head, published = map(value_of, found)
         self._won(Election(term, read_head(head), read_published(published), lead_value(self._node, lease)))
@@ -191,7 +192,8 @@ class Leadership:
 
         A new lease is renewed once in any case, so that this client is connected before it is needed.
         """
-        lease, now_ms = self._lease, self._clock.monotonic_ms()
+        lease = self._lease
+        now_ms = self._clock.monotonic_ms()
         known, due_ms = self._standby_due
         if lease and (lease != known or (is_busy and now_ms >= due_ms)):
             self._standby_due = lease, now_ms + LEASE_S * 1_000 // RENEWALS

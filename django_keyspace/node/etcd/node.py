@@ -194,7 +194,9 @@ class EtcdMember(ServedMember):
         Raises:
             KeyspaceError: something is missing or damaged; nothing was changed.
         """
-        folder, identity, config = self._folder, self._folder.identity, self.config
+        folder = self._folder
+        identity = self._folder.identity
+        config = self.config
         group = group_id(config.replica_group)
         self.machine = machine = Machine.open(folder.disk, config.store_options(), boot_id(), self._random)
         try:
@@ -220,7 +222,8 @@ class EtcdMember(ServedMember):
             give_up=self._failed,
         )
         facts = NodeFacts(identity.member_id, config.address, ENTRY_VERSION, release=__version__)
-        shared_folder, cluster = config.shared_snapshots, identity.cluster
+        shared_folder = config.shared_snapshots
+        cluster = identity.cluster
         shared = (
             SharedSnapshots(HostDisk(shared_folder), cluster, config.node_id) if shared_folder is not None else None
         )

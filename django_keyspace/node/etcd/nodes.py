@@ -94,7 +94,10 @@ class Directory:
             self.is_known = False
             self._scheduler.call_later(RETRY_MS, self.start)
             return
-        self.nodes, self.versions, self.leader, self.spans = {}, {}, None, []
+        self.nodes = {}
+        self.versions = {}
+        self.leader = None
+        self.spans = []
         for one in answer.found[0]:
             if one.key != self._keys.time:  # not a heartbeat: it may be from a leader that is long gone
                 self._record(one)
@@ -157,7 +160,8 @@ class Registration:
         self._facts = facts
         self._etcd = etcd
         name = name_of(facts.id)
-        self._key, self._version_key = keys.node(name), keys.version(name)
+        self._key = keys.node(name)
+        self._version_key = keys.version(name)
         self._clock = clock
         self._scheduler = scheduler
         self._refused = refused
@@ -239,7 +243,8 @@ class Registration:
 
     def _renewed(self, answer: int | EtcdError) -> None:
         if isinstance(answer, EtcdLeaseLost):
-            self._lease, self.is_done = 0, False
+            self._lease = 0
+            self.is_done = False
             self._end(0)
         else:
             self._end(RETRY_MS if isinstance(answer, EtcdError) else LEASE_S * 1_000 // RENEWALS)

@@ -267,7 +267,8 @@ class Pruner:
         return max(recent - 1, self._driver.applied_index - self._tail_entries)
 
     def _prune(self, index: int) -> None:
-        keys, deletes = self._keys, []
+        keys = self._keys
+        deletes = []
         if index > self._pruned_index:
             # The entry at the index stays: a node that starts from a snapshot there verifies its history against it.
             deletes = [Delete(keys.entry(0), keys.entry(index)), Delete(keys.parts(0), keys.parts(index))]
@@ -288,11 +289,14 @@ class Pruner:
         if not self._revision:
             self._begin_compacting(revision)
         elif self._is_compacting:
-            self._revision, self._revision_index = revision, self._pruned_index
+            self._revision = revision
+            self._revision_index = self._pruned_index
         elif waiting_bytes >= COMPACT_BYTES or revision - self._revision >= COMPACT_REVISIONS:
             self._compacted_bytes = self._bytes
-            before, self._revision = self._revision, revision
-            index, self._revision_index = self._revision_index, self._pruned_index
+            before = self._revision
+            self._revision = revision
+            index = self._revision_index
+            self._revision_index = self._pruned_index
             if before <= revision:  # a restore can lower the revision
                 self._is_compacting = True
                 self._etcd.compact(before, lambda error: self._compacted(index, error))
@@ -304,7 +308,8 @@ class Pruner:
 
     def _begin_compacting(self, revision: int) -> None:
         """Make up for earlier processes, each of which may have stopped before a compaction was due."""
-        self._revision, self._revision_index = revision, self._pruned_index
+        self._revision = revision
+        self._revision_index = self._pruned_index
         if self._pruned_index:  # deleted entries take up the quota, so compact in the next round
             self._compacted_bytes = self._bytes - COMPACT_BYTES
         elif revision > COMPACT_REVISIONS and self._has_run_before:

@@ -98,5 +98,6 @@ class LogClock:
         log_ms = steady_ms + max(min(self._clock.wall_ms() - steady_ms, most_ms), -most_ms)
         self._last_ms = max(log_ms, self._last_ms)
         if passed_ms >= _SLICE_MS:  # rebase, so that only a few seconds' correction can be undone
-            self._begin_ms, self._begin_monotonic_ms = self._last_ms, monotonic_ms
+            self._begin_ms = self._last_ms
+            self._begin_monotonic_ms = monotonic_ms
         return self._last_ms

@@ -133,13 +133,18 @@ class Journal:
         found = self._recovery.run()
         self._log = StoredLog(self._segments, found.index)
         self._durable_base = found.index.base_index
-        self._term, self._vote, self._commit = found.term, found.vote, found.commit
+        self._term = found.term
+        self._vote = found.vote
+        self._commit = found.commit
         self._snapshot = _unpack_snapshot(found.snapshot)
         self._begins = found.begins
         self._number = max(found.begins)
-        self._end, self._previous, self._batch = found.tail.end, found.tail.previous, found.tail.batch
+        self._end = found.tail.end
+        self._previous = found.tail.previous
+        self._batch = found.tail.batch
         self._sizes = {number: self._segments.file(number).size for number in found.begins}
-        self._size, self._filled_until = self._sizes[self._number], 0
+        self._size = self._sizes[self._number]
+        self._filled_until = 0
         self.closed_well = found.closed
         if found.tail.torn:
             logger.warning(
@@ -223,7 +228,10 @@ class Journal:
             batches = [self._after_refusal(batch) for batch in batches]
         records: Records = []
         runs: list[tuple[list[Entry], list[int]]] = []  # consecutive entries, with the number of each one's record
-        term, vote, commit, last = self._term, self._vote, self._commit, self.last_index()
+        term = self._term
+        vote = self._vote
+        commit = self._commit
+        last = self.last_index()
         for batch in batches:
             state = batch.hard_state
             if state is not None:
@@ -253,7 +261,9 @@ class Journal:
                 raise
             for entries, numbers in runs:
                 self._log.show(entries, self._number, [offsets[number] for number in numbers])
-        self._term, self._vote, self._commit = term, vote, commit
+        self._term = term
+        self._vote = vote
+        self._commit = commit
 
     def _after_refusal(self, batch: Batch) -> Batch:
         """Adjust a batch that may predate a refusal. Raises :class:`NoSpace` if its entries would leave a gap."""
@@ -281,7 +291,8 @@ class Journal:
 
     def tail_index(self, size_bytes: int) -> int:
         """Return the index after which the log takes about ``size_bytes`` on disk. The newest segment always counts."""
-        sizes, index = self._sizes.copy(), self.last_index()
+        sizes = self._sizes.copy()
+        index = self.last_index()
         newest = max(sizes)
         for number in sorted(sizes, reverse=True):
             size_bytes -= sizes[number]
@@ -296,7 +307,8 @@ class Journal:
         if not commit < first <= last + 1:
             require(False, f"Entry {first} cannot be written: the log is committed to {commit} and ends at {last}.")
         records: Records = []
-        pack, record_kind = ENTRY_HEAD.pack, Kind.ENTRY
+        pack = ENTRY_HEAD.pack
+        record_kind = Kind.ENTRY
         for index, entry_term, kind, data in entries:
             if index != expected or entry_term > term:
                 require(
@@ -370,12 +382,14 @@ class Journal:
         base_index, _, last = self._log.bounds()
         if base_index <= meta.index <= last and self._log.term(meta.index) == meta.term:
             self._write([(Kind.SNAPSHOT, _pack_snapshot(meta))], commit, may_use_reserve=True)
-            self._commit, self._snapshot = commit, meta
+            self._commit = commit
+            self._snapshot = meta
             return
         self._write([(Kind.RESET, _pack_snapshot(meta))], commit, may_use_reserve=True)
         self._log.reset(meta.index, meta.term)
         self._durable_base = meta.index
-        self._commit, self._snapshot = commit, meta
+        self._commit = commit
+        self._snapshot = meta
         for number in self._begins:
             self._begins[number] = 0  # nothing in an earlier file is needed any more
         self._remove_forgotten()
@@ -451,7 +465,8 @@ class Journal:
                 self._segments.file(self._number).write_at(offset, bytes(self._filled_until - offset))
 
     def _write_durably(self, offset: int, parts: Sequence[Buffer], size_bytes: int) -> None:
-        file, begin = self._segments.file(self._number), offset
+        file = self._segments.file(self._number)
+        begin = offset
         try:
             for part in cut(parts, offset, PART_BYTES) if size_bytes > PART_BYTES else (b"".join(parts),):
                 file.write_at(begin, part)
@@ -495,7 +510,8 @@ class Journal:
     def _begin_segment(self, size_bytes: int) -> None:
         number = self._number + 1
         base_index, base_term, last = self._log.bounds()
-        vote, snapshot = self._vote, _pack_snapshot(self._snapshot)
+        vote = self._vote
+        snapshot = _pack_snapshot(self._snapshot)
         room = size_bytes + self._reserve_bytes + record_size(SegmentHead.size_for(vote, snapshot))
         size = max(self.segment_bytes, room)
         head = SegmentHead(size, last + 1, base_index, base_term, self._commit, self._term, vote, snapshot)
@@ -504,9 +520,12 @@ class Journal:
         self._segments.make(number, size, encoded.data)
         self._moved()
         self._begins[number] = head.next_index
-        self._number, self._size, self._filled_until = number, size, 0
+        self._number = number
+        self._size = size
+        self._filled_until = 0
         self._sizes[number] = size
-        self._end, self._previous = len(encoded.data), encoded.previous
+        self._end = len(encoded.data)
+        self._previous = encoded.previous
         self._batch += 1
 
     def _remove_forgotten(self, files_max: int | None = None) -> None:

@@ -74,7 +74,8 @@ class StoredLog:
             if not self.index.start <= low <= high <= self.index.last:
                 here = f"{self.index.start} to {self.index.last}"
                 require(False, f"Entries {low} to {high} were requested, but the journal holds {here}.")
-            at, room = low, bytes_max
+            at = low
+            room = bytes_max
             while at <= high:
                 entry = self._cache.get(at)
                 run = [entry] if entry is not None else self._read_run(at, high, room)
@@ -94,7 +95,9 @@ class StoredLog:
             segment: the number of their file.
             offsets: the offset of each in that file.
         """
-        index, cache, first = self.index, self._cache, entries[0].index
+        index = self.index
+        cache = self._cache
+        first = entries[0].index
         with self._lock:
             for gone in range(first, index.last + 1):
                 self._uncache(gone)

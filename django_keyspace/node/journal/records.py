@@ -178,7 +178,8 @@ class LongBody:
 
     def seal(self) -> tuple[list[Buffer], int, bool]:
         """Return the pieces to write to the file, their CRC, and whether they are masked."""
-        data, step = memoryview(self._data), SEARCHED_BYTES
+        data = memoryview(self._data)
+        step = SEARCHED_BYTES
         is_masked = self._has_long_zeros()
         pieces: list[Buffer] = [self._head, *(data[begin : begin + step] for begin in range(0, len(data), step))]
         crc = 0
@@ -242,7 +243,8 @@ def encode(records: Iterable[tuple[int, bytes | LongBody]], segment: int, batch:
             if _LONG_ZEROS in body:
                 body = body.translate(_MASK)
                 flags |= MASKED
-            pieces, crc = [body], crc32(body)
+            pieces = [body]
+            crc = crc32(body)
         front = _FRONT.pack(len(body), crc, previous, kind, flags, FORMAT, batch, segment)
         previous = crc32(front)
         used = HEADER_BYTES + len(body)
@@ -268,7 +270,9 @@ def cut(parts: Iterable[Buffer], offset: int, part_bytes: int) -> Iterator[bytes
         rest = memoryview(part)
         while len(rest) >= room:
             yield b"".join([*waiting, rest[:room]])
-            waiting, rest, room = [], rest[room:], part_bytes
+            waiting = []
+            rest = rest[room:]
+            room = part_bytes
         if rest:
             waiting.append(rest)
             room -= len(rest)
@@ -418,7 +422,8 @@ def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> 
     """
     found = Scan([], previous=previous or 0, batch=batch or 0)
     open_batch: list[tuple[int, Record]] = []
-    at, expected_previous = 0, previous
+    at = 0
+    expected_previous = previous
     expected_batch = None if batch is None else batch + 1
     while at < len(data):
         try:
@@ -434,10 +439,13 @@ def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> 
             return found
         open_batch.append((at, record))
         at += record.size
-        expected_previous, expected_batch = record.crc, record.batch
+        expected_previous = record.crc
+        expected_batch = record.batch
         if record.flags & LAST_OF_BATCH:
             found.batches.append(open_batch)
-            found.end, found.previous, found.batch = at, record.crc, record.batch
+            found.end = at
+            found.previous = record.crc
+            found.batch = record.batch
             open_batch = []
             expected_batch = record.batch + 1
     if open_batch:

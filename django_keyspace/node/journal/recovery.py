@@ -86,7 +86,8 @@ class Recovery:
                 for offset, record in records:
                     self._replay(number, offset, record)
                 self._state.closed = _first_record(records).kind == Kind.CLOSED
-            previous, batch = found.previous, found.batch
+            previous = found.previous
+            batch = found.batch
             self._state.tail = found
         self._at = "In the journal as a whole"
         self._require_complete()
@@ -121,7 +122,9 @@ class Recovery:
 
     def _replay(self, number: int, offset: int, record: Record) -> None:
         """Apply a record to the recovered state."""
-        state, body, kind = self._state, record.body, record.kind
+        state = self._state
+        body = record.body
+        kind = record.kind
         if kind == Kind.ENTRY:
             self._replay_entry(RecordPosition(number, offset, len(body)), body)
         elif kind == Kind.COMMIT:
@@ -158,7 +161,10 @@ class Recovery:
     def _replay_head(self, number: int, head: SegmentHead) -> None:
         state = self._state
         if not state.begins:
-            state.term, state.vote, state.commit, state.snapshot = head.term, head.vote, head.commit, head.snapshot
+            state.term = head.term
+            state.vote = head.vote
+            state.commit = head.commit
+            state.snapshot = head.snapshot
             state.index = LogIndex(head.base_index, head.base_term, head.next_index)
         elif (head.term, head.vote, head.next_index) != (state.term, state.vote, state.index.last + 1):
             raise self.damaged("the file does not continue the one before it")
@@ -173,7 +179,8 @@ class Recovery:
 
     def _require_complete(self) -> None:
         """Check that the base, the stored entries and the commit index are consistent."""
-        state, log = self._state, self._state.index
+        state = self._state
+        log = self._state.index
         if log.base_index < log.start - 1:
             raise self.damaged(
                 f"entries {log.base_index + 1} to {log.start - 1} are missing, together with their files"

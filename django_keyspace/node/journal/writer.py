@@ -95,7 +95,8 @@ class JournalWriter:
         """Return the next group of batches, a job that must run after them, and whether to stop afterwards."""
         if self._jobs.empty():
             return [first], None, False
-        group, size_bytes = [first], _bytes_of(first)
+        group = [first]
+        size_bytes = _bytes_of(first)
         while len(group) < GROUP_BATCHES_MAX and size_bytes < GROUP_BYTES_MAX and not self._jobs.empty():
             job = self._jobs.get()
             if job is None:
@@ -161,7 +162,8 @@ class JournalWriter:
             job.done(None)
 
     def _fail(self, group: Sequence[_Job], error: KeyspaceError) -> None:
-        first, self._failure = self._failure is None, error
+        first = self._failure is None
+        self._failure = error
         for job in group:
             job.done(error)
         if first and self._give_up is not None:

@@ -20,7 +20,10 @@ from django_keyspace.operations.steps import Steps
 from django_keyspace.scripting import script_call, script_result
 
 ERROR: Final = b"\xbf"
-PLAY_SCRIPT, SET_BULK, REMOVE_BULK, GET_BULK = b"\xb4", b"\xb8", b"\xb9", b"\xba"
+PLAY_SCRIPT = b"\xb4"
+SET_BULK = b"\xb8"
+REMOVE_BULK = b"\xb9"
+GET_BULK = b"\xba"
 _NO_REPLY: Final = 1
 
 
@@ -70,7 +73,8 @@ def _get_bulk(budget: Budget, encoding: Encoding) -> Reading:
     flags, addresses = yield from _keys(budget)
 
     def steps() -> Steps[bytes]:
-        found, reply = [], encoding.reply_budget()
+        found = []
+        reply = encoding.reply_budget()
         for database, group in groupby(addresses, itemgetter(0)):
             rows = yield from encoding.reply_budget().run(records.get_many(database, [key for _, key in group]))
             for key, record in rows:

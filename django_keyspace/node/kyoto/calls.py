@@ -184,7 +184,9 @@ def _append(call: RpcCall) -> Steps[Pairs]:
 
 
 def _increment(call: RpcCall) -> Steps[Pairs]:
-    orig, key, delta = call.arguments.get(b"orig", b"0"), call.get(b"key"), call.number(b"num")
+    orig = call.arguments.get(b"orig", b"0")
+    key = call.get(b"key")
+    delta = call.number(b"num")
     if delta is None:
         raise InvalidArgument("The argument num is missing. Nothing was changed.")
     origin = orig.decode() if orig in (b"set", b"try") else call.number(b"orig") or 0
@@ -193,14 +195,17 @@ def _increment(call: RpcCall) -> Steps[Pairs]:
 
 
 def _increment_double(call: RpcCall) -> Steps[Pairs]:
-    orig, key, delta = call.arguments.get(b"orig", b"0"), call.get(b"key"), call.real(call.get(b"num"))
+    orig = call.arguments.get(b"orig", b"0")
+    key = call.get(b"key")
+    delta = call.real(call.get(b"num"))
     origin = orig.decode() if orig in (b"set", b"try") else call.real(orig)
     total = yield from records.increment(call.database, key, delta, origin, call.expire)
     return {b"num": repr(total).encode()}
 
 
 def _cas(call: RpcCall) -> Steps[Pairs]:
-    old, new = call.arguments.get(b"oval"), call.arguments.get(b"nval")
+    old = call.arguments.get(b"oval")
+    new = call.arguments.get(b"nval")
 
     def change(record: bytes | None) -> Value | None:
         if (record and call.encoding.decode(record)) != old:
@@ -233,7 +238,9 @@ def _seize(call: RpcCall) -> Steps[Pairs]:
 
 
 def _set_bulk(call: RpcCall) -> Steps[Pairs]:
-    database, expire, pairs = call.database, call.expire, call.pairs
+    database = call.database
+    expire = call.expire
+    pairs = call.pairs
     yield from records.set_many((database, key, call.encoding.encode(value), expire) for key, value in pairs)
     return {b"num": b"%d" % len(pairs)}
 

@@ -101,12 +101,15 @@ class DialectConnection(BaseConnection):
 
     def _serve_backlog(self) -> None:
         while self._backlog and not self._in_flight and self._may_start(self._backlog[0]):
-            request, began_s = self._backlog.popleft(), perf_counter()
+            request = self._backlog.popleft()
+            began_s = perf_counter()
             if self._announced:
                 self._announced -= 1
             elif request.is_silent:
                 self._silent.begun += 1
-            self._in_flight, self._owes_reply, self._waits_for = 1, not request.is_silent, None
+            self._in_flight = 1
+            self._owes_reply = not request.is_silent
+            self._waits_for = None
             self._runner.run(request.steps, request.size_bytes, self._reply)
             self._served(began_s)
 
@@ -133,7 +136,8 @@ class DialectConnection(BaseConnection):
             self._put(reply)
         else:
             self._end_silent_writes(1)
-        self._in_flight, self._owes_reply = 0, False
+        self._in_flight = 0
+        self._owes_reply = False
 
     def _end_silent_writes(self, number: int) -> None:
         self._silent.ended += number

@@ -117,9 +117,11 @@ def response(status: int, pairs: Mapping[bytes, bytes], *, keep_alive: bool = Tr
     """Encode a response."""
     encode: Callable[[bytes], bytes]
     if all(_PLAIN.issuperset(column) for pair in pairs.items() for column in pair):
-        encoding, encode = "", bytes
+        encoding = ""
+        encode = bytes
     else:
-        encoding, encode = "; colenc=B", b64encode
+        encoding = "; colenc=B"
+        encode = b64encode
     body = [part for name, value in pairs.items() for part in (encode(name), b"\t", encode(value), b"\n")]
     phrase = "Refused by the records" if status == REFUSED else HTTPStatus(status).phrase
     connection = "keep-alive" if keep_alive else "close"

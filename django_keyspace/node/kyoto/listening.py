@@ -24,7 +24,9 @@ async def listen_for_kyoto(server: Server) -> list[tuple[str, str]]:
     Raises:
         ConfigurationError: an address cannot be listened on.
     """
-    config, loop, facts = server.config, asyncio.get_running_loop(), []
+    config = server.config
+    loop = asyncio.get_running_loop()
+    facts = []
     for word, make in _DIALECTS.items():
         place: tuple[str, int] | None = getattr(config, word)
         if place is None:

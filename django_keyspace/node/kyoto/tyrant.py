@@ -21,7 +21,8 @@ from django_keyspace.protocol import kyoto_report
 from django_keyspace.scripting import script_call, script_result
 
 MAGIC: Final = 0xC8
-OK, FAILED = b"\0", b"\1"
+OK = b"\0"
+FAILED = b"\1"
 DATABASE: Final = 0
 """Tokyo Tyrant has one database."""
 _FRACTIONS: Final = 10**12
@@ -132,7 +133,8 @@ def _as_misc(name: str, reply: Callable[[bytes], bytes] | None = None) -> Functi
 
 def _put_shifted(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     """Append, and keep only the last ``width`` bytes."""
-    (width,), (key, data) = numbers, parts
+    (width,) = numbers
+    key, data = parts
     if width < 0:
         raise Refused("The width is negative.")
 
@@ -145,7 +147,8 @@ def _put_shifted(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[b
 
 
 def _get_many(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
-    rows, reply = [], dialect.encoding.reply_budget()
+    rows = []
+    reply = dialect.encoding.reply_budget()
     for key, record in (yield from dialect.encoding.reply_budget().run(records.get_many(DATABASE, parts))):
         data = reply.spend(dialect.encoding.decode(record))
         rows.append(pack("!II", len(key), len(data)) + key + data)
@@ -205,7 +208,8 @@ def _misc(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) 
     return _list((yield from dialect.misc.run(name.decode("latin-1"), arguments)))
 
 
-_PUT_SILENTLY, _MISC = 0x18, 0x90
+_PUT_SILENTLY = 0x18
+_MISC = 0x90
 _FAILURES: Final = {_PUT_SILENTLY: b"", _MISC: FAILED + bytes(4)}
 """The failure replies that differ from :data:`FAILED`. For example, ``misc`` also sends an empty list."""
 _COMMANDS: Final[dict[int, _Command]] = {

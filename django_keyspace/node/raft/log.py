@@ -42,7 +42,8 @@ class Log:
 
     def __init__(self, storage: LogStorage, commit: int, applied: int) -> None:
         self._storage = storage
-        first, last = storage.first_index(), storage.last_index()
+        first = storage.first_index()
+        last = storage.last_index()
         require(
             first - 1 <= applied <= last, f"The store has applied {applied}, but the log holds only {first} to {last}."
         )

@@ -64,7 +64,9 @@ class Membership(NamedTuple):
             ChangeRefused: the change is not valid for this membership.
         """
         kind, node, info = change
-        voters, learners, infos = set(self.voters), set(self.learners), dict(self.info)
+        voters = set(self.voters)
+        learners = set(self.learners)
+        infos = dict(self.info)
         retired = set(self.retired)
         if kind == ADD:
             _require_addable(self, node, info)

@@ -138,7 +138,8 @@ def begin_round(state: State, only: list[str] | None = None) -> None:
     reads = state.reads
     state.round += 1
     if only is None:
-        reads.regular_round, reads.quickest = state.round, []
+        reads.regular_round = state.round
+        reads.quickest = []
     if not reads.starts or _TICK(reads.starts[-1]) != state.ticks:
         reads.starts.append((state.ticks, state.round, state.log_time_ms))
         while _TICK(reads.starts[0]) < state.ticks - state.config.election_ticks:
@@ -181,7 +182,8 @@ def on_heartbeat_response(state: State, message: HeartbeatResponse) -> None:
 
 def confirmed_round(state: State) -> int:
     """The last round that a majority has answered."""
-    peers, own = state.peers, state.node
+    peers = state.peers
+    own = state.node
     return reached_by_majority(
         [state.round if voter == own else peers[voter].round for voter in state.membership.voters]
     )

@@ -34,7 +34,8 @@ def append_own(state: State, kind: int, data: bytes) -> Entry:
 
 def send_appends(state: State) -> None:
     """Send each peer its missing entries, as far as its window allows, and the commit index."""
-    last_index, committed = state.log.last_index, state.log.commit
+    last_index = state.log.last_index
+    committed = state.log.commit
     for peer, progress in state.peers.items():
         while progress.next_index <= last_index and progress.has_room(state.config):
             send_append(state, peer, progress, with_entries=True)
@@ -141,7 +142,8 @@ def own_match(state: State) -> int:
 
 def majority_match(state: State) -> int:
     """The last index that a majority of the voters has."""
-    peers, own = state.peers, state.node
+    peers = state.peers
+    own = state.node
     return reached_by_majority(
         [own_match(state) if voter == own else peers[voter].match for voter in state.membership.voters]
     )

@@ -22,7 +22,9 @@ _OTHERS_WAIT_WEIGHT: Final = 3
 
 def observe(state: State) -> None:
     """Compare this leader's disk with those of the other voters, once a tick."""
-    log, disks, waited_ticks = state.log, state.disks, state.disk_wait_ticks
+    log = state.log
+    disks = state.disks
+    waited_ticks = state.disk_wait_ticks
     if log.commit == log.last_index:
         disks.commit_tick = state.ticks
     # Under traffic, some entry is always on its way. The others hold writes up only if the commit index stands still.
@@ -36,7 +38,8 @@ def observe(state: State) -> None:
         and not _is_probing(state)
         and disks.probe_index != log.last_index
     ):
-        disks.probe_index, disks.probe_tick = replication.append_own(state, NOOP, b"").index, state.ticks
+        disks.probe_index = replication.append_own(state, NOOP, b"").index
+        disks.probe_tick = state.ticks
 
 
 def is_stuck(state: State) -> bool:

@@ -75,14 +75,16 @@ class RedisConnection(BaseConnection):
         self._backlog.extend(self._reader.feed(data))
 
     def _serve_backlog(self) -> None:
-        backlog, session = self._backlog, self._session
+        backlog = self._backlog
+        session = self._session
         while backlog and not self._is_blocked and self._may_serve():
             kind = session.kind_of(backlog[0])
             if self._in_flight and (kind != self._kind_in_flight or kind not in _OVERLAPPING):
                 return
             if not self._admit_if_authenticated():
                 return
-            self._kind_in_flight, began_s = kind, perf_counter()
+            self._kind_in_flight = kind
+            began_s = perf_counter()
             request = backlog.popleft()
             self._is_blocked = kind == "multistep" and request[0].lower() in COMMAND_NAMES
             self._start(session.execute(request), sum(map(len, request)))

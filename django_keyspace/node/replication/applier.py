@@ -124,7 +124,8 @@ class Applier:
     def _apply_queued(self) -> None:
         while self._queue and not self._is_busy:
             if self._pauses < PAUSES_MAX and self._machine.outruns_copy():
-                self._is_busy, self._pauses = True, self._pauses + 1
+                self._is_busy = True
+                self._pauses = self._pauses + 1
                 self._scheduler.call_later(LATER_MS, self._retry)
                 return
             self._pauses = 0

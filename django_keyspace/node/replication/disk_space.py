@@ -137,7 +137,8 @@ class StoreSpace:
             makes_snapshot: whether a snapshot is about to be made. If so, the older one is also removed if three would
                 exceed their share.
         """
-        snapshots, spare_bytes = self._snapshots, self._spare_bytes()
+        snapshots = self._snapshots
+        spare_bytes = self._spare_bytes()
         needed_bytes = self._machine.store.copy_bytes()
         left_bytes = self._left_bytes(needed_bytes)
         extra_bytes = self._extra_bytes(needed_bytes, left_bytes)
@@ -146,7 +147,8 @@ class StoreSpace:
         if extra_bytes and older_bytes and older_bytes + planned_bytes > left_bytes:
             snapshots.keep_newest()  # now, so that the longer journal never finds the disk full
         free_bytes = snapshots.disk.free_bytes()
-        is_short, self.was_refused = self.was_refused or free_bytes < needed_bytes + spare_bytes, False
+        is_short = self.was_refused or free_bytes < needed_bytes + spare_bytes
+        self.was_refused = False
         all_bytes = 4 * needed_bytes + self._journal_bytes()  # the store, three snapshots and the journal
         if is_short or (makes_snapshot and all_bytes > 4 * self._machine.store.options.max_bytes):
             snapshots.keep_newest()
@@ -161,7 +163,8 @@ class StoreSpace:
 
     def _room(self, is_short: bool, keep_free_bytes: int, store_bytes_max: int, store_bytes: int) -> Room:
         max_bytes = self._machine.store.options.max_bytes
-        volume_bytes, disk_bytes = self._volume_bytes(), self._snapshots.disk.size_bytes()
+        volume_bytes = self._volume_bytes()
+        disk_bytes = self._snapshots.disk.size_bytes()
         # Up to a quarter of a disk can be missing without other files: reserved blocks, and the store's free pages.
         is_own_limit = disk_bytes < VOLUME_SHARE * max_bytes and 4 * volume_bytes >= 3 * disk_bytes
         is_crowded = store_bytes_max < max_bytes and not is_own_limit

@@ -65,13 +65,18 @@ class RaftDriver(LogDriver):
         super().__init__(node, cluster, parts)
         self.parts = parts
         self.on_ready: Callable[[consensus.Ready], None] | None = None
-        settings, scheduler, machine = parts.settings, parts.scheduler, parts.machine
+        settings = parts.settings
+        scheduler = parts.scheduler
+        machine = parts.machine
         self._versions = MemberVersions(self, parts)
         directory = MemberDirectory(self, parts.clock, 2 * settings.election_timeout_ms)
-        self._directory, self.membership_at = directory, directory.membership_at
+        self._directory = directory
+        self.membership_at = directory.membership_at
         self.address_of = directory.address_of
-        self.not_leader, self.public = directory.not_leader, directory.public
-        self._set_full, self.waits_for_room = directory.set_full, directory.waits_for_room
+        self.not_leader = directory.not_leader
+        self.public = directory.public
+        self._set_full = directory.set_full
+        self.waits_for_room = directory.waits_for_room
         self._changes = Changes(self, scheduler, parts.links, settings.election_timeout_ms)
         self.reads = NodeReads(self, machine, parts.clock, self._log_clock, scheduler, settings)
         self.read = self.reads.read
@@ -89,13 +94,15 @@ class RaftDriver(LogDriver):
 
     def _begin(self) -> None:
         """Create the core from the durable state: at startup, and again after a write has failed on a full disk."""
-        parts, applied = self.parts, self._machine.applied_index
+        parts = self.parts
+        applied = self._machine.applied_index
         self._persistence = Persistence(self, parts)
         self.raft = Raft(self.node, parts.journal, parts.random, parts.settings.raft, applied=applied)
         self._log_clock.observe(readable_log_time_of(self.raft.newest_commands()))  # now, so elapsed time counts
         self.raft.raise_log_time(self._log_clock.last_ms)
         self.raft.set_sends_commits_at_once(False)
-        self._was, self._has_core = (Role.FOLLOWER, 0), True
+        self._was = (Role.FOLLOWER, 0)
+        self._has_core = True
 
     # --- Start and stop -----------------------------------------------------------------------------------------------
 
@@ -117,7 +124,8 @@ class RaftDriver(LogDriver):
             return
         reason = str(error) or type(error).__name__
         is_ours = isinstance(error, KeyspaceError | consensus.RaftError)
-        state, trace = self.raft.describe(), None if is_ours else error
+        state = self.raft.describe()
+        trace = None if is_ours else error
         logger.critical("Node %s is stopping: %s State: %s", self.node, reason, state, exc_info=trace)
         self.raft.fail(reason)
         self.kill()
@@ -171,7 +179,8 @@ class RaftDriver(LogDriver):
         This is the only method that the standby thread calls. If the term changes between the two reads, the peers ignore
         the sign.
         """
-        term, leader = self.raft.term, self.raft.leader
+        term = self.raft.term
+        leader = self.raft.leader
         if self._stalls.is_busy(work_ms) and self.is_running and leader is not None:
             return SIGN, term, leader
         return None
@@ -386,7 +395,8 @@ class RaftDriver(LogDriver):
         now = (self.raft.role, self.raft.term)
         if now == self._was:
             return
-        led, self._was = self._was[0] is Role.LEADER, now
+        led = self._was[0] is Role.LEADER
+        self._was = now
         self._keeper.report_room()  # before a new leader accepts its first writes
         if led:
             logger.info(

@@ -96,7 +96,8 @@ class EntryBuilder:
         self._pack(Group([proposal]), calls)
 
     def _pack(self, group: Group, calls: Sequence[Call], *, may_wait: bool = False) -> None:
-        log_ms, readers = self._log_clock.now_ms(), self._driver.readers()
+        log_ms = self._log_clock.now_ms()
+        readers = self._driver.readers()
         refused: Sequence[KeyspaceError | None] = ()
         try:
             if any(map(culls, calls)):

@@ -33,7 +33,8 @@ class MemberVersions:
         A version that is already in the log was supported by all members when it was written. A member that cannot read
         it stops at that entry anyway.
         """
-        known, members = self._links.entry_versions, self._driver.raft.membership.members
+        known = self._links.entry_versions
+        members = self._driver.raft.membership.members
         for member in members:
             if known.get(member, ENTRY_VERSION_OLDEST) < ENTRY_VERSION and member != self._driver.node:
                 break

@@ -81,7 +81,8 @@ class MemberRoom:
 
     def _current(self) -> dict[str, Report]:
         """Return the reports that still apply. The report of a member that is down applies until it returns."""
-        now_ms, patience_ms = self._parts.clock.monotonic_ms(), _MISSED_REPORTS_MAX * self._parts.settings.upkeep_ms
+        now_ms = self._parts.clock.monotonic_ms()
+        patience_ms = _MISSED_REPORTS_MAX * self._parts.settings.upkeep_ms
         for member, (_, received_ms) in list(self._reports.items()):
             silent_ms = min(now_ms - received_ms, self._parts.links.connected_ms(member))
             if silent_ms > patience_ms or member not in self._driver.raft.membership.members:
@@ -96,8 +97,10 @@ class MemberRoom:
             own: this member's disk space.
             store_bytes: the size of the store.
         """
-        node, max_bytes = self._driver.node, self._parts.machine.store.options.max_bytes
-        known, voters = self._current() | {node: own}, self._driver.raft.membership.voters or (node,)
+        node = self._driver.node
+        max_bytes = self._parts.machine.store.options.max_bytes
+        known = self._current() | {node: own}
+        voters = self._driver.raft.membership.voters or (node,)
         reports = {voter: known.get(voter, Report(max_bytes, is_full=False)) for voter in voters}
         rooms = {voter: report.store_bytes_max for voter, report in reports.items()}
         evict_bytes = refuse_bytes = min(reached_by_majority(list(rooms.values())), max_bytes)
@@ -128,7 +131,8 @@ class MemberRoom:
         full = self.full_voters()
         if not full:
             return None
-        voters, links = self._driver.raft.membership.voters, self._parts.links
+        voters = self._driver.raft.membership.voters
+        links = self._parts.links
         away = [one for one in voters if one not in (*full, self._driver.node) and not links.connected_ms(one)]
         if len(voters) - len(full) - len(away) >= majority(len(voters)):
             return None

@@ -133,7 +133,8 @@ class Proposals(WriteQueue):
         in_flight, self._in_flight = list(self._in_flight.values()), {}
         self._bulk.release(everything=True)
         waiting, self._waiting = list(self._waiting), deque()
-        self.waiting_bytes, self.came_together = 0, 1
+        self.waiting_bytes = 0
+        self.came_together = 1
         error = _lost()
         for found in in_flight:
             self.fail(found.group, error)

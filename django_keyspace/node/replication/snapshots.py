@@ -99,7 +99,8 @@ class SnapshotKeeper:
 
     @property
     def _entries_max(self) -> int:
-        entries, share = self._settings.snapshot_entries, self._share
+        entries = self._settings.snapshot_entries
+        share = self._share
         if isinstance(entries, Growing):
             share = max(share, self._bytes_max / self._settings.snapshot_bytes)
         return int(entries * share)
@@ -122,7 +123,8 @@ class SnapshotKeeper:
             and self._members.awaits_snapshot(store_bytes)
         ):
             # The store has shrunk, for example by clear(). The member has no room to replay the entries in between.
-            self._peak_bytes, self._drops_history = store_bytes, True
+            self._peak_bytes = store_bytes
+            self._drops_history = True
             self.make()
         elif entries >= self._entries_max or (entries and self.applied_bytes >= self._bytes_max):
             self.make()
@@ -149,7 +151,8 @@ class SnapshotKeeper:
         if isinstance(room, Exception):
             self._not_possible("Could not check the free disk space", room)
             return
-        self._room, self._peak_bytes = room, max(self._peak_bytes, room.store_bytes)
+        self._room = room
+        self._peak_bytes = max(self._peak_bytes, room.store_bytes)
         self._journal.keep_free_bytes = room.keep_free_bytes
         self._space.warn_if_small(room)
         self.report_room()
@@ -239,7 +242,8 @@ class SnapshotKeeper:
 
     def _note_latest(self) -> None:
         """Record the newest snapshot in the journal. An earlier process may have stopped before it could."""
-        journal, latest = self._journal, self._snapshots.latest
+        journal = self._journal
+        latest = self._snapshots.latest
         if self.is_installing or latest is None:
             return
         meta = latest.meta
@@ -256,7 +260,8 @@ class SnapshotKeeper:
         """Compact the log up to the older of the two snapshots, keeping a tail for slow followers."""
         if self.is_installing:
             return
-        journal, index = self._journal, self._snapshots.compactable_index
+        journal = self._journal
+        index = self._snapshots.compactable_index
         if not self._room.is_short and not self._drops_history:
             tail = self._machine.applied_index - self._settings.tail_entries
             index = min(index, max(tail, journal.tail_index(self._space.snapshot_bytes)))
@@ -305,7 +310,8 @@ class SnapshotKeeper:
 
     def receive(self, peer: str, frame: tuple[Any, ...]) -> None:
         """Process a frame from another node's keeper. Raises :class:`BadMessage` if it is invalid."""
-        kind, fields = frame[0], frame[1:]
+        kind = frame[0]
+        fields = frame[1:]
         if kind == ACK:
             self.sending.take_ack(peer, SnapshotAck(*_checked(fields, (int, int, str, str))))
             return
@@ -330,7 +336,8 @@ class SnapshotKeeper:
             or (self._driver.is_full and self._has_received)
         ):
             return  # drop it; the sender retries
-        receiver, applied = self._receiver, self._machine.applied_index
+        receiver = self._receiver
+        applied = self._machine.applied_index
 
         def done(ack: SnapshotAck | Exception | None) -> None:
             self._queued_frames -= 1
@@ -343,7 +350,8 @@ class SnapshotKeeper:
         self._scheduler.in_thread(THREAD, lambda: receiver.step(message, applied), done)
 
     def _received(self, peer: str, ack: SnapshotAck) -> None:
-        was_short, self._was_short = self._was_short, self.is_short_of_room
+        was_short = self._was_short
+        self._was_short = self.is_short_of_room
         if self._was_short and not was_short:
             logger.error("%s This node refuses entries until disk space is available.", ack.reason)
         self._requests = {number: request for number, request in self._requests.items() if number >= ack.transfer}

@@ -35,5 +35,6 @@ class StallDetector:
         Arguments:
             work_ms: the work that all other threads have done so far: see ``others_work_ms``.
         """
-        has_worked, self._work_ms = work_ms - self._work_ms >= WORK_MS_MIN, work_ms
+        has_worked = work_ms - self._work_ms >= WORK_MS_MIN
+        self._work_ms = work_ms
         return has_worked and self._late_ms <= self._clock.monotonic_ms() - self._ticked_ms < self._busy_ms_max

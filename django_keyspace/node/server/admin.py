@@ -137,7 +137,8 @@ class Control:
     def status(self) -> dict[str, Any]:
         """Return the node's status as plain data. A cluster node adds the fields of :meth:`LogDriver.describe`."""
         server = self._server
-        config, requests = server.config, server.metrics.requests
+        config = server.config
+        requests = server.metrics.requests
         try:
             free_bytes = free_disk_bytes(config.data)
         except FileNotFoundError as error:

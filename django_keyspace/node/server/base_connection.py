@@ -233,7 +233,8 @@ class BaseConnection(asyncio.Protocol):
 
     def flush(self) -> None:
         """Pass the queued output to the transport."""
-        output, transport = self._output, self._transport
+        output = self._output
+        transport = self._transport
         if output and transport is not None:
             if self._output_bytes > OUTPUT_BYTES_HIGH:
                 transport.writelines(output)
@@ -286,7 +287,8 @@ class BaseConnection(asyncio.Protocol):
         """Poll until the output is sent or the client stops reading it, then abort."""
         if self._transport is None:
             return
-        unsent, now_s = self._transport.get_write_buffer_size(), self._loop.time()
+        unsent = self._transport.get_write_buffer_size()
+        now_s = self._loop.time()
         if unsent != unsent_before:
             deadline_s = now_s + STALL_TIMEOUT_S
         if unsent and now_s < deadline_s:

@@ -47,10 +47,8 @@ class ClientHandshake:
         """
         if self._expected_proof is None:
             return self._greet(message)
-        expected, sentence = (
-            self._expected_proof,
-            "The client's secret does not match this node's. Check KEYSPACE_SECRET_FILE, or the secret option.",
-        )
+        expected = self._expected_proof
+        sentence = "The client's secret does not match this node's. Check KEYSPACE_SECRET_FILE, or the secret option."
         if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
             raise AuthenticationFailed("The client sent a request before it had authenticated.")
         shared_secret(self._service.secret or b"", message[1:], expected, sentence)

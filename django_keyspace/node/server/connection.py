@@ -86,7 +86,8 @@ class ClientConnection(BaseConnection):
         self._read = service.store.read
         self._reads = service.log.reads
         self._requests = service.metrics.requests
-        self._took, self._took_get = service.metrics.took, service.metrics.took_sampled_get
+        self._took = service.metrics.took
+        self._took_get = service.metrics.took_sampled_get
         self._reader = FrameReader(HELLO_BYTES_MAX)
         self._reader.one_by_one = True
         self._decode = Decoder().decode
@@ -222,7 +223,8 @@ class ClientConnection(BaseConnection):
 
     def _serve_special(self, pending: PendingRequest, extra: Call | None = None) -> bytes | None:
         """Serve an operation of :data:`_SPECIAL`, or a large ``prune``."""
-        service, (request_id, size_bytes, call, _) = self._service, pending
+        service = self._service
+        request_id, size_bytes, call, _ = pending
         name = call[0]
         if name == "node_term":
             return self._answer(request_id, OK, None if self._reads is None else self._reads.term_report())
@@ -310,7 +312,8 @@ class ClientConnection(BaseConnection):
         try:
             is_done, reply = scan(SCAN_ON_LOOP_MS)
         except Exception as error:
-            is_done, reply = True, error
+            is_done = True
+            reply = error
         if is_done:
             self._put_result(pending, reply)
         else:
@@ -458,7 +461,8 @@ class ClientConnection(BaseConnection):
         try:
             message = self._decode(bodies[0])
             if is_peer_hello(message):
-                link, transport = self._service.peer_link(), cast("asyncio.Transport", self._transport)
+                link = self._service.peer_link()
+                transport = cast("asyncio.Transport", self._transport)
                 self.connection_lost(None)
                 self._service.unauthenticated.add_peer(transport, link)
                 link.take_over(transport, message, self._reader)

@@ -84,7 +84,8 @@ class StepRunner:
             done: receives the command's result or exception. If that happens later, the client's ``group_done`` follows.
         """
         self._last_started += 1
-        job, self.has_written = _Job(steps, size_bytes, done, self._last_started), False
+        job = _Job(steps, size_bytes, done, self._last_started)
+        self.has_written = False
         if self._advance(job, None):
             self._submit(job)
 
@@ -106,7 +107,9 @@ class StepRunner:
         return False
 
     def _submit(self, job: _Job) -> None:
-        service, call, name = self._service, job.call, job.call[0]
+        service = self._service
+        call = job.call
+        name = job.call[0]
         job.began_s = perf_counter()
         try:
             if not passes_fast_check(call, service.limits):
@@ -125,7 +128,9 @@ class StepRunner:
             self._reserve(job)
             self._hold(job)
             return
-        service, call, name = self._service, job.call, job.call[0]
+        service = self._service
+        call = job.call
+        name = job.call[0]
         job.is_forwarded = False
         self._in_flight += 1
         try:
@@ -155,7 +160,9 @@ class StepRunner:
         self._finish(job, result)
 
     def _propose(self, job: _Job) -> None:
-        service, call, done = self._service, job.call, partial(self._finish_in_group, job)
+        service = self._service
+        call = job.call
+        done = partial(self._finish_in_group, job)
         self.has_written = True
         if call[0] in CHEAP_WRITES and job.size_bytes < LARGE_REQUEST_BYTES:
             service.log.propose((call,), job.size_bytes, done, id(self))
@@ -198,7 +205,8 @@ class StepRunner:
         """Handle the result of an operation, or forward or hold the operation if this node is not the leader."""
         forwarder = self._service.forwarder
         if forwarder and isinstance(result, NotLeader) and result.address and not (job.is_forwarded or self._held):
-            job.is_forwarded, self._forwarded_to = True, result.address
+            job.is_forwarded = True
+            self._forwarded_to = result.address
             forwarder.forward(result.address, job.call, partial(self._finish_alone, job))
             return
         self._in_flight -= 1

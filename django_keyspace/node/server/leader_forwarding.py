@@ -207,7 +207,10 @@ class LeaderLink(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
             self._transport = None
-        sent, unsent, self._in_flight, self._waiting = self._in_flight, self._waiting, {}, []
+        sent = self._in_flight
+        unsent = self._waiting
+        self._in_flight = {}
+        self._waiting = []
         # A goodbye from the leader means that it has not applied the requests that it did not answer.
         is_goodbye = reason is self._link.ended_by and isinstance(reason, NoConnection)
         for call, take in sent.values():

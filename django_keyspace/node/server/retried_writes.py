@@ -48,11 +48,13 @@ class RetriedWrites:
         write_id = session, sequence
         if write_id not in self._pending:
             if again and size_bytes >= SMALL_BYTES and self._is_recorded(call):
-                call, size_bytes = wrap_once((session, sequence, lowest, again), _STAND_IN), _STAND_IN_BYTES
+                call = wrap_once((session, sequence, lowest, again), _STAND_IN)
+                size_bytes = _STAND_IN_BYTES
             self._log.propose((call,), size_bytes, partial(self._finish, write_id, done), writer)
             self._pending[write_id] = None
             return
-        earlier, self._pending[write_id] = self._pending[write_id], Proposal((call,), size_bytes, done, writer)
+        earlier = self._pending[write_id]
+        self._pending[write_id] = Proposal((call,), size_bytes, done, writer)
         if earlier is not None:  # free its memory: the client has given up on it
             earlier.done([Overloaded("An earlier attempt of this write is still waiting. Try again later.")])
 

@@ -127,7 +127,8 @@ class ScriptService:
 
     def _run(self, call: Call, writer: int) -> Any:
         try:
-            store, orderer = self._current(), _LogOrderer(self._log, self._loop, writer)
+            store = self._current()
+            orderer = _LogOrderer(self._log, self._loop, writer)
             if unwrap_once(call)[0] == "clear":
                 return self._clear(call, store, orderer)
             if unwrap_once(call)[0] == "clear_expiries":

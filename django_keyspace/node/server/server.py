@@ -99,7 +99,8 @@ class Server:
         )
         self.connections: set[Client] = set()
         self.connections_max = config.connections_max
-        self.unauthenticated, self.outputs = UnauthenticatedConnections(), OutputBudget(monotonic)
+        self.unauthenticated = UnauthenticatedConnections()
+        self.outputs = OutputBudget(monotonic)
         self.admission = WriteAdmission(self)
         self.forwarder: Forwarder | None = None
         """Forwards the operations of Redis and Kyoto clients to the leader. None on a single node."""

@@ -99,10 +99,12 @@ class SharedUses:
             return None
         hits = usage.figures()["hits"]
         if hits != self._hits:
-            self._hits, self._parts_left = hits, usage.parts
+            self._hits = hits
+            self._parts_left = usage.parts
         if not self._parts_left:
             return None
-        self._part, self._parts_left = self._part + 1, self._parts_left - 1
+        self._part = self._part + 1
+        self._parts_left = self._parts_left - 1
         part = usage.recent(self._part)
         return part if part is not None and any(part[2]) else None
 

@@ -94,7 +94,8 @@ class TlsListener:
                 task.add_done_callback(self._handshakes.discard)
 
     async def _shake_hands(self, handshake: _Handshake) -> None:
-        server, connection = self._server, handshake.connection
+        server = self._server
+        connection = handshake.connection
         most = server.connections_max + SPARE_CONNECTIONS
         try:
             if server.unauthenticated.add_handshake(handshake, server.known_connections, most):

@@ -76,7 +76,8 @@ class WriteAdmission:
         Raises:
             KeyspaceError: the write was refused, and ``done`` will not be called.
         """
-        log, refusal = self._service.log, estimate.refusal()
+        log = self._service.log
+        refusal = estimate.refusal()
         if refusal is not None:
             if not estimate.has_decompressed:  # the leader would not count decompression for a forwarded call
                 log.require_leader()  # a follower's copy may be out of date

@@ -137,7 +137,8 @@ def readable_log_time_of(entry: Entry | None) -> int:
 
 
 def _unpack(data: bytes) -> Any:
-    limit, view = len(data), memoryview(data)
+    limit = len(data)
+    view = memoryview(data)
     options: dict[str, Any] = {
         "use_list": False,
         "raw": False,

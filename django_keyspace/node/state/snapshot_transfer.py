@@ -148,7 +148,8 @@ class SnapshotSender:
 
     def _end(self, state: str, reason: str) -> None:
         if self.state == MORE:
-            self.state, self.reason = state, reason
+            self.state = state
+            self.reason = reason
             self._file.close()
 
 
@@ -233,7 +234,8 @@ class SnapshotReceiver:
         self._name = self._snapshots.path(f"received{NEW_SUFFIX}")
         disk.remove(self._name)
         self._file = disk.create(self._name)
-        self._begin, self._offset = begin, 0
+        self._begin = begin
+        self._offset = 0
         return self._more()
 
     def _require_room(self, size_bytes: int) -> None:
@@ -251,7 +253,8 @@ class SnapshotReceiver:
         self.short_at = None
 
     def _take_chunk(self, chunk: SnapshotChunk) -> SnapshotAck | None:
-        begin, file = self._begin, self._file
+        begin = self._begin
+        file = self._file
         if begin is None or file is None or chunk.transfer != begin.transfer:
             return None
         fits = chunk.offset == self._offset and 0 < len(chunk.data) <= begin.size_bytes - self._offset

@@ -64,7 +64,8 @@ class MachineCopy:
     """
 
     def __init__(self, copy: StoreCopy, store: ReplicatedStore) -> None:
-        self._copy, self._store = copy, store
+        self._copy = copy
+        self._store = store
         self._size_bytes = self._left_bytes = self._dirtied_before = 0
         self.index = self.log_ms = 0
 
@@ -75,7 +76,9 @@ class MachineCopy:
             self._copy.__exit__()
             raise StorageError("The copy was cancelled because the store needed exclusive access. Try again.")
         self.index, self.log_ms = self._copy.facts
-        self._size_bytes, self._left_bytes, self._dirtied_before = size_bytes, size_bytes, self._store.dirtied_bytes
+        self._size_bytes = size_bytes
+        self._left_bytes = size_bytes
+        self._dirtied_before = self._store.dirtied_bytes
         return self
 
     def __exit__(self, *_: object) -> None:

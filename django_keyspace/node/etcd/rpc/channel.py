@@ -55,7 +55,8 @@ class _Answers:
 
     def end(self, failure: CallFailed | None) -> None:
         if not self._is_over:
-            self._failure, self._is_over = failure, True
+            self._failure = failure
+            self._is_over = True
             self._wake()
 
     def _wake(self) -> None:
@@ -98,7 +99,8 @@ class Channel:
         """
         caller = _Answer()
         timer = asyncio.get_running_loop().call_later(timeout_s, caller.end, _too_late())
-        number, connection = 0, None
+        number = 0
+        connection = None
         try:
             connection = await self._connected(caller.answered)
             headers = *metadata, (b"grpc-timeout", b"%dm" % max(timeout_s * 1_000, 1))
@@ -120,7 +122,8 @@ class Channel:
         caller = _Answers()
         loop = asyncio.get_running_loop()
         timer = loop.call_later(timeout_s, caller.end, _too_late()) if timeout_s is not None else None
-        number, connection = 0, None
+        number = 0
+        connection = None
         try:
             connection = await self._connected(None)
             number = connection.begin(_PATH + method, metadata, request, caller, is_last=False)
@@ -169,7 +172,8 @@ class Channel:
         return connection
 
     async def _connect(self) -> Connection:
-        endpoint, tls = self._endpoint, self._tls
+        endpoint = self._endpoint
+        tls = self._tls
         scheme = "https" if tls else "http"
         try:
             connection = await connect_protocol(

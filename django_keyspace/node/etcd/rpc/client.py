@@ -85,7 +85,8 @@ class EtcdClient:
 
     def watch(self, begin: bytes, end: bytes, revision: int, on_events: Callable[[Events | EtcdError], None]) -> Watch:
         """See :meth:`Etcd.watch`."""
-        watch, request = _Watch(self._loop, on_events), messages.create_watch(begin, end, revision)
+        watch = _Watch(self._loop, on_events)
+        request = messages.create_watch(begin, end, revision)
         watch.task = self._begin(watch_keys(self._members, self.connection, request, watch.notify_soon), watch.notify)
         return watch
 

@@ -36,7 +36,10 @@ class FrameSplitter:
     def split(self, data: bytes) -> Iterator[tuple[int, list[memoryview]]]:
         """Yield, in order, a stream id with pieces of its data, or :data:`OTHER_FRAMES` with bytes for h2."""
         view = memoryview(self._begun_header + data)
-        stream, at, size, header_bytes = self._stream, self._left_bytes, len(view), _HEADER.size
+        stream = self._stream
+        at = self._left_bytes
+        size = len(view)
+        header_bytes = _HEADER.size
         pieces = [view[:at]] if at else []
         while at + header_bytes <= size:
             high, low, kind, number = _HEADER.unpack_from(view, at)
@@ -47,10 +50,13 @@ class FrameSplitter:
             if number != stream and pieces:
                 yield stream, pieces
                 pieces = []
-            stream, end = number, at + header_bytes + length
+            stream = number
+            end = at + header_bytes + length
             pieces.append(view[at if number == OTHER_FRAMES else at + header_bytes : end])
             at = end
-        self._begun_header, self._stream, self._left_bytes = bytes(view[at:]), stream, max(at - size, 0)
+        self._begun_header = bytes(view[at:])
+        self._stream = stream
+        self._left_bytes = max(at - size, 0)
         if pieces:
             yield stream, pieces
 
@@ -67,5 +73,6 @@ class Window:
         self._used_bytes += size_bytes
         if self._used_bytes < REFILL_BYTES:
             return b""
-        increment, self._used_bytes = self._used_bytes.to_bytes(4, "big"), 0
+        increment = self._used_bytes.to_bytes(4, "big")
+        self._used_bytes = 0
         return _HEADER.pack(0, len(increment), _WINDOW_UPDATE, self._stream) + increment

@@ -76,18 +76,22 @@ class _Stream:
         self.headers: dict[bytes, bytes] = {}
         self.window = Window(number)
         self._pieces: list[memoryview] = []
-        self._is_prefix, self._missing_bytes = True, _PREFIX_BYTES
+        self._is_prefix = True
+        self._missing_bytes = _PREFIX_BYTES
 
     def take(self, pieces: Iterable[memoryview]) -> None:
         """Reassemble messages. Raises :class:`CallFailed` for one that is too large or compressed."""
         for piece in pieces:
             while len(piece) >= self._missing_bytes:
                 whole = b"".join([*self._pieces, piece[: self._missing_bytes]])
-                piece, self._pieces = piece[self._missing_bytes :], []
+                piece = piece[self._missing_bytes :]
+                self._pieces = []
                 if self._is_prefix:
-                    self._is_prefix, self._missing_bytes = False, _size_in(whole)
+                    self._is_prefix = False
+                    self._missing_bytes = _size_in(whole)
                 else:
-                    self._is_prefix, self._missing_bytes = True, _PREFIX_BYTES
+                    self._is_prefix = True
+                    self._missing_bytes = _PREFIX_BYTES
                     self.caller.take(whole)
             if piece:
                 self._pieces.append(piece)
@@ -251,7 +255,8 @@ class Connection(asyncio.Protocol):
     def _gather(self) -> None:
         """Pause reading to batch watch events, unless a caller is waiting."""
         now_s = self._loop.time()
-        is_streaming, self._read_at_s = now_s - self._read_at_s < GATHER_S, now_s
+        is_streaming = now_s - self._read_at_s < GATHER_S
+        self._read_at_s = now_s
         if not is_streaming or now_s < self._prompt_until_s or self._transport is None or self._resuming is not None:
             return
         if not (self._transport.is_closing() or any(stream.is_last for stream in self._streams.values())):

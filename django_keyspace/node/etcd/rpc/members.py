@@ -78,7 +78,8 @@ class Member:
         A node that writes skips none, because it needs :attr:`used_bytes`.
         """
         can_skip = self.has_events and not self._written_bytes and not self.waiting
-        self.has_events, self._written_bytes = False, 0
+        self.has_events = False
+        self._written_bytes = 0
         return can_skip
 
     async def probe(self) -> None:
@@ -96,7 +97,8 @@ class Member:
             raise CallFailed("UNAVAILABLE", "no leader")
         if self.term not in (0, status.term):  # a request that waited for the former leader may never be answered
             raise CallFailed("UNAVAILABLE", "another leader was elected")
-        self.term, self.used_bytes = status.term, status.used_bytes
+        self.term = status.term
+        self.used_bytes = status.used_bytes
 
 
 class Members:
@@ -212,7 +214,8 @@ class Members:
             logger.warning("No member of etcd can be used. %s", "; ".join(causes))
         self.trouble = "; ".join(causes)
         if len(refusals) == len(self._endpoints):
-            self._refusal, self._refused_until_s = refusals[0], self._loop.time() + REFUSED_S
+            self._refusal = refusals[0]
+            self._refused_until_s = self._loop.time() + REFUSED_S
             raise EtcdError(self._refusal)
         return None
 

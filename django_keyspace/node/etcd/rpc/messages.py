@@ -11,7 +11,8 @@ from django_keyspace.node.etcd.interfaces import Compare, Delete, Done, KeyValue
 from django_keyspace.node.etcd.rpc.failures import CallFailed
 from django_keyspace.node.etcd.rpc.schema import MESSAGES
 
-_CREATE_REVISION, _VALUE = 1, 3
+_CREATE_REVISION = 1
+_VALUE = 3
 """Targets of a comparison."""
 
 

@@ -63,7 +63,8 @@ def _build() -> dict[str, Any]:
             field = message.field.add(name=field_name, number=number)
             field.label = FieldDescriptorProto.LABEL_REPEATED if repeated else FieldDescriptorProto.LABEL_OPTIONAL
             if kind in _FIELDS:
-                field.type, field.type_name = FieldDescriptorProto.TYPE_MESSAGE, f".{kind}"
+                field.type = FieldDescriptorProto.TYPE_MESSAGE
+                field.type_name = f".{kind}"
             else:
                 field.type = FieldDescriptorProto.Type.Value(f"TYPE_{kind.upper()}")
     descriptors = DescriptorPool().AddSerializedFile(file.SerializeToString()).message_types_by_name

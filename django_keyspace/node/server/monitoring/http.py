@@ -114,7 +114,9 @@ class HttpServer:
         head = parse_head(request)
         if head is None:
             return _answer(HTTPStatus.BAD_REQUEST, _TEXT, "This is not HTTP.\n")
-        method, path, headers = head.method, head.path, head.headers
+        method = head.method
+        path = head.path
+        headers = head.headers
         if method not in ("GET", "HEAD"):
             return _answer(HTTPStatus.METHOD_NOT_ALLOWED, _TEXT, "These pages are read-only. Use GET.\n")
         if path in ("/metrics", "/status") and not self._may_see_figures(headers.get("authorization", "")):

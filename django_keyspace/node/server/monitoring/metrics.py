@@ -176,7 +176,8 @@ class Metrics:
 
     def _settle_gets(self) -> None:
         """Record the gets since the last sample, each with the average duration."""
-        gets, number = self.durations.get("get"), self.requests["get"]
+        gets = self.durations.get("get")
+        number = self.requests["get"]
         if gets is not None and 0 < self._timed_gets < number:
             gets.observe(gets.total_s / self._timed_gets, number - self._timed_gets)
             self._timed_gets = number
@@ -277,7 +278,8 @@ def _store_lines(store: Mapping[str, Any], counters: Mapping[str, int]) -> list[
 
 
 def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
-    role, leader = cluster["role"], cluster["leader"]
+    role = cluster["role"]
+    leader = cluster["leader"]
     lines = _family("cluster_role", "gauge", "1 for this node's role.", [({"role": role}, 1)])
     lines += _family("cluster_has_leader", "gauge", "1 while this node knows of a leader.", [({}, 1 if leader else 0)])
     own = {"member": name_of(cluster["member_id"])}

@@ -82,7 +82,8 @@ class Reports:
 
     def _watch_keys(self, seconds: float, take: Answer) -> None:
         counts: Counts = {}
-        loop, store = asyncio.get_running_loop(), self._current()
+        loop = asyncio.get_running_loop()
+        store = self._current()
 
         def finish(future: asyncio.Future[Any]) -> None:
             error = future.exception()

@@ -78,7 +78,8 @@ def pages_of(server: Server, current: Callable[[], WritableStore], cluster: Serv
         return server.metrics.text(gauges(), store_figures(), current().counters.as_dict(), figures())
 
     def status() -> dict[str, Any]:
-        config, counted = server.config, server.metrics
+        config = server.config
+        counted = server.metrics
         return {
             "node": config.node_id,
             "release": __version__,
