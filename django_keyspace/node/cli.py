@@ -419,11 +419,17 @@ def _password(path: str | None, environment: Mapping[str, str]) -> str:
     return environment.get(ETCD_PASSWORD_VARIABLE, "")
 
 
+def _is_list_of_texts(value: Any) -> bool:
+    return isinstance(value, list | tuple) and all(isinstance(text, str) for text in value)
+
+
 def _addresses(word: str, value: Any) -> list[str]:
     """Return the addresses in a comma-separated string or a list."""
-    if not isinstance(value, str | list | tuple | None) or not all(isinstance(text, str) for text in value or ()):
+    if value is None:
+        return []
+    texts = value.split(",") if isinstance(value, str) else value
+    if not _is_list_of_texts(texts):
         raise ConfigurationError(f"{word} must be HOST:PORT,... or a list of HOST:PORT, not {shown(value, 80)}.")
-    texts = value.split(",") if isinstance(value, str) else value or ()
     return [text for text in texts if text.strip()]
 
 
@@ -448,9 +454,11 @@ def _peers(value: Any) -> list[str]:
     """Return a list of ``NAME=HOST:PORT``, given such a list or a mapping of names to addresses."""
     if isinstance(value, Mapping):
         return [f"{name}={address}" for name, address in value.items()]
-    if not isinstance(value, list | tuple | None) or not all(isinstance(text, str) for text in value or ()):
+    if value is None:
+        return []
+    if not _is_list_of_texts(value):
         raise ConfigurationError(f"peer must be a list of NAME=HOST:PORT, not {value!r:.80}.")
-    return list(value or ())
+    return list(value)
 
 
 def _path(value: Any) -> str | None:

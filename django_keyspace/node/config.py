@@ -134,7 +134,9 @@ class NodeConfig:
                 "data. Set one with --secret-file or KEYSPACE_SECRET_FILE and give clients the same secret, or listen on "
                 "127.0.0.1."
             )
-        if bool(self.tls_cert) != bool(self.tls_key) or ((self.tls_ca or self.tls_peer_ca) and not self.tls_cert):
+        has_half_a_pair = bool(self.tls_cert) != bool(self.tls_key)
+        has_authority = bool(self.tls_ca or self.tls_peer_ca)
+        if has_half_a_pair or (has_authority and not self.tls_cert):
             raise ConfigurationError(
                 "TLS needs both --tls-cert and --tls-key; --tls-ca is for clients' certificates, --tls-peer-ca for those of "
                 "nodes."
@@ -176,10 +178,15 @@ class NodeConfig:
             )
 
     def _check_without_secret(self) -> None:
+        if self.tls_ca:
+            return  # clients authenticate with certificates
         for word, place in (("kyoto", self.kyoto), ("tyrant", self.tyrant)):
-            if place is not None and not is_loopback(place[0]) and not self.tls_ca:
+            if place is None:
+                continue
+            host, _ = place
+            if not is_loopback(host):
                 raise ConfigurationError(
-                    f"The node will not listen on {place[0]!r:.80} for --{word}: that protocol has no secret, so anyone "
+                    f"The node will not listen on {host!r:.80} for --{word}: that protocol has no secret, so anyone "
                     "could read and write the data. Use 127.0.0.1, or require client certificates with --tls-ca."
                 )
 

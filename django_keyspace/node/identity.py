@@ -135,8 +135,11 @@ def read_identity(disk: Disk, name: str = IDENTITY_FILE) -> Identity | None:
 
 
 def _from_fields(fields: dict[str, Any]) -> Identity:
-    node, incarnation, cluster = texts = [fields[name] for name in ("node", "incarnation", "cluster")]
-    if not all(isinstance(text, str) for text in texts) or not isinstance(fields["initialised"], bool):
+    node = fields["node"]
+    incarnation = fields["incarnation"]
+    cluster = fields["cluster"]
+    are_texts = all(isinstance(text, str) for text in (node, incarnation, cluster))
+    if not are_texts or not isinstance(fields["initialised"], bool):
         raise TypeError("a field has the wrong type")
     members = membership_from_bytes(json.dumps(fields["members"]).encode())
     return Identity(node, incarnation, cluster, members, fields["initialised"])

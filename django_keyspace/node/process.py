@@ -102,10 +102,14 @@ def _secret_to_inherit(flags: Sequence[str]) -> str | bytes | None:
     with contextlib.suppress(KeyspaceError, tomllib.TOMLDecodeError):  # the node or its clients report it
         path = dict(pairwise(words)).get("--config")
         config = tomllib.loads(read_text(path, "The configuration file")) if path else {}
-        if not ("--secret-file" in words or config.get("secret_file")) and (found := find_secret(None, os.environ)):
-            if "--redis" in words or config.get("redis"):
-                return NoSecret()
-            return found.decode() if found.isascii() else found
+        if "--secret-file" in words or config.get("secret_file"):
+            return None
+        secret = find_secret(None, os.environ)
+        if not secret:
+            return None
+        if "--redis" in words or config.get("redis"):
+            return NoSecret()
+        return secret.decode() if secret.isascii() else secret
     return None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shlex
 import socket
@@ -100,13 +101,17 @@ def adding_command(names: Sequence[str], location: str, options: Mapping[str, st
         location: a member's location; empty if the site's settings name the cluster.
         options: the files for the command, as for :func:`joining_command`; and ``using``, the alias in the settings.
     """
-    name = next(f"n{number}" for number in range(1, len(names) + 2) if f"n{number}" not in names)
+    candidates = (f"n{number}" for number in itertools.count(1))
+    name = next(candidate for candidate in candidates if candidate not in names)
     python = sys.executable or "python"
     action = ["keyspace_members", "add", name]
     if location:
         words = [python, "-m", MANAGEMENT_MODULE, *action, "--location", location, *_files(options)]
     else:
-        words = [python, sys.argv[0], *action, *(["--using", alias] if (alias := options.get("using")) else [])]
+        words = [python, sys.argv[0], *action]
+        alias = options.get("using")
+        if alias:
+            words += ["--using", alias]
     return shell_command(words)
 
 

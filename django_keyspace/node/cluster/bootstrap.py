@@ -178,13 +178,21 @@ async def ask(
         question.answer.cancel()
     if same_store:
         require_same_store(seeker.hello, link.peer)
-    if type(answer) is tuple and len(answer) == 2 and answer[0] == "ok":
-        return answer[1]
-    if type(answer) is tuple and len(answer) >= 2 and all(isinstance(text, str) for text in answer[:2]):
-        error = error_from_code(answer[0], answer[1])
-        if isinstance(error, NotLeader) and isinstance(answer[-1], str) and len(answer) == 3:
-            error.address = answer[2]
-        raise error
+    return _result_of(answer)
+
+
+def _result_of(answer: Any) -> Any:
+    """Return the result in ``("ok", result)``, or raise the error in ``(code, sentence, ...)``."""
+    if type(answer) is tuple and len(answer) >= 2:
+        status, content, *rest = answer
+        if status == "ok" and not rest:
+            return content
+        if isinstance(status, str) and isinstance(content, str):
+            error = error_from_code(status, content)
+            address = rest[0] if len(rest) == 1 else None  # a node that does not lead adds the leader's address
+            if isinstance(error, NotLeader) and isinstance(address, str):
+                error.address = address
+            raise error
     raise ProtocolError("The reply is not from a keyspace node.")
 
 

@@ -102,10 +102,15 @@ def _has_tags(store: WritableStore, database: int) -> bool:
 def _tag_writes(calls: Iterable[Call]) -> Iterator[int]:
     """Yield the database of each write that may create a tag record."""
     for call in map(unwrap_once, calls):
-        if call[0] in BLOCKS:
+        name = call[0]
+        if name in BLOCKS:
             yield from _tag_writes(call[-1])
-        elif call[0] == "set_tagged" or any(key.startswith(RESERVED_PREFIX) for key in created_keys(call)):
+        elif name == "set_tagged" or _creates_reserved_key(call):
             yield call[1]
+
+
+def _creates_reserved_key(call: Call) -> bool:
+    return any(key.startswith(RESERVED_PREFIX) for key in created_keys(call))
 
 
 class Recovery:
@@ -184,10 +189,14 @@ class Recovery:
         count = store.read_transaction(
             "count databases", lambda txn, _: count_databases({bytes(key): b"" for key, _ in txn.cursor()})
         )
-        return {
-            *(number for number in range(count) if number >= store.options.databases or _has_tags(store, number)),
-            *(number for entry in self._tail() for number in _tag_writes(logged_calls(entry).calls)),
-        }
+        databases = set()
+        for number in range(count):
+            # A database beyond the configured ones cannot be read, so it is assumed to have tags.
+            if number >= store.options.databases or _has_tags(store, number):
+                databases.add(number)
+        for entry in self._tail():
+            databases.update(_tag_writes(logged_calls(entry).calls))
+        return databases
 
     def _tail(self) -> Iterator[Entry]:
         """The entries that the store has not applied yet."""

@@ -72,8 +72,13 @@ class StartHistory:
 
     def has_seen(self, start: str) -> bool:
         """Return False if the node has had a start that this folder does not know."""
-        # Starts before the oldest recorded one cannot be checked.
-        return start in self.starts or 0 < _number(start) < _number(self.starts[0] if self.starts else "")
+        if start in self.starts:
+            return True
+        if not self.starts:
+            return False
+        # Starts before the oldest recorded one cannot be checked. A malformed id has the number 0.
+        oldest = self.starts[0]
+        return 0 < _number(start) < _number(oldest)
 
 
 def _number(start: str) -> int:
@@ -88,7 +93,12 @@ def read_start_history(disk: Disk) -> StartHistory | None:
         if not found:
             return None
         starts = tuple(map(str, found["starts"]))
-        return StartHistory(str(found["address"]), str(found["host"]), starts, found.get("is_moved") is True)
+        return StartHistory(
+            address=str(found["address"]),
+            host=str(found["host"]),
+            starts=starts,
+            is_moved=found.get("is_moved") is True,
+        )
     except (KeyError, TypeError):
         logger.warning("%s is invalid and will be rewritten", PLACE_FILE)
         return None

@@ -267,7 +267,8 @@ class IncomingHandshake:
         refusal = connection_error(message)
         if refusal is not None:  # for example, it has given up while this node was busy
             raise refusal
-        if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
+        is_proof = type(message) is tuple and len(message) == 2 and message[0] == PROOF
+        if not is_proof:
             raise AuthenticationFailed("The other node sent a request before authenticating.")
         if self._expected is not None and self._secret is not None:
             sentence = f"The connecting node has a different secret than node {self._own.name}."

@@ -195,7 +195,9 @@ class PeerLink(asyncio.Protocol):
                     frames.append(self._decode(body))
                 elif first != ALIVE and (whole := self._take_piece(body, is_last=first == LAST)):
                     frames.append(self._decode(whole))
-            if frames and (refusal := connection_error(frames[-1])) is not None:  # nothing follows a refusal
+            # Nothing follows a refusal, so only the last frame can be one.
+            refusal = connection_error(frames[-1]) if frames else None
+            if refusal is not None:
                 del frames[-1]
                 raise refusal
         finally:
@@ -300,7 +302,10 @@ class PeerLink(asyncio.Protocol):
         self._long = None if is_last else (data, end, kind)
         if is_last:
             self._queued_bytes[kind] -= len(data)
-        return (end - begin + 1).to_bytes(HEADER_BYTES, "big") + bytes((LAST if is_last else MORE,)) + data[begin:end]
+        marker = bytes((LAST if is_last else MORE,))
+        body_bytes = len(marker) + end - begin
+        header = body_bytes.to_bytes(HEADER_BYTES, "big")
+        return header + marker + data[begin:end]
 
     def _send_messages(self, messages: list[Any]) -> None:
         if self._transport is not None and messages:

@@ -436,8 +436,9 @@ class RaftMember(ServedMember):
                 await self._await_leader()
                 return
             voters = self.membership().voters
-            there = {self.runtime.node, *self.peers.connected()} & set(voters)
-            if len(there) <= len(voters) // 2 or self._loop.time() > deadline_s:
+            reachable_voters = {self.runtime.node, *self.peers.connected()} & set(voters)
+            can_elect = len(reachable_voters) > len(voters) // 2
+            if not can_elect or self._loop.time() > deadline_s:
                 logger.warning("Node %s is stopping without a successor: %s", self.config.node_id, error)
                 return
             await asyncio.sleep(HAND_OVER_AGAIN_S)

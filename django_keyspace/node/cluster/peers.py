@@ -176,8 +176,9 @@ class Peers:
         self._hello = replace(self._hello, is_member=own in membership.members)
         # Learners do not connect to each other.
         others = membership.members if own in membership.voters else membership.voters
-        # An old snapshot may still list the member that this node has replaced.
-        wanted = {node for node in others if name_of(node) != name_of(own) and node in self._addresses}
+        addressed = [node for node in others if node in self._addresses]
+        # Compare names, not ids: an old snapshot may still list the member that this node has replaced.
+        wanted = {node for node in addressed if name_of(node) != name_of(own)}
         for node in [node for node in self._tasks if node not in wanted]:
             self._tasks.pop(node).cancel()
             self._dial_now.pop(node, None)

@@ -195,8 +195,10 @@ class Appender:
     def _committing(self, entries: Sequence[Entry], puts: Sequence[Put]) -> _Request:
         head = Head(entries[-1].index, self.term)
         puts = [*puts, Put(self._keys.head, pack_head(head))]
-        if self._head.term != self.term:
-            puts.append(Put(self._keys.term(entries[0].index), b"%d" % log_time_of(entries[0])))
+        if self._head.term != self.term:  # these are the term's first entries: record its index and time
+            first = entries[0]
+            term_key = self._keys.term(first.index)
+            puts.append(Put(term_key, b"%d" % log_time_of(first)))
         return _Request(puts, entries, head)
 
     def _send(self, request: _Request) -> None:

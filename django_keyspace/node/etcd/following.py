@@ -177,7 +177,10 @@ class Follower:
                 self._fetch(generation, logged, [])
             else:
                 self._reader.take(logged.entry)
-        if generation == self._generation and not self._found and not self._is_fetching and self._then is not None:
+        if generation != self._generation:
+            return  # following has stopped or restarted meanwhile
+        is_all_delivered = not self._found and not self._is_fetching
+        if is_all_delivered and self._then is not None:
             then, self._then = self._then, None
             then()
 
@@ -201,8 +204,10 @@ class Follower:
             return
         (found,) = answer.found
         index, term, _, _ = logged.entry
+        last_number = len(pieces) + len(found) - 1
+        expected_last_key = self._keys.part(index, term, last_number)
         # Besides pruning, a restore of etcd can leave a gap among the pieces that release 0.2.0 or earlier wrote.
-        if not found or found[-1].key != self._keys.part(index, term, len(pieces) + len(found) - 1):
+        if not found or found[-1].key != expected_last_key:
             self.stop()
             self._reader.lacks(index)
             return

@@ -155,7 +155,9 @@ class Keys:
 
 
 def _after(prefix: bytes) -> bytes:
-    return prefix[:-1] + bytes((prefix[-1] + 1,))
+    """Return the first key after all that have a prefix, which ends their range in etcd."""
+    next_byte = prefix[-1] + 1
+    return prefix[:-1] + bytes((next_byte,))
 
 
 def value_of(found: Sequence[KeyValue]) -> bytes | None:

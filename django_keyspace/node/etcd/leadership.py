@@ -157,10 +157,12 @@ class Leadership:
 
     def revoke_stale_lease(self, value: bytes) -> None:
         """Revoke a lease that an earlier run or term of this node left behind, instead of waiting for it to expire."""
-        number = value.rpartition(b"/")[2]
-        if not self.term and not self._is_trying and self._clock.monotonic_ms() >= self._try_at_ms and number.isdigit():
+        if self.term or self._is_trying:
+            return  # the lease may be the one that this node holds or is acquiring
+        _, _, lease = value.rpartition(b"/")
+        if self._clock.monotonic_ms() >= self._try_at_ms and lease.isdigit():
             self._try_at_ms = self._clock.monotonic_ms() + RETRY_MS
-            self._etcd.revoke(int(number), lambda error: None)
+            self._etcd.revoke(int(lease), lambda error: None)
 
     # --- Leading ------------------------------------------------------------------------------------------------------
 

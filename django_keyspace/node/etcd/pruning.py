@@ -235,8 +235,11 @@ class Pruner:
         indexes = sorted((facts.snapshot for facts in nodes), reverse=True)
         if self._shared is not None:
             indexes = sorted((self._shared_index, *indexes[:1]), reverse=True)
+        if len(indexes) < COPIES:
+            return 0
+        covered = indexes[COPIES - 1]
         needed = [facts.needs for facts in nodes if facts.needs]
-        return min([indexes[COPIES - 1], *needed]) if len(indexes) >= COPIES else 0
+        return min([covered, *needed])
 
     def _share(self, shared: SharedSnapshots | None) -> None:
         """Copy the newest snapshot to the shared folder if it is missing there."""

@@ -89,9 +89,11 @@ class EtcdReads(LogReads):
         self._history.read(self._reads, partial(self._check_head, self._asked, self._history.last))
 
     def _check_head(self, number: int, last: Head, answer: Done | EtcdError) -> None:
-        if not isinstance(answer, EtcdError) and not read_head(value_of(answer.found[0])).extends(last):
-            self._history.invalidate()
-            answer = EtcdError("The end of the log does not match this node's last entry.")
+        if not isinstance(answer, EtcdError):
+            head = read_head(value_of(answer.found[0]))
+            if not head.extends(last):
+                self._history.invalidate()
+                answer = EtcdError("The end of the log does not match this node's last entry.")
         self._answered(number, answer)
 
     def _answered(self, number: int, answer: Done | EtcdError) -> None:

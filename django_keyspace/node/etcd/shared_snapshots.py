@@ -113,8 +113,12 @@ class SharedSnapshots:
     def _keep(self, count: int) -> None:
         """Remove all but the newest ``count`` snapshots, and abandoned temporary files."""
         whole = self._whole()
+        kept = whole[-count:]
+        newest = whole[-1] if whole else ""
         for name in self._disk.list(self._folder):
-            if FILE_NAME.match(name) and name not in whole[-count:] and whole and name < whole[-1]:
+            # A temporary file's name begins with its snapshot's. One that sorts after the newest may still be in use.
+            is_older = FILE_NAME.match(name) and name < newest
+            if is_older and name not in kept:
                 self._disk.remove(self._path(name))
 
     def _path(self, name: str) -> str:

@@ -94,7 +94,10 @@ class SnapshotMaker:
     def _prepared(self, room: Room | Exception) -> None:
         self._measured(room)
         self._is_making = False
-        if not isinstance(room, Exception) and not self.is_installing and not self._snapshots.cancelled.is_set():
+        if isinstance(room, Exception):
+            return
+        # An installation or a shutdown may have begun while the disk was being measured.
+        if not self.is_installing and not self._snapshots.cancelled.is_set():
             self._copy()
 
     def _copy(self) -> None:

@@ -21,7 +21,9 @@ def others_work_ms() -> float:
     Finished reads of the store's pages count too: on a cold file and a busy disk, a loop makes progress
     with hardly any processor time.
     """
-    return (time.process_time() - time.thread_time()) * 1000 + major_faults() * _DISK_READ_MS
+    other_threads_s = time.process_time() - time.thread_time()
+    disk_reads_ms = major_faults() * _DISK_READ_MS
+    return other_threads_s * 1000 + disk_reads_ms
 
 
 class Standby:

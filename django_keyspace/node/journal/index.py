@@ -68,7 +68,10 @@ class LogIndex:
 
     def bytes_between(self, low: int, high: int) -> int:
         """Return the size of the entries that are kept after index ``low``, up to and including ``high``."""
-        return sum(self._body_bytes[max(low + 1 - self.start, 0) : max(high + 1 - self.start, 0)])
+        # An index before the first entry would give a negative position, which counts from the end.
+        begin = max(low + 1 - self.start, 0)
+        end = max(high + 1 - self.start, 0)
+        return sum(self._body_bytes[begin:end])
 
     def put(self, index: int, term: int, kind: int, position: RecordPosition) -> None:
         """Add an entry, replacing the log from its index on."""

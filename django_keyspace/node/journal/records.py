@@ -304,7 +304,9 @@ def header_at(data: bytes, at: int) -> tuple[int, ...] | None:
     if at + HEADER_BYTES > len(data):
         return None
     fields = _HEADER.unpack_from(data, at)
-    return fields if crc32(data[at : at + HEADER_BYTES - 4]) == fields[8] else None
+    stored_crc = fields[-1]  # it covers the fields before it
+    actual_crc = crc32(data[at : at + _FRONT.size])
+    return fields if actual_crc == stored_crc else None
 
 
 def record_at(data: bytes, at: int, wanted: int | None = None) -> Record:

@@ -98,8 +98,11 @@ class Recovery:
     def _current_files(self) -> list[int]:
         """Return the consecutive segments up to the newest. Others remain from a removal that a crash undid."""
         numbers = self._segments.found()
-        first = next((at for at in range(len(numbers) - 1, 0, -1) if numbers[at - 1] != numbers[at] - 1), 0)
-        return numbers[first:]
+        for at in reversed(range(1, len(numbers))):
+            follows_gap = numbers[at] != numbers[at - 1] + 1
+            if follows_gap:
+                return numbers[at:]
+        return numbers
 
     def damaged(self, reason: str) -> DamagedJournal:
         """Return the error for a damaged journal."""
@@ -112,7 +115,8 @@ class Recovery:
     def _require_whole(self, found: Scan, size_bytes: int, *, is_last: bool) -> None:
         if found.damage is not None:
             raise self.damaged(found.damage)
-        if not found.batches or (head := _first_record(found.batches[0])).kind != Kind.SEGMENT:
+        head = _first_record(found.batches[0]) if found.batches else None
+        if head is None or head.kind != Kind.SEGMENT:
             raise self.damaged("the file has no segment header")
         if found.torn and not is_last:
             raise self.damaged(f"the data after byte {found.end:,} is incomplete, though a later file exists")

@@ -35,7 +35,8 @@ class Segments:
 
     def found(self) -> list[int]:
         """Return the numbers of the existing segments, in order."""
-        return sorted(int(match[1]) for name in self._disk.list(self._folder) if (match := _NAME.fullmatch(name)))
+        matches = map(_NAME.fullmatch, self._disk.list(self._folder))
+        return sorted(int(match[1]) for match in matches if match)
 
     def prepare(self) -> None:
         """Create the folder, and remove files that the last process left unfinished."""

@@ -97,7 +97,9 @@ class JournalWriter:
             return [first], None, False
         group = [first]
         size_bytes = _bytes_of(first)
-        while len(group) < GROUP_BATCHES_MAX and size_bytes < GROUP_BYTES_MAX and not self._jobs.empty():
+        while len(group) < GROUP_BATCHES_MAX and size_bytes < GROUP_BYTES_MAX:
+            if self._jobs.empty():
+                break
             job = self._jobs.get()
             if job is None:
                 return group, None, True

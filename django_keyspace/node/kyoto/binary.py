@@ -79,7 +79,8 @@ def _get_bulk(budget: Budget, encoding: Encoding) -> Reading:
             rows = yield from encoding.reply_budget().run(records.get_many(database, [key for _, key in group]))
             for key, record in rows:
                 data = reply.spend(encoding.decode(record))
-                found.append(pack("!HIIq", database, len(key), len(data), expires_s(record)) + key + data)
+                head = pack("!HIIq", database, len(key), len(data), expires_s(record))
+                found.append(head + key + data)
         return b"".join([pack("!I", len(found)), *found])
 
     return flags, steps()
@@ -96,7 +97,10 @@ def _play_script(budget: Budget, encoding: Encoding) -> Reading:
 
     def steps() -> Steps[bytes]:
         found = yield from run_script(name, arguments)
-        rows = [pack("!II", len(key), len(value)) + key + value for key, value in found.items()]
+        rows = []
+        for key, value in found.items():
+            sizes = pack("!II", len(key), len(value))
+            rows.append(sizes + key + value)
         return pack("!I", len(rows)) + b"".join(rows)
 
     return flags, steps()

@@ -332,7 +332,11 @@ def _cur_remove(call: RpcCall) -> Steps[Pairs]:
 
 
 def _cur_seize(call: RpcCall) -> Steps[Pairs]:
-    return _present((yield from _cursor(call).seize(lambda key, record: {b"key": key, **call.row(record)})))
+    def reply(key: bytes, record: bytes) -> Pairs:
+        return {b"key": key, **call.row(record)}
+
+    seized = yield from _cursor(call).seize(reply)
+    return _present(seized)
 
 
 def _cur_delete(call: RpcCall) -> Steps[Pairs]:

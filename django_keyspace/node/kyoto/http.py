@@ -17,6 +17,7 @@ from django_keyspace.node.server.http_head import HEAD_END, format_head, parse_h
 
 REFUSED: Final = 450
 """Kyoto Tycoon's status for a call that fails because of the stored data."""
+_LENGTH_DIGITS_MAX: Final = 15
 _TSV: Final = "text/tab-separated-values"
 _FORM: Final = "application/x-www-form-urlencoded"
 _DECODERS: Final[Mapping[str, Callable[[bytes], bytes]]] = {
@@ -57,16 +58,20 @@ def read_call(first: bytes, budget: Budget) -> Reading:
         return HttpRequest("", "", {}, False, (400, "This is neither HTTP nor Kyoto Tycoon's binary protocol."))
     method, path, query, headers, keep_alive = parsed
     length = headers.get("content-length", "0")
-    if "transfer-encoding" in headers or not (length.isascii() and length.isdigit() and len(length) < 16):
+    is_valid_length = length.isascii() and length.isdigit() and len(length) <= _LENGTH_DIGITS_MAX
+    if "transfer-encoding" in headers or not is_valid_length:
         return HttpRequest(method, path, {}, False, (411, "The body needs a Content-Length."))
     problem = _browser_refusal(headers)
     if problem is not None:
         return HttpRequest(method, path, {}, False, problem)
+    body_bytes = int(length)
     budget.take(len(head))
-    budget.take(int(length))
+    budget.take(body_bytes)
     if headers.get("expect", "").lower() == "100-continue":
         yield Request(at_once(b"HTTP/1.1 100 Continue\r\n\r\n"))
-    body = (yield int(length)) if int(length) else b""
+    body = b""
+    if body_bytes:
+        body = yield body_bytes
     try:
         arguments = {**_form(query.encode("latin-1")), **_arguments(headers.get("content-type", ""), body)}
     except InvalidArgument as error:

@@ -242,7 +242,9 @@ class Raft:
             entries = state.log.take_writes(number, snapshot)
             committed = state.log.take_committed(state.config.apply_bytes_max)
             hard = HardState(state.term, state.vote, state.log.commit)
-            must_sync = bool(entries) or snapshot is not None or hard[:2] != state.handed_hard[:2]
+            # A new commit index alone needs no sync: a node that loses it learns it again.
+            has_new_term_or_vote = hard.term != state.handed_hard.term or hard.vote != state.handed_hard.vote
+            must_sync = bool(entries) or snapshot is not None or has_new_term_or_vote
             result = Ready(
                 number,
                 tuple(state.outbox),

@@ -101,7 +101,8 @@ class Membership(NamedTuple):
 
 
 def _require_addable(membership: Membership, node: str, info: str) -> None:
-    if not node or len(node) > NODE_CHARACTERS_MAX or len(info) > INFO_CHARACTERS_MAX:
+    is_valid_id = 0 < len(node) <= NODE_CHARACTERS_MAX
+    if not is_valid_id or len(info) > INFO_CHARACTERS_MAX:
         raise ChangeRefused(
             f"A node's id must have 1 to {NODE_CHARACTERS_MAX} characters, and its address at most {INFO_CHARACTERS_MAX}. "
             "Nothing was changed."
@@ -127,8 +128,12 @@ def make_membership(voters: Any, learners: Any = (), retired: Any = (), info: An
         voters, learners, retired: ids.
         info: a mapping or pairs of id and text.
     """
+    info_pairs = dict(info).items()
     return Membership(
-        tuple(sorted(voters)), tuple(sorted(learners)), tuple(sorted(retired)), tuple(sorted(dict(info).items()))
+        voters=tuple(sorted(voters)),
+        learners=tuple(sorted(learners)),
+        retired=tuple(sorted(retired)),
+        info=tuple(sorted(info_pairs)),
     )
 
 
@@ -149,10 +154,13 @@ def membership_from_wire(value: object) -> Membership:
         raise BadMessage("The ids in a membership must be non-empty strings.")
     pairs = []
     for pair in info:
-        if not isinstance(pair, tuple | list) or len(pair) != 2 or not all(isinstance(text, str) for text in pair):
+        is_pair = isinstance(pair, tuple | list) and len(pair) == 2
+        if not is_pair or not all(isinstance(text, str) for text in pair):
             raise BadMessage("A membership's info must be pairs of strings.")
         pairs.append((pair[0], pair[1]))
-    if set(voters) & set(learners) or set(retired) & {*voters, *learners}:
+    members = {*voters, *learners}
+    has_two_roles = set(voters) & set(learners)
+    if has_two_roles or members & set(retired):
         raise BadMessage("A membership names a node twice.")
     return make_membership(voters, learners, retired, pairs)
 

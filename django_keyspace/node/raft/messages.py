@@ -6,7 +6,7 @@ pre-vote, which names the term it asks about separately.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from .errors import BadMessage
@@ -218,7 +218,8 @@ def _entries(value: Any) -> tuple[Entry, ...]:
 def _snapshot(value: Any) -> SnapshotMeta:
     if not isinstance(value, _SEQUENCES) or len(value) != 3:
         raise BadMessage("A snapshot's description must have three parts.")
-    return SnapshotMeta(_number(value[0]), _number(value[1]), membership_from_wire(value[2]))
+    index, term, membership = value
+    return SnapshotMeta(_number(index), _number(term), membership_from_wire(membership))
 
 
 def entry_from_wire(value: Any) -> Entry:
@@ -258,9 +259,16 @@ _FIELDS: Final[dict[type[Any], tuple[Callable[[Any], Any], ...]]] = {
 _CLASSES: Final = tuple(_FIELDS)
 _CODES: Final = {cls: code for code, cls in enumerate(_CLASSES)}
 _TYPES: Final[dict[Any, type[Any]]] = {_node: str, _number: int, _flag: bool}
-_SHAPES: Final = tuple(
-    (int, *[_TYPES[check] for check in checks]) if set(checks) <= set(_TYPES) else None for checks in _FIELDS.values()
-)
+
+
+def _shape(checks: Sequence[Any]) -> tuple[type[Any], ...] | None:
+    if not all(check in _TYPES for check in checks):
+        return None
+    field_types = [_TYPES[check] for check in checks]
+    return (int, *field_types)  # the code comes first
+
+
+_SHAPES: Final = tuple(_shape(checks) for checks in _FIELDS.values())
 """By code: the field types of a message that has only two node ids, numbers and flags; None for other messages."""
 
 
@@ -286,9 +294,10 @@ def from_wire(value: Any) -> Message:
     Raises:
         BadMessage: the value is not a message that this release supports.
     """
-    if not isinstance(value, _SEQUENCES) or not value or type(value[0]) is not int or not 0 <= value[0] < len(_CLASSES):
+    code: Any = value[0] if isinstance(value, _SEQUENCES) and value else None
+    if type(code) is not int or not 0 <= code < len(_CLASSES):
         raise BadMessage("This is not a Raft message that this release supports.")
-    cls = _CLASSES[value[0]]
+    cls = _CLASSES[code]
     if _is_plain(value):
         plain: Message = tuple.__new__(cls, value[1:])  # Fast path: skips NamedTuple's constructor
         return plain

@@ -70,10 +70,15 @@ class DiskComparison:
 
 def replaces(new: Message, held: Message) -> bool:
     """Return whether a reply supersedes a held one of the same kind to the same node."""
-    if type(new) is not type(held) or new[:3] != held[:3]:
+    if type(new) is not type(held):
+        return False
+    if new[:3] != held[:3]:  # every message begins with `to`, `sender` and `term`
         return False
     if isinstance(new, AppendResponse) and isinstance(held, AppendResponse):
-        return new.accepted == held.accepted and (new.index >= held.index or not new.accepted)
+        if new.accepted != held.accepted:
+            return False
+        # An acceptance must confirm at least as much as the held one. Of two rejections, the newer one counts.
+        return not new.accepted or new.index >= held.index
     return isinstance(new, HeartbeatResponse | VoteResponse | PreVoteResponse)
 
 

@@ -101,7 +101,8 @@ class Applier:
                 ones.
         """
         self._queue.extend(entries)
-        if at_once or len(self._queue) >= GROUP_ENTRIES_MAX or entries[-1].size_bytes >= LARGE_BYTES:
+        is_group_full = len(self._queue) >= GROUP_ENTRIES_MAX
+        if at_once or is_group_full or entries[-1].size_bytes >= LARGE_BYTES:
             self.hurry()
         elif not self._is_later:
             self._is_later = True
@@ -156,11 +157,14 @@ class Applier:
         size_bytes = group[0].size_bytes
         is_small = size_bytes <= self._here_bytes_max
         most = SMALL_GROUP_BYTES_MAX if is_small else GROUP_BYTES_MAX
-        while queue and len(group) < GROUP_ENTRIES_MAX and size_bytes + queue[0].size_bytes <= most:
-            if is_small and queue[0].size_bytes > self._here_bytes_max:
+        while queue and len(group) < GROUP_ENTRIES_MAX:
+            next_bytes = queue[0].size_bytes
+            if size_bytes + next_bytes > most:
+                break
+            if is_small and next_bytes > self._here_bytes_max:
                 break
             group.append(queue.popleft())
-            size_bytes += group[-1].size_bytes
+            size_bytes += next_bytes
         return group, size_bytes
 
     def _apply(self, entries: Sequence[LoggedCalls]) -> list[list[Any]]:

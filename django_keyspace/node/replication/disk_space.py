@@ -117,8 +117,11 @@ class StoreSpace:
     def _left_bytes(self, store_bytes: int) -> int:
         """Return the space beyond the store, the newest snapshot, the next one, and the journal's least share."""
         snapshots = self._snapshots
-        usable_bytes = snapshots.disk.free_bytes() + snapshots.size_of(snapshots.kept[:-1]) + self._journal_bytes()
-        return usable_bytes - store_bytes - self.journal_bytes_max - self._spare_bytes()
+        free_bytes = snapshots.disk.free_bytes()
+        older_snapshots_bytes = snapshots.size_of(snapshots.kept[:-1])
+        usable_bytes = free_bytes + older_snapshots_bytes + self._journal_bytes()
+        next_snapshot_bytes = store_bytes
+        return usable_bytes - next_snapshot_bytes - self.journal_bytes_max - self._spare_bytes()
 
     def _growth_bytes(self, store_bytes: int) -> int:
         """Return by how much the store and two snapshots may still grow."""

@@ -104,15 +104,17 @@ class MemberRoom:
         reports = {voter: known.get(voter, Report(max_bytes, is_full=False)) for voter in voters}
         rooms = {voter: report.store_bytes_max for voter, report in reports.items()}
         evict_bytes = refuse_bytes = min(reached_by_majority(list(rooms.values())), max_bytes)
+        # Evict earlier for a minority's small disks too, unless that would cost more than half of the store.
         for room_bytes, is_full, is_crowded in reports.values():
             if not is_full and not is_crowded and 2 * room_bytes >= store_bytes:
                 evict_bytes = min(evict_bytes, room_bytes)
-        small = [name_of(voter) for voter, room in rooms.items() if room == evict_bytes < max_bytes and voter != node]
-        if small and self._driver.raft.role is Role.LEADER:
+        limiting = [voter for voter, room in rooms.items() if room == evict_bytes and voter != node]
+        if limiting and evict_bytes < max_bytes and self._driver.raft.role is Role.LEADER:
+            name = name_of(limiting[0])
             self._log.log(
                 logging.WARNING,
                 ("limit",),
-                f"The disk of node {small[0]} has room for a store of {evict_bytes:,} bytes: records are evicted earlier. "
+                f"The disk of node {name} has room for a store of {evict_bytes:,} bytes: records are evicted earlier. "
                 "Make room there for five times max_bytes.",
             )
         return evict_bytes, refuse_bytes
@@ -133,8 +135,10 @@ class MemberRoom:
             return None
         voters = self._driver.raft.membership.voters
         links = self._parts.links
-        away = [one for one in voters if one not in (*full, self._driver.node) and not links.connected_ms(one)]
-        if len(voters) - len(full) - len(away) >= majority(len(voters)):
+        others_with_room = [one for one in voters if one not in full and one != self._driver.node]
+        away = [one for one in others_with_room if not links.connected_ms(one)]
+        able_to_store = len(voters) - len(full) - len(away)
+        if able_to_store >= majority(len(voters)):
             return None
         also = f", and {', '.join(map(name_of, away))} cannot be reached" if away else ""
         return NoSpace(f"{full_disks(full)}{also}, so no majority can store writes. Free some disk space there.")
@@ -148,4 +152,5 @@ class MemberRoom:
         if not full or raft.role is not Role.LEADER:
             return False
         applied = self._parts.machine.applied_index
-        return any(peer.match < applied for member, peer in raft.status().peers.items() if member in full)
+        peers = raft.status().peers
+        return any(peers[member].match < applied for member in full if member in peers)

@@ -31,9 +31,12 @@ def core_message(sender: str, frame: tuple[Any, ...]) -> Message:
 
 def sign_fields(sender: str, frame: tuple[Any, ...]) -> tuple[int, str]:
     """Return the term and the leader in a frame with the tag :data:`SIGN`. Raises :class:`BadMessage`."""
-    if len(frame) < 3 or type(frame[1]) is not int or type(frame[2]) is not str:
-        raise BadMessage(f"{sender} sent a sign of life without a term and a leader.")
-    return frame[1], frame[2]
+    if len(frame) >= 3:
+        term = frame[1]
+        leader = frame[2]
+        if type(term) is int and type(leader) is str:
+            return term, leader
+    raise BadMessage(f"{sender} sent a sign of life without a term and a leader.")
 
 
 def needs_room(message: Message) -> bool:

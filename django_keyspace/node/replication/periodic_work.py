@@ -67,4 +67,5 @@ class Upkeep:
     def _logged(self, results: list[Any]) -> None:
         self._is_logging = False
         # A sweep returns the number of deleted records, and whether more are due. If so, continue on the next tick.
-        self._has_more = any(type(result) is tuple and result[-1] is True for result in results)
+        sweeps = [result for result in results if type(result) is tuple]
+        self._has_more = any(has_more is True for *_, has_more in sweeps)

@@ -202,7 +202,12 @@ class Persistence:
         if self._is_over:
             return
         held, self._held_back = self._held_back, []
-        later = next((at for at, (ready, _) in enumerate(held) if at and ready.snapshot is not None), len(held))
+        # The first batch came with the snapshot that is now installed. A further snapshot holds back the rest again.
+        later = len(held)
+        for at, (ready, _) in enumerate(held):
+            if at > 0 and ready.snapshot is not None:
+                later = at
+                break
         for ready, batch in held[:later]:
             self._write(ready.number, batch)
         if later < len(held):

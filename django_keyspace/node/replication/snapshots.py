@@ -265,11 +265,15 @@ class SnapshotKeeper:
         if not self._room.is_short and not self._drops_history:
             tail = self._machine.applied_index - self._settings.tail_entries
             index = min(index, max(tail, journal.tail_index(self._space.snapshot_bytes)))
-            if (needed := self.sending.limit_compaction(index)) < index and self._space.may_keep_backlog(self._room):
+            needed = self.sending.limit_compaction(index)
+            if needed < index and self._space.may_keep_backlog(self._room):
                 index = needed
-        if index >= journal.first_index() and index <= min(journal.hard_state().commit, journal.snapshot().index):
-            journal.forget(index)
-            self._remove_segments()
+        if index >= journal.first_index():
+            # The journal can forget only what it has itself recorded as committed, and as covered by a snapshot.
+            forgettable_index = min(journal.hard_state().commit, journal.snapshot().index)
+            if index <= forgettable_index:
+                journal.forget(index)
+                self._remove_segments()
         if not self._is_making and index < journal.first_index():
             self._drops_history = False
 
@@ -316,7 +320,10 @@ class SnapshotKeeper:
             self.sending.take_ack(peer, SnapshotAck(*_checked(fields, (int, int, str, str))))
             return
         if kind == ROOM:
-            self._members.receive(peer, Report(*_checked(fields, (int, bool, bool)[: max(len(fields), 2)])))
+            # Releases up to 0.3.0 do not send the last field.
+            types = (int, bool) if len(fields) == 2 else (int, bool, bool)
+            report = Report(*_checked(fields, types))
+            self._members.receive(peer, report)
             self._limit_store()
             return
         message: SnapshotBegin | SnapshotChunk
@@ -367,6 +374,6 @@ class SnapshotKeeper:
 
 
 def _checked(fields: tuple[Any, ...], types: tuple[type, ...]) -> tuple[Any, ...]:
-    if len(fields) != len(types) or any(type(field) is not kind for field, kind in zip(fields, types, strict=True)):
+    if tuple(map(type, fields)) != types:
         raise BadMessage("A snapshot frame has unexpected fields.")
     return fields

@@ -49,7 +49,8 @@ class ClientHandshake:
             return self._greet(message)
         expected = self._expected_proof
         sentence = "The client's secret does not match this node's. Check KEYSPACE_SECRET_FILE, or the secret option."
-        if type(message) is not tuple or len(message) != 2 or message[0] != PROOF:
+        is_proof = type(message) is tuple and len(message) == 2 and message[0] == PROOF
+        if not is_proof:
             raise AuthenticationFailed("The client sent a request before it had authenticated.")
         shared_secret(self._service.secret or b"", message[1:], expected, sentence)
         self._expected_proof = None

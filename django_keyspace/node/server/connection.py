@@ -159,7 +159,12 @@ class ClientConnection(BaseConnection):
         request_id = message[0]
         if type(request_id) is not int or not 0 < request_id <= REQUEST_ID_MAX:
             raise ProtocolError("A request's id must be a positive integer.")
-        extra, call = (message[1], message[2:]) if type(message[1]) is tuple else (None, message[1:])
+        if type(message[1]) is tuple:  # an extra call precedes the operation's name
+            extra = message[1]
+            call = message[2:]
+        else:
+            extra = None
+            call = message[1:]
         try:
             if not passes_fast_check(call, self._limits):
                 check_call(call, self._limits)
@@ -176,9 +181,11 @@ class ClientConnection(BaseConnection):
             if name in _PROPOSED:
                 if name == "prune" and self._is_large_prune(call):
                     return self._serve_special(pending)
-                if is_alone and (done := self._log.write_at_once(call, len(body), id(self))) is not None:
-                    (result,) = done
-                    return self._answer_write(pending, extra, result)
+                if is_alone:
+                    done = self._log.write_at_once(call, len(body), id(self))
+                    if done is not None:
+                        (result,) = done
+                        return self._answer_write(pending, extra, result)
                 self._propose(name, pending, extra)
                 return None
             if name in _SPECIAL:
@@ -230,6 +237,7 @@ class ClientConnection(BaseConnection):
             return self._answer(request_id, OK, None if self._reads is None else self._reads.term_report())
         if name == "members":
             return self._answer(request_id, OK, service.members())
+        # Fast path: every read on a cluster passes here, so unwrap(call) is spelled out.
         if name == "scan" or (name == "at" and call[4][0] == "scan"):
             self._in_flight += 1
             if self._reads is None:
@@ -243,10 +251,12 @@ class ClientConnection(BaseConnection):
                 return self._answer_read(pending, self._read_from(None, call), self._took)
             _, level, min_index, max_staleness_ms, read = call
             is_long = read[0] != "get" and is_long_combination(call, service.store)
-            if extra == _WANTS_CLAIM and not is_long and (found := self._reads.provisional(read)):
-                result, claim = found
-                _, index, _, _ = result
-                return self._answer_read(pending, result, self._took, index, claim)
+            if extra == _WANTS_CLAIM and not is_long:
+                provisional = self._reads.provisional(read)
+                if provisional:
+                    result, claim = provisional
+                    _, index, _, _ = result
+                    return self._answer_read(pending, result, self._took, index, claim)
             view = None if is_long else self._reads.at_once(level, min_index, max_staleness_ms)
             if view is not None:
                 return self._answer_read(pending, view.answer(read), self._took)
@@ -270,7 +280,9 @@ class ClientConnection(BaseConnection):
     def _read_from(self, view: View | None, call: Call) -> Any:
         """Run a read on a member's view, or on the store of a single node."""
         if view is not None:
-            return view.answer(unwrap(call)) if call[0] == "at" else view.read(*call)
+            if call[0] == "at":
+                return view.answer(unwrap(call))
+            return view.read(*call)
         if call[0] != "at":
             return self._read(*call)
         result, index, age_ms, _ = self._read(*call)
@@ -306,7 +318,9 @@ class ClientConnection(BaseConnection):
         def in_thread() -> Any:
             *_, time_ms = unwrap(call)
             is_wanted = self._transport is not None and not self._service.draining
-            _, reply = scan(time_ms - int((perf_counter() - began_s) * 1000) if is_wanted else 0)
+            waited_ms = int((perf_counter() - began_s) * 1000)
+            left_ms = time_ms - waited_ms if is_wanted else 0
+            _, reply = scan(left_ms)
             return reply
 
         try:

@@ -41,6 +41,10 @@ def scan_within(read: Callable[[Call], Any], call: Call, time_ms: int) -> tuple[
     """Run a scan, which may be inside ``at``, with a shorter time limit. Returns whether it finished, and the reply."""
     *scan, own_ms = unwrap(call)
     shorter = *scan, min(own_ms, time_ms)
-    reply = read((*call[:-1], shorter) if call[0] == "at" else shorter)
-    is_done, _ = reply[0] if call[0] == "at" else reply
+    if call[0] == "at":
+        reply = read((*call[:-1], shorter))
+        result = reply[0]  # the index, the age and the node follow it
+    else:
+        reply = result = read(shorter)
+    is_done, _ = result
     return is_done, reply

@@ -265,10 +265,10 @@ def _size_bytes(call: Call) -> int:
     if call[0] == "once":
         return _size_bytes(unwrap_once(call)) + len(call[6] or b"")
     if expands(call) and may_take_long(call):
-        return (
-            incoming_bytes(call) + GROUP_BYTES_MAX
-        )  # it may store as much as a script can, so it gets a group of its own
-    parts = len(call[-1]) if isinstance(call[-1], Sized) else 0
+        # It may store as much as a script can, so it gets a group of its own.
+        return incoming_bytes(call) + GROUP_BYTES_MAX
+    last_argument = call[-1]  # a call with many keys, items or inner calls has them here
+    parts = len(last_argument) if isinstance(last_argument, Sized) else 0
     return incoming_bytes(call) + _CALL_BYTES * (1 + parts)
 
 

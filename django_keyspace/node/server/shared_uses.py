@@ -116,4 +116,8 @@ class SharedUses:
     def _leader_address(self) -> str | None:
         """Return the leader's address, or None if it is unknown."""
         members = self._runtime.members()
-        return next((node["address"] for node in members["nodes"] if node["name"] == members["leader"]), None)
+        for node in members["nodes"]:
+            if node["name"] == members["leader"]:
+                address: str | None = node["address"]
+                return address
+        return None

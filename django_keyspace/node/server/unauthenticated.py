@@ -56,7 +56,10 @@ class UnauthenticatedConnections:
         connections += len(self._handshakes)
         if connections + len(self._links) <= connections_max:
             return True
-        self._links = {one: link for one, link in self._links.items() if not link.is_up and not one.is_closing()}
+        # Links that have authenticated or closed no longer count.
+        for one, link in list(self._links.items()):
+            if link.is_up or one.is_closing():
+                del self._links[one]
         if connections + len(self._links) <= connections_max:
             return True
         kinds: tuple[dict[Any, Any], ...] = (self._links, self._handshakes, self.clients)

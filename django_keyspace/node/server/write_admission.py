@@ -53,8 +53,10 @@ class WriteAdmission:
 
     def estimate(self, call: Call, *, decompresses: bool = False) -> Estimate:
         """Estimate the costs of a call, from this node's copy of the store."""
-        if is_retry(call) and (admitted := self._admitted.get(_session_and_sequence(call))) is not None:
-            return admitted  # a new estimate would count the first attempt too
+        if is_retry(call):
+            admitted = self._admitted.get(_session_and_sequence(call))
+            if admitted is not None:
+                return admitted  # a new estimate would count the first attempt too
         estimate = Estimate(self._service.hello.frame_bytes_max, self._pending, decompresses=decompresses)
 
         def add(txn: Any, store: Environment) -> None:

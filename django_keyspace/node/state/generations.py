@@ -213,7 +213,11 @@ def is_trustworthy(disk: Disk, folder: str, boot_id: str) -> bool:
     try:
         state = json.loads(read_file(disk, name))
         is_clean = state["clean"] and not disk.exists(f"{folder}/{FAILED_SYNC_FILE}")
-        return bool(is_clean or (boot_id and state["boot_id"] == boot_id)) and bool(state["made"])
+        # Within one boot, unsynced writes are still in the system's cache. An empty id means that the boot is unknown.
+        has_all_writes = is_clean or (boot_id and state["boot_id"] == boot_id)
+        if not has_all_writes:
+            return False
+        return bool(state["made"])  # False while the data file is being created
     except (ValueError, TypeError, KeyError):
         return False
 

@@ -130,7 +130,9 @@ class SnapshotWriter:
         Raises:
             DamagedSnapshot: the file differs from what was written.
         """
-        self._put(_LENGTH.pack(0) + _digest(self._digest, _TOTAL.pack(self._total)) + _TOTAL.pack(self._total))
+        end_of_chunks = _LENGTH.pack(0)
+        total = _TOTAL.pack(self._total)
+        self._put(end_of_chunks + _digest(self._digest, total) + total)
         self._file.sync()
         self._file.close()
         with SnapshotReader(self._disk, self._temporary, self._cancelled) as reader:

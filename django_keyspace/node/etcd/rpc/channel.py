@@ -138,7 +138,10 @@ class Channel:
     def hurry(self) -> None:
         """See :meth:`Connection.hurry`."""
         connecting = self._connecting
-        if connecting is not None and connecting.done() and not connecting.cancelled() and not connecting.exception():
+        if connecting is None or not connecting.done():
+            return
+        has_failed = connecting.cancelled() or connecting.exception()
+        if not has_failed:
             connecting.result().hurry()
 
     async def close(self) -> None:

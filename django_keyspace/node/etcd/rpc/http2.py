@@ -257,9 +257,14 @@ class Connection(asyncio.Protocol):
         now_s = self._loop.time()
         is_streaming = now_s - self._read_at_s < GATHER_S
         self._read_at_s = now_s
-        if not is_streaming or now_s < self._prompt_until_s or self._transport is None or self._resuming is not None:
+        if not is_streaming or now_s < self._prompt_until_s:
             return
-        if not (self._transport.is_closing() or any(stream.is_last for stream in self._streams.values())):
+        is_paused = self._resuming is not None
+        if self._transport is None or is_paused or self._transport.is_closing():
+            return
+        # A call has sent its last request, and waits for the answer. A watch keeps its side of the stream open.
+        has_waiting_call = any(stream.is_last for stream in self._streams.values())
+        if not has_waiting_call:
             self._transport.pause_reading()
             self._resuming = self._loop.call_later(GATHER_S, self._resume)
 

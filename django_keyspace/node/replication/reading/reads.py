@@ -68,7 +68,9 @@ class NodeReads(LogReads):
         driver = self._raft_driver
         raft = driver.raft
         index = raft.provisional_index
-        if index is None or index > self._machine.applied_index or not driver.can_read or not may_be_provisional(read):
+        if index is None or index > self._machine.applied_index:
+            return None
+        if not driver.can_read or not may_be_provisional(read):
             return None
         now_ms = self._log_clock.now_ms()
         try:

@@ -289,9 +289,11 @@ def _cluster_lines(cluster: Mapping[str, Any]) -> list[str]:
     lines += _family("cluster_etcd_writable", "gauge", "1 while the log in etcd accepts writes.", writable)
     for name, help_text in CLUSTER_FIGURES.items():
         lines += _family(f"cluster_{name}", "gauge", help_text, [({}, cluster[name])])
-    members = [(member["name"], member["lag"]) for member in cluster["members"] if member["lag"] is not None]
-    help_text = "Entries by which a member is behind, as the leader knows it."
-    lines += _family("cluster_lag", "gauge", help_text, [({"member": name}, lag) for name, lag in members])
+    lags: list[Sample] = []
+    for member in cluster["members"]:
+        if member["lag"] is not None:
+            lags.append(({"member": member["name"]}, member["lag"]))
+    lines += _family("cluster_lag", "gauge", "Entries by which a member is behind, as the leader knows it.", lags)
     voters = [member for member in cluster["members"] if member["role"] == "voter"]
     lines += _family("cluster_voters", "gauge", "Members that vote.", [({}, len(voters))])
     reached = sum(1 for voter in voters if voter["is_connected"])

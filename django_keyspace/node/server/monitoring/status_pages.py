@@ -35,15 +35,7 @@ def pages_of(server: Server, current: Callable[[], WritableStore], cluster: Serv
         current: returns the current store.
         cluster: the node's part in a cluster, None for a standalone node.
     """
-    copies = Copies(current)
-    reports = Reports(server, current)
-    server.control.handlers |= {
-        "copy_begin": copies.begin,
-        "copy_read": copies.read,
-        "node_report": reports.answer,
-    }
-    created_ms = _created_ms(server.config.data, current())
-    server.control.more_figures = lambda: headroom(current()) | {"created_ms": created_ms}
+    _extend_control(server, current)
 
     def store_figures() -> dict[str, Any]:
         return {**server.store.read("status"), **headroom(current())}
@@ -100,11 +92,27 @@ def pages_of(server: Server, current: Callable[[], WritableStore], cluster: Serv
     return Pages(not_ready, metrics, status, lambda: _is_learner(figures()))
 
 
+def _extend_control(server: Server, current: Callable[[], WritableStore]) -> None:
+    """Let the server answer requests for copies and reports, and add figures to its status."""
+    copies = Copies(current)
+    reports = Reports(server, current)
+    server.control.handlers |= {
+        "copy_begin": copies.begin,
+        "copy_read": copies.read,
+        "node_report": reports.answer,
+    }
+    created_ms = _created_ms(server.config.data, current())
+    server.control.more_figures = lambda: headroom(current()) | {"created_ms": created_ms}
+
+
 def _is_learner(cluster: dict[str, Any] | None) -> bool:
     """Return whether a node is a learner. One that has just joined may not be in its own list of members yet."""
     if cluster is None or cluster.get("log") == "etcd":
         return False
-    return all(member["role"] == LEARNER for member in cluster["members"] if member["id"] == cluster["member_id"])
+    for member in cluster["members"]:
+        if member["id"] == cluster["member_id"]:
+            return bool(member["role"] == LEARNER)
+    return True
 
 
 def _created_ms(data: str, store: WritableStore) -> int:
@@ -122,8 +130,10 @@ def certificate_figures(tls: ServerTls | None) -> dict[str, float]:
 
 def reader_slots(store: WritableStore) -> int:
     """Return the number of slots in use in LMDB's reader table."""
-    lines = store.reader_table()[0].splitlines()
-    return sum(line.split()[:1] != [] and line.split()[0].isdigit() for line in lines)
+    table, _ = store.reader_table()
+    rows = [line.split() for line in table.splitlines()]
+    # A slot's row begins with a process id, unlike the heading.
+    return sum(1 for row in rows if row and row[0].isdigit())
 
 
 async def watch_lag(metrics: Metrics) -> None:
