@@ -211,7 +211,7 @@ class LoopConnection(asyncio.Protocol):
             self._has_heard = self._is_asked = False
             self._unsent_bytes = unsent_bytes
             self._silent_s = 0.0
-        elif self._silent_s + self._patience_s < max(work_s(call[2:]) for call in self._waiting.values()):
+        elif self._silent_s + self._patience_s < self._longest_work_s():
             self._silent_s += self._patience_s  # the node is at work
         elif self._is_asked:
             self._replace(self.loop)
@@ -220,6 +220,10 @@ class LoopConnection(asyncio.Protocol):
             self._output.append(self.link.request("members", ()))
             self._flush()
         self._listener = timers.call_later(self.loop, self._patience_s, self._listen)
+
+    def _longest_work_s(self) -> float:
+        """Return how long the node may work on the largest call that waits."""
+        return max(work_s((name, arguments)) for _, _, name, arguments in self._waiting.values())
 
     def replaced_by(self, other: LoopConnection) -> LoopConnection:
         """Choose between this connection and its replacement, and close the one that is not chosen."""

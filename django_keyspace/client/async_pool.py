@@ -18,7 +18,7 @@ from django_keyspace.client import timers
 from django_keyspace.client.async_connection import LoopConnection, connected_socket
 from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.errors import cluster_replaced, connection_broke, socket_errors, time_is_over
-from django_keyspace.client.retries import Ask, Pause, Steps
+from django_keyspace.client.retries import Ask, Pause, RetrySteps
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.topology import Cluster
 from django_keyspace.exceptions import KeyspaceError
@@ -27,7 +27,7 @@ from django_keyspace.protocol.link import Extra
 from django_keyspace.protocol.security import Security
 
 
-async def acarry_out(steps: Steps, ask: Callable[[Ask], Awaitable[Answer | Failure]]) -> Any:
+async def acarry_out(steps: RetrySteps, ask: Callable[[Ask], Awaitable[Answer | Failure]]) -> Any:
     """Async version of ``sync_pool.carry_out``."""
     try:
         intent = next(steps)
@@ -193,8 +193,11 @@ class LoopConnections:
 
     def _discard_dead_loops(self) -> None:
         """Close the connections of loops that were closed without shutting down their asynchronous generators."""
-        for loop in [loop for loop in list(self._connecting) if loop.is_closed()]:
-            if (task := self._connecting.pop(loop, None)) and (connecting := task.get_coro()):
+        closed_loops = [loop for loop in list(self._connecting) if loop.is_closed()]
+        for loop in closed_loops:
+            task = self._connecting.pop(loop, None)  # another thread may have been first
+            connecting = task.get_coro() if task else None
+            if connecting:
                 with contextlib.suppress(RuntimeError):  # its clean-up may call the closed loop
                     connecting.close()
         for loop, connection in list(self._connections.items()):

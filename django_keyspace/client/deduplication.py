@@ -239,7 +239,8 @@ class Request:
 
 def error_of_answer(status: str, result: Any) -> KeyspaceError:
     """Return the error in a node's reply. If the node is not the leader, the error has the leader's address."""
-    if status == NotLeader.code and type(result) is tuple and len(result) == 2:
+    is_pair = type(result) is tuple and len(result) == 2
+    if status == NotLeader.code and is_pair:
         sentence, address = result
         return NotLeader(str(sentence), address=address if type(address) is str else None)
     return error_from_code(status, str(result))

@@ -305,8 +305,10 @@ class Replica:
     def seek(self) -> None:
         """Look for the node in the background, unless a search is running or has just ended."""
         now_s = steady_s()
-        if now_s < self._seek_at_s or self._seeking.locked() or self.copy is not None or is_uwsgi_master():
+        if now_s < self._seek_at_s or self._seeking.locked() or self.copy is not None:
             return
+        if is_uwsgi_master():
+            return  # a thread could make its forked workers hang
         self._seek_at_s = now_s + SEEK_S_LEAST  # so that other calls do not start a thread too
         with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
             DaemonThread(target=self._seek, name="keyspace-replica").start()
@@ -390,10 +392,11 @@ class Replica:
                 "in another container?"
             )
         cluster = self._engine.cluster
+        has_met_cluster = cluster is not None and cluster.id is not None
         if facts["alone"]:
             if cluster is not None or not self._is_that_of(path, facts["life"]):
                 raise NoConnection(f"The node at {path} runs alone, and is not the one that LOCATION names.")
-        elif (cluster is None or cluster.id is None) and not self._is_named(facts["addresses"]):
+        elif not has_met_cluster and not self._is_named(facts["addresses"]):
             raise NoConnection(f"No node in LOCATION has answered yet, so the node at {path} cannot be identified.")
         copy = LocalCopy(facts, self._is_foreign)
         copy.store.use_read_cache(self.read_cache)

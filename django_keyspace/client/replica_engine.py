@@ -216,6 +216,7 @@ def _leveled_reader(
 
     def read(name: str, *arguments: Any) -> Any:
         copy = replica.copy
+        # Fast path: one condition without a call. A member's copy may lag, so it serves only the levels that allow that.
         if copy is None or name not in READABLE_HERE or not (copy.is_standalone or level in LOCAL_LEVELS):
             if copy is None and _may_read_locally(level, engine.engine, replica):
                 replica.missed()

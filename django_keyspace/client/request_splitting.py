@@ -66,9 +66,11 @@ def in_parts(call: Call, error: KeyspaceError, node: NodeHello | None) -> Steps[
     if name == "batch" and not (division.is_read or certainly_unsent):
         raise error  # a node of 0.2.0 has applied it, and only its answer is too large
     if len(parts) == 1:
-        if not division.is_read or not isinstance(error, ValueTooLarge) or len(division.items) == 1:
+        # The request itself fits, so only a read whose reply was too large can succeed in smaller parts.
+        is_reply_too_large = division.is_read and isinstance(error, ValueTooLarge)
+        if not is_reply_too_large or len(division.items) == 1:
             raise error
-        middle = len(division.items) // 2  # the reply was too large, not the request
+        middle = len(division.items) // 2
         parts = [division.items[:middle], division.items[middle:]]
     limits = Limits(databases=node.databases, value_bytes_max=node.value_bytes_max)
     for part in parts:  # check all parts first, so that bad input changes nothing
@@ -158,7 +160,9 @@ def _parts(items: Sequence[Any]) -> list[Sequence[Any]]:
     part_bytes = 0
     for place, item in enumerate(items):
         item_bytes = _size(item)
-        if place > begin and (part_bytes + item_bytes > PART_BYTES or place - begin >= BATCH_OPERATIONS_MAX):
+        part_items = place - begin
+        is_full = part_bytes + item_bytes > PART_BYTES or part_items >= BATCH_OPERATIONS_MAX
+        if part_items and is_full:
             parts.append(items[begin:place])
             begin = place
             part_bytes = 0

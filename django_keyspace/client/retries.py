@@ -100,7 +100,8 @@ class Pause(NamedTuple):
 
 
 Intent = Ask | Pause
-Steps = Generator[Intent, tuple[Answer | Failure | None, float], Any]
+RetrySteps = Generator[Intent, tuple[Answer | Failure | None, float], Any]
+"""Yields intents. A driver carries each out, and sends back the outcome and the current time."""
 
 
 @cache
@@ -212,12 +213,16 @@ class Attempts(RetryLimits):
         """Return the pause if the node may be restarting, otherwise 0. Raises the call's error once it has waited in vain."""
         waited_for, self._restart_error = self._restart_error, None
         is_down = not failure.sent and is_node_down(failure.error)
-        if is_down and (left_s := self._restarts.left_s(self.name, now_s, self.deadline_at_s)):
+        left_s = self._restarts.left_s(self.name, now_s, self.deadline_at_s) if is_down else 0.0
+        if left_s:
             self._restart_error = failure.error
             self._pauses += 1
             return min(self._pause_s(self._pauses - 1), left_s)
-        if waited_for and not self.may_be_done and (is_down or (now_s >= self.deadline_at_s and not failure.reached)):
-            raise waited_for
+        # The error that began the wait tells more than a timeout, but would hide that a write may have been applied.
+        if waited_for and not self.may_be_done:
+            timed_out_unreached = now_s >= self.deadline_at_s and not failure.reached
+            if is_down or timed_out_unreached:
+                raise waited_for
         return 0.0
 
     def _gives_up(self, error: TransportError) -> bool:
@@ -261,7 +266,7 @@ class SingleNode:
         self._leader_timeout_ms = leader_timeout_ms
         self.breaker = Breaker()
 
-    def steps(self, request: Request, failure: Failure | None, now_s: float, deadline_at_s: float) -> Steps:
+    def steps(self, request: Request, failure: Failure | None, now_s: float, deadline_at_s: float) -> RetrySteps:
         """Yield what to do when the first attempt of a call has failed or had no connection. Returns the call's result.
 
         Arguments:
@@ -390,7 +395,7 @@ class Route(RetryLimits):
             return []
         return [self._result(ask.endpoint)]
 
-    def steps(self) -> Steps:
+    def steps(self) -> RetrySteps:
         """Yield the intents of this call, and return its result. Raises KeyspaceError."""
         name = self._request.name
         if not self._began and self._cluster.learn_at_s <= self._now_s:
@@ -422,7 +427,7 @@ class Route(RetryLimits):
             request.arguments = level, max(index, self._seen()), max_staleness_ms, call
         return level not in _ANYWHERE
 
-    def _learn(self) -> Steps:
+    def _learn(self) -> RetrySteps:
         """Fetch the member list.
 
         An unknown cluster must be reached first; for a known one, a single attempt is enough.
@@ -446,7 +451,7 @@ class Route(RetryLimits):
         self._asked.clear()
         self._rounds = 0
 
-    def _at_leader(self) -> Steps:
+    def _at_leader(self) -> RetrySteps:
         """Find the leader and ask it."""
         request = self._request
         cluster = self._cluster
@@ -465,7 +470,7 @@ class Route(RetryLimits):
             if isinstance(self._last, TooStale) and endpoint == cluster.leader:
                 raise self._last
 
-    def _anywhere(self) -> Steps:
+    def _anywhere(self) -> RetrySteps:
         """Ask any node for a read; if none is fresh enough, the leader."""
         request = self._request
         while True:
@@ -494,7 +499,7 @@ class Route(RetryLimits):
 
     # ------------------------------------------------------------------------------------------- one attempt
 
-    def _ask(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], attempt_s: float) -> Steps:
+    def _ask(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], attempt_s: float) -> RetrySteps:
         """Send a request to a node.
 
         Returns True on success, with the reply in ``_answer``. Raises errors that end the call.
@@ -573,8 +578,10 @@ class Route(RetryLimits):
     def _follow(self, endpoint: Endpoint, error: NotLeader) -> None:
         """Follow a leader hint on the next attempt. The hint may be wrong, or name the node that gave it."""
         hint = self._cluster.hinted(error.address)
-        if hint is None or hint == endpoint or hint in self._asked or self._hints >= HINTS_MAX:
+        if hint is None or self._hints >= HINTS_MAX:
             return
+        if hint == endpoint or hint in self._asked:
+            return  # that node was asked already, so the hints lead in a circle
         self._hints += 1
         self._cluster.leader = hint
 
@@ -609,7 +616,7 @@ class Route(RetryLimits):
         """Return True if nodes that did not answer lately should be asked as well: after a round without an answer."""
         return self._rounds > 0 and not self._reached
 
-    def _back_off(self) -> Steps:
+    def _back_off(self) -> RetrySteps:
         """Back off after a round without a reply, or raise the error that ends the call."""
         self._rounds += 1
         last = self._last
@@ -634,7 +641,7 @@ class Route(RetryLimits):
             return 0.0
         return self._restarts.left_s(self._name, self._now_s, self.deadline_at_s)
 
-    def _pause(self, left_s: float) -> Steps:
+    def _pause(self, left_s: float) -> RetrySteps:
         """Pause before the next round."""
         # While nodes answer, an election is under way, and long pauses would outlast it.
         pause_s = self._pause_s((self._rounds - 1) // (_ROUNDS_PER_PAUSE if self._reached else 1))

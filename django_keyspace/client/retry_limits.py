@@ -132,7 +132,9 @@ class RetryLimits:
 
     def _pause_s(self, number: int) -> float:
         """Return the length of a pause, in seconds. The first one has number 0."""
-        return min(PAUSE_S_LEAST * 2 ** min(number, 10), PAUSE_S_MOST) * (0.5 + self._jitter())
+        doublings = min(number, 10)  # enough to reach the longest pause; many more would overflow a float
+        pause_s = min(PAUSE_S_LEAST * 2**doublings, PAUSE_S_MOST)
+        return pause_s * (0.5 + self._jitter())
 
 
 def shape_result(name: str, arguments: Sequence[Any], result: Any) -> Any:

@@ -22,7 +22,7 @@ from django_keyspace._platform.threads import DaemonThread, is_uwsgi_master, soc
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.deduplication import Sessions
 from django_keyspace.client.errors import cluster_replaced
-from django_keyspace.client.retries import Ask, Pause, Steps
+from django_keyspace.client.retries import Ask, Pause, RetrySteps
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import BlockingConnection as BlockingConnection
 from django_keyspace.client.topology import Cluster
@@ -38,7 +38,7 @@ TRUSTED_IDLE_S: Final = 1.0
 """A connection that has been idle for longer is checked before a read uses it. Before a write, it is always checked."""
 
 
-def carry_out(steps: Steps, ask: Callable[[Ask], Answer | Failure]) -> Any:
+def carry_out(steps: RetrySteps, ask: Callable[[Ask], Answer | Failure]) -> Any:
     """Run the steps of ``retries.py``.
 
     Arguments:
@@ -203,8 +203,10 @@ class BlockingPool:
     def connect_witness(self, failed: Callable[[float], None]) -> None:
         """Open a connection for :meth:`ask_term` on another thread, so that no read waits for an unreachable follower."""
         now_s = steady_s()
-        if now_s < self._connecting_until_s or sys.is_finalizing() or sockets_belong_to_threads() or is_uwsgi_master():
-            return
+        if now_s < self._connecting_until_s:
+            return  # an earlier attempt is still running
+        if sys.is_finalizing() or sockets_belong_to_threads() or is_uwsgi_master():
+            return  # no thread can start, its socket would be useless to others, or it would endanger a fork
         until_s = self._connecting_until_s = now_s + self._timeout_s
 
         def connect() -> None:

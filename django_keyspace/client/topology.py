@@ -115,6 +115,7 @@ class Cluster:
                     f"Node {node.node} at {endpoint} belongs to cluster {node.cluster:.80}, and the others of this "
                     f"location to {known:.80}. Nothing was sent to it. Correct LOCATION."
                 )
+            # One statement, so that other threads never see only a part of the old cluster forgotten.
             self.leader, self._members, self._names, self._hellos = None, (), {}, set()
             self.learn_at_s = float("-inf")
             self._strangers = {}
@@ -286,7 +287,8 @@ class Cluster:
         member = next((member for member in members if member.name == name), None)
         if member is None:
             return None
-        known = [seed for seed in self._seeds if names.get(seed) == name and not self._is_balanced(seed)]
+        seeds_of_member = [seed for seed in self._seeds if names.get(seed) == name]
+        known = [seed for seed in seeds_of_member if not self._is_balanced(seed)]
         if member.endpoint is not None and (member.endpoint in names or member.endpoint in self._seeds):
             known.append(member.endpoint)
         if known:
@@ -323,7 +325,8 @@ class Cluster:
 def _member(row: Any) -> Member:
     name = row["name"]
     address = row["address"]
-    if type(name) is not str or not (address is None or type(address) is str):
+    is_valid_address = address is None or type(address) is str
+    if type(name) is not str or not is_valid_address:
         raise TypeError(row)
     return Member(name, _endpoint(address), row["role"] == "voter")
 

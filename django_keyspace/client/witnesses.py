@@ -63,7 +63,8 @@ class Witness:
         if now_s >= self.aside_until_s:
             self._delay_s = WAIT_S_MOST
             self._measured_s = now_s
-            self.aside_until_s, self._aside_s = now_s + self._aside_s, min(2 * self._aside_s, ASIDE_S_MOST)
+            self.aside_until_s = now_s + self._aside_s
+            self._aside_s = min(2 * self._aside_s, ASIDE_S_MOST)
 
 
 Reply = tuple[Witness, Any, float]
@@ -92,9 +93,11 @@ class Witnesses:
         cluster = self._cluster
         known = self._known
         level, _, _, read = ask.arguments
-        if level != "safe" or not cluster.gives_claims.get(ask.endpoint) or not may_be_provisional(read):
+        if level != "safe":
             return ()
-        needed = len(cluster.voters) // 2
+        if not cluster.gives_claims.get(ask.endpoint) or not may_be_provisional(read):
+            return ()
+        needed = len(cluster.voters) // 2  # the leader completes the majority
         usable = []
         for endpoint in cluster.voters:
             if endpoint is not None and endpoint != ask.endpoint:

@@ -35,8 +35,12 @@ def _size_s(part: object, words: set[str]) -> float:
     if isinstance(part, bytes):
         return _ITEM_S + len(part) / _BYTES_PER_S
     if isinstance(part, (list, tuple)) and part:
-        if part[0] == "scan" and type(time_ms := part[-1]) is int:
-            return time_ms / 2000  # the attempt's own time covers the other half of a scan's limit
-        sample = part[:: len(part) // _SAMPLES + 1]
-        return sum([_size_s(item, words) for item in sample]) * len(part) / len(sample)
+        if part[0] == "scan":
+            time_ms = part[-1]
+            if type(time_ms) is int:
+                return time_ms / 2000  # the attempt's own time covers the other half of a scan's limit
+        stride = len(part) // _SAMPLES + 1
+        sample = part[::stride]
+        sample_s = sum([_size_s(item, words) for item in sample])
+        return sample_s * len(part) / len(sample)
     return _ITEM_S
