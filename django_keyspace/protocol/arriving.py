@@ -52,7 +52,15 @@ _FIXED_BYTES: Final = {0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD
     0xDE: 3,
     0xDF: 5,
 }
-_PART_BYTES: Final = bytes(_FIXED_BYTES.get(head, head - 0x9F if 0xA0 <= head <= 0xBF else 1) for head in range(256))
+
+
+def _part_bytes(head: int) -> int:
+    if 0xA0 <= head <= 0xBF:  # a short string, whose length is in the first byte
+        return 1 + head - 0xA0
+    return _FIXED_BYTES.get(head, 1)
+
+
+_PART_BYTES: Final = bytes(map(_part_bytes, range(256)))
 """By first byte: the size of a part without a length field, not counting nested parts."""
 _LENGTH_BYTES: Final = bytes({0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}.get(head, 0) for head in range(256))
 """By first byte: the size of a part's length field, or 0 if it has none."""

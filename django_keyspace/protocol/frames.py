@@ -140,9 +140,12 @@ def _check_parts(body: bytes | bytearray) -> None:
     at = skip_parts(body, 0, _PARTS_USUAL)
     if at >= end:
         return
-    # Fast path for many small parts: the number of bytes that could start a costly part is an upper bound.
-    if at <= 16 * _PARTS_USUAL and len(bytes(body).translate(None, SMALL_NUMBERS)) <= PARTS_MAX:
-        return
+    has_small_parts = at <= 16 * _PARTS_USUAL  # those so far have at most 16 bytes on average
+    if has_small_parts:
+        # Fast path for many small parts: the number of bytes that could start a costly part is an upper bound.
+        possible_starts = bytes(body).translate(None, SMALL_NUMBERS)
+        if len(possible_starts) <= PARTS_MAX:
+            return
     if skip_parts(body, at, PARTS_MAX - _PARTS_USUAL) < end:
         raise ProtocolError(f"A frame has more than {PARTS_MAX:,} parts.")
 
@@ -442,16 +445,20 @@ class NodeHello:
 
 def connection_error(message: Any) -> KeyspaceError | None:
     """Return the error in a frame that ends the connection, and None for any other message."""
-    if isinstance(message, tuple) and len(message) == 3 and type(message[0]) is int and message[0] == CONNECTION_ID:
-        _, code, sentence = message
-        if isinstance(code, str) and isinstance(sentence, str):
-            return error_from_code(code, sentence)
+    if not isinstance(message, tuple) or len(message) != 3:
+        return None
+    request_id, code, sentence = message
+    if type(request_id) is not int or request_id != CONNECTION_ID:
+        return None
+    if isinstance(code, str) and isinstance(sentence, str):
+        return error_from_code(code, sentence)
     return None
 
 
 def hello_parts(message: Any) -> tuple[int, Mapping[Any, Any]]:
     """Return the version and the fields of a hello. Raises :class:`ProtocolError` for any other message."""
-    if not isinstance(message, tuple) or len(message) != 3 or message[0] != PROTOCOL_NAME:
+    is_hello = isinstance(message, tuple) and len(message) == 3 and message[0] == PROTOCOL_NAME
+    if not is_hello:
         raise ProtocolError("The first frame is not a hello. Is the other side a keyspace node or client?")
     _, version, fields = message
     if type(version) is not int or not isinstance(fields, dict):
@@ -465,7 +472,9 @@ _REQUIRED: Final = object()
 def hello_field(fields: Mapping[Any, Any], name: str, wanted: type, default: Any = _REQUIRED) -> Any:
     """Return a field of a hello. Raises :class:`ProtocolError` if it has the wrong type, or is required and missing."""
     value = fields.get(name, default)
-    if type(value) is not wanted and not (default is None and value is None):
+    if value is None and default is None:
+        return None  # the field is optional
+    if type(value) is not wanted:
         raise ProtocolError(f"The hello's field {name!r} is missing or not of the type {wanted.__name__}.")
     return value
 

@@ -51,10 +51,14 @@ class LongFrame:
 def long_frame(frame: tuple[Any, ...]) -> LongFrame | None:
     """Return the frame for a message with a single large entry, and None for any other message."""
     for field in frame:
-        if type(field) is tuple and len(field) == 1 and type(entry := field[0]) is tuple:
-            data = entry[-1]
-            if type(data) is bytes and len(data) >= LONG_BYTES:
-                return LongFrame(packed_parts(frame))
+        if type(field) is not tuple or len(field) != 1:
+            continue
+        (entry,) = field
+        if type(entry) is not tuple:
+            continue
+        data = entry[-1]
+        if type(data) is bytes and len(data) >= LONG_BYTES:
+            return LongFrame(packed_parts(frame))
     return None
 
 

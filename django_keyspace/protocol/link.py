@@ -113,9 +113,12 @@ class Link:
     def proof(self) -> bytes | None:
         """Return the frame to send after the node's hello and before the first request; None without a secret."""
         node = self.node
-        if self._secret is None or self._nonce is None or node is None or node.nonce is None:
+        if self._secret is None or self._nonce is None:
             return None
-        return self._encode([PROOF, client_proof(self._secret, self._nonce, node.nonce, node.node, node.cluster)])
+        if node is None or node.nonce is None:
+            return None
+        proof = client_proof(self._secret, self._nonce, node.nonce, node.node, node.cluster)
+        return self._encode([PROOF, proof])
 
     def knows(self, extra_name: str) -> bool:
         """Return whether the node has announced an extra."""

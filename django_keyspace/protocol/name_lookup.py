@@ -61,7 +61,8 @@ class _Name:
         now_s = steady_s()
         asked_s = self.asked_s
         most = GREENLETS_PER_NAME if threads_are_greenlets() else THREADS_PER_NAME
-        if (asked_s is not None and now_s - asked_s < REPEAT_S) or len(self._running) >= most:
+        is_recent = asked_s is not None and now_s - asked_s < REPEAT_S
+        if is_recent or len(self._running) >= most:
             return
         self.asked_s = now_s
         if not sys.is_finalizing():

@@ -62,5 +62,10 @@ def _expression(token: bytes) -> bytes:
     for escaped, low, high, single in _MEMBERS.findall(token[1:].removeprefix(b"^")):
         ends = escaped + low + high + single
         members.update(range(min(ends), max(ends) + 1))
-    chosen = sorted(set(range(256)) - members if token[1:2] == b"^" else members)
-    return b"[%b]" % b"".join(b"\\x%02x" % byte for byte in chosen) if chosen else b"(?!)"
+    is_negated = token.startswith(b"[^")
+    if is_negated:
+        members = set(range(256)) - members
+    if not members:
+        return b"(?!)"  # matches nothing: a regular expression cannot have an empty class
+    escapes = [b"\\x%02x" % byte for byte in sorted(members)]
+    return b"[%b]" % b"".join(escapes)

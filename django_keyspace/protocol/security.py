@@ -92,16 +92,15 @@ def make_security(
 
 def _make_tls(options: Any) -> Tls:
     known = {row.name for row in fields(Tls)}
-    if not isinstance(options, Mapping | None) or (unknown := set(options or {}) - known):
-        wrong = (
-            f"it has unknown keys: {', '.join(sorted(unknown))}"
-            if isinstance(options, Mapping)
-            else f"not {options!r:.80}"
-        )
-        raise ConfigurationError(f"Option tls must be a mapping with {', '.join(sorted(known))}: {wrong}.")
-    values = {
-        name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in (options or {}).items()
-    }
+    expected = f"Option tls must be a mapping with {', '.join(sorted(known))}"
+    if options is None:
+        options = {}
+    if not isinstance(options, Mapping):
+        raise ConfigurationError(f"{expected}: not {options!r:.80}.")
+    unknown = set(options) - known
+    if unknown:
+        raise ConfigurationError(f"{expected}: it has unknown keys: {', '.join(sorted(unknown))}.")
+    values = {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in options.items()}
     verify_hostname = values.get("verify_hostname", True)
     files = [name for name in ("ca", "cert", "key") if not isinstance(values.get(name), str | None)]
     if files or not isinstance(verify_hostname, bool):

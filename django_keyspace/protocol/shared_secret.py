@@ -149,8 +149,9 @@ def _split(secret: bytes) -> tuple[bytes, ...]:
     lines = [line.strip() for line in secret.split(b"\n")]
     if len(lines) != 2 or min(map(len, lines)) < SECRET_BYTES_MIN:
         return (secret,)
-    is_wrapped = len(lines[0]) in _WRAPPED_AT and len(lines[1]) < len(lines[0])
-    return (secret,) if is_wrapped else tuple(lines)
+    first, second = lines
+    is_wrapped = len(first) in _WRAPPED_AT and len(second) < len(first)
+    return (secret,) if is_wrapped else (first, second)
 
 
 def shared_secret(secret: bytes, proofs: Sequence[object], make: Callable[[bytes], bytes], sentence: str) -> bytes:
