@@ -68,14 +68,17 @@ def read_token(text: str | None) -> dict[str, int]:
     indexes: dict[str, int] = {}
     for part in token.split("."):
         cluster, _, index = part.rpartition("-")
-        if cluster and index.isascii() and index.isdigit() and len(index) <= _DIGITS_MAX:
+        is_number = index.isascii() and index.isdigit() and len(index) <= _DIGITS_MAX
+        if cluster and is_number:
             indexes[cluster] = int(index)
     return indexes
 
 
 def make_token(indexes: dict[str, int]) -> str:
     """Return the signed cookie value for a log index per cluster. Keeps only the last clusters if there are too many."""
-    parts = [f"{cluster}-{index}" for cluster, index in list(indexes.items())[-CLUSTERS_MAX:] if "." not in cluster]
+    last_clusters = list(indexes)[-CLUSTERS_MAX:]
+    # Dots separate the parts, so an id that contains one could not be read back.
+    parts = [f"{cluster}-{indexes[cluster]}" for cluster in last_clusters if "." not in cluster]
     return _signer().sign(".".join(parts))
 
 

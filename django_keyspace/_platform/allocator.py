@@ -21,7 +21,9 @@ _SETTINGS: Final = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_T
 
 def keep_freed_memory() -> None:
     """Make glibc keep freed memory. Does nothing with another allocator, or if the operator has tuned malloc."""
-    if platform.libc_ver()[0] != "glibc" or any(name in os.environ for name in _SETTINGS):
+    libc, _ = platform.libc_ver()
+    is_tuned = any(name in os.environ for name in _SETTINGS)
+    if libc != "glibc" or is_tuned:
         return
     try:
         import ctypes

@@ -32,10 +32,10 @@ def users_of(path: str) -> list[dict[str, Any]]:
     data = os.stat(path)
     uptime_s = float((_PROC / "uptime").read_text().split()[0])
     found = []
-    for process in _processes():
+    for process in sorted(_processes()):
         if process != os.getpid() and _has_open(process, (data.st_dev, data.st_ino)):
             found.append(_describe(process, uptime_s))
-    return sorted((one for one in found if one is not None), key=lambda one: int(one["process"]))
+    return [description for description in found if description is not None]
 
 
 def _processes() -> Iterator[int]:
@@ -65,9 +65,11 @@ def _describe(process: int, uptime_s: float) -> dict[str, Any] | None:
     try:
         command = (folder / "cmdline").read_bytes().replace(b"\0", b" ").strip()
         variables = (folder / "environ").read_bytes().split(b"\0")
-        ticks = int((folder / "stat").read_text().rpartition(")")[2].split()[_STARTED])
+        stat = (folder / "stat").read_text()
     except OSError:
         return None
+    _, _, after_name = stat.rpartition(")")  # the name is in parentheses, and may contain spaces and parentheses
+    ticks = int(after_name.split()[_STARTED])
     site = next((one.removeprefix(_SITE) for one in variables if one.startswith(_SITE)), b"")
     return {
         "process": process,

@@ -13,10 +13,14 @@ _ON_DISK: Final = "/var/tmp"
 
 def folder_for_large_files() -> str:
     """Return ``TMPDIR`` or else the usual temporary folder, but avoid one that the system keeps in memory."""
-    if _is_writable(chosen := os.environ.get("TMPDIR", "")):
+    chosen = os.environ.get("TMPDIR", "")
+    if _is_writable(chosen):
         return os.path.abspath(chosen)
     usual = tempfile.gettempdir()
-    return _ON_DISK if _is_in_memory(usual) and _is_writable(_ON_DISK) and not _is_in_memory(_ON_DISK) else usual
+    if not _is_in_memory(usual):
+        return usual
+    can_use_disk = _is_writable(_ON_DISK) and not _is_in_memory(_ON_DISK)
+    return _ON_DISK if can_use_disk else usual
 
 
 def _is_writable(folder: str) -> bool:

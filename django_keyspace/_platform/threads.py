@@ -44,7 +44,11 @@ def sockets_belong_to_threads() -> bool:
 def is_uwsgi_master() -> bool:
     """Return whether uWSGI may fork this process. Its child hangs if another thread is waiting for the GIL at that moment."""
     uwsgi: Any = sys.modules.get("uwsgi")
-    return hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
+    if not hasattr(uwsgi, "worker_id"):
+        return False
+    is_worker = uwsgi.worker_id() != 0
+    # The master's id is 0 if uWSGI runs without one. Its first process then forks the workers.
+    return not is_worker and uwsgi.masterpid() in (0, os.getpid())
 
 
 def call_uninterrupted(work: Callable[[], _T]) -> _T:

@@ -25,8 +25,14 @@ def reraise_interrupt(error: BaseException, repeat: Callable[[], object] | None 
     if repeat is None:
         return
     second = _failure_of(repeat)
-    if type(second) is not type(error):
-        raise second if second is not None and type(_failure_of(repeat)) is type(error) else error
+    if type(second) is type(error):
+        return  # a real failure
+    if second is not None:
+        # The call has failed in two ways. The one that does not recur was the interrupt.
+        third = _failure_of(repeat)
+        if type(third) is type(error):
+            raise second
+    raise error
 
 
 def is_from_signal_handler(error: BaseException) -> bool:

@@ -35,5 +35,11 @@ def printable(text: object, most: int = 2_000) -> str:
     found = str(text)
     cut = found[: most + 1]
     line = " ".join(part for part in cut.splitlines() if part)
-    safe = "".join(character if character.isprintable() else repr(character)[1:-1] for character in line)
+    safe = "".join(map(_escaped, line))
     return safe if len(found) <= most else f"{safe[:most]}..."
+
+
+def _escaped(character: str) -> str:
+    if character.isprintable():
+        return character
+    return repr(character)[1:-1]  # without the quotes

@@ -80,5 +80,12 @@ def without_comments(secret: bytes) -> bytes:
     if _BINARY.search(secret):
         return secret
     lines = [line for line in map(bytes.strip, secret.split(b"\n")) if line]
-    kept = [line for line in lines if not (_COMMENT.fullmatch(line) or (line[0] in b"#;" and len(lines) > 1))]
+    is_alone = len(lines) == 1
+    kept = [line for line in lines if not _is_comment(line, is_alone=is_alone)]
     return secret if kept == lines else b"\n".join(kept)
+
+
+def _is_comment(line: bytes, *, is_alone: bool) -> bool:
+    if _COMMENT.fullmatch(line):
+        return True
+    return not is_alone and line.startswith((b"#", b";"))

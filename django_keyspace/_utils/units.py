@@ -48,7 +48,9 @@ def checked_integer(
         KeyspaceError: the value is not an integer, or is out of bounds.
     """
     if isinstance(number, int) and type(number) is not bool:
-        if (least is None or number >= least) and (most is None or number <= most):
+        is_too_low = least is not None and number < least
+        is_too_high = most is not None and number > most
+        if not is_too_low and not is_too_high:
             return int(number)
     bounds = ""
     if (least, most) == (INT64_MIN, INT64_MAX):
@@ -89,9 +91,9 @@ def duration_s(length: Any) -> float | int | None:
         return length
     if isinstance(length, timedelta):
         return length.total_seconds()
-    if isinstance(length, bool) or not isinstance(length, int | float) or not math.isfinite(length):
+    if isinstance(length, bool) or not isinstance(length, int | float):
         return None
-    return length
+    return length if math.isfinite(length) else None
 
 
 def meant_duration(value: object) -> str:

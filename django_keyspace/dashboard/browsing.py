@@ -56,15 +56,15 @@ def find_page(keys: Keys, stored: bytes, cursor: str = "", *, forward: bool = Tr
             raise Http404("This link to a page of keys is not valid. Search again.") from error
         start = resolve(keys, name) or _visible_of(name)
     # A prefix that ends inside a masked id matches nothing, or the id could be guessed letter by letter.
-    matches = (
-        key for key in _scan(keys, stored, start, forward) if key == stored or visible_part(key).startswith(stored)
-    )
+    candidates = _scan(keys, stored, start, forward)
+    matches = (key for key in candidates if key == stored or visible_part(key).startswith(stored))
     found = list(islice(matches, PAGE_KEYS + 1))
     if not found:
         return Page([])
     shown = found[:PAGE_KEYS]
+    has_more = len(found) > PAGE_KEYS
     behind = signer.sign(reference(shown[0])) if cursor else ""
-    ahead = signer.sign(reference(shown[-1])) if len(found) > PAGE_KEYS else ""
+    ahead = signer.sign(reference(shown[-1])) if has_more else ""
     return Page(shown, behind, ahead) if forward else Page(shown[::-1], ahead, behind)
 
 

@@ -43,7 +43,8 @@ def polylines(points: Sequence[tuple[int, float]]) -> tuple[str, ...]:
     """
     if len(points) < 2:
         return ()
-    (begin_ms, _), (end_ms, _) = points[0], points[-1]
+    begin_ms, _ = points[0]
+    end_ms, _ = points[-1]
     span_ms = max(end_ms - begin_ms, 1)
     parts: list[list[str]] = [[]]
     last_ms = begin_ms
@@ -59,7 +60,8 @@ def polylines(points: Sequence[tuple[int, float]]) -> tuple[str, ...]:
 
 def fill(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:
     """Return the share of ``max_bytes`` in use, over time."""
-    return [(line["at_ms"], line["used_bytes"] / line["max_bytes"]) for line in history if line["max_bytes"]]
+    limited = [line for line in history if line["max_bytes"]]
+    return [(line["at_ms"], line["used_bytes"] / line["max_bytes"]) for line in limited]
 
 
 def hit_ratio(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:

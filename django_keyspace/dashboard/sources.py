@@ -113,14 +113,16 @@ def charts_of(target: Target) -> list[Chart]:
         lines = max(reports.values(), key=len)
     if len(lines) < 2:
         return []
-    begin, end = _local_time(lines[0]["at_ms"]), _local_time(lines[-1]["at_ms"])
+    times_ms = [line["at_ms"] for line in lines]
+    begin = _local_time(times_ms[0])
+    end = _local_time(times_ms[-1])
     charts = []
     if len(points := fill(lines)) > 1:
         _, share = points[-1]
         charts.append(Chart("Fill", polylines(points), f"{share:.0%}", f"at {end}", begin, end))
     if len(points := hit_ratio(lines)) > 1:
         at_ms, ratio = points[-1]
-        since_ms = next(before["at_ms"] for before, after in pairwise(lines) if after["at_ms"] == at_ms)
+        since_ms = next(before_ms for before_ms, after_ms in pairwise(times_ms) if after_ms == at_ms)
         period = f"from {_local_time(since_ms)} to {_local_time(at_ms)}"
         charts.append(Chart("Hit ratio", polylines(points), f"{ratio:.0%}", period, begin, end))
     return charts
@@ -156,13 +158,19 @@ def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
             for group in found.missing[:ROWS]
         ],
         "is_counted": is_counted,
-        "keys": [{**key, "key": display(model_key_label(key["key"]) or key["key"])} for key in found.keys[:ROWS]],
+        "keys": [{**row, "key": _key_label(row["key"])} for row in found.keys[:ROWS]],
     }
+
+
+def _key_label(key: str) -> str:
+    return display(model_key_label(key) or key)
 
 
 def _is_searchable(prefix: str) -> bool:
     """Return whether a row's label is a prefix of its keys, unlike that of a model or of "all others"."""
-    return ":" in prefix and not prefix.startswith("model ") and display(prefix) == prefix
+    is_model = prefix.startswith("model ")
+    is_shown_unchanged = display(prefix) == prefix
+    return ":" in prefix and not is_model and is_shown_unchanged
 
 
 def _slow_key(key: str) -> str:
