@@ -85,8 +85,13 @@ def test_a_log_gets_a_line_when_something_changes() -> None:
     looks = [(10, busy(0, 0)), (11, busy(500, 100)), (12, busy(900, 200, term=4)), (50, busy(900, 200, term=4))]
     lines = show(io.StringIO(), *looks).splitlines()
     assert len(lines) == 3
-    assert lines[0].startswith("n1 leader, term 3, applied 100, - reads/s, - writes/s; n2 follower, term 3,")
-    assert lines[1].startswith("n1 leader, term 4, applied 100, 400 reads/s, 100 writes/s;") and "n3 down" in lines[1]
+    assert lines[0].startswith("n1 leader, term 3, applied 100, - reads/s, - writes/s, pid 1001; n2 follower,")
+    assert lines[1].startswith("n1 leader, term 4, applied 100, 400 reads/s, 100 writes/s,") and "n3 down" in lines[1]
+
+
+def test_a_log_shows_process_ids_and_exit_codes() -> None:
+    nodes = show(io.StringIO(), (10, busy(0, 0))).strip().split("; ")
+    assert [node.rpartition(", ")[2] for node in nodes] == ["pid 1001", "pid 1002", "exit -9"]
 
 
 def test_rates_reset_when_a_node_restarts() -> None:

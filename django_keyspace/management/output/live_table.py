@@ -120,11 +120,16 @@ class LiveTable:
         if state == self._printed and now_s - self._printed_s < LINE_INTERVAL_S:
             return
         self._printed, self._printed_s = state, now_s
-        parts = [
-            f"{row[0]} {row[1]}, term {row[2]}, applied {row[3]}, {row[5]} reads/s, {row[6]} writes/s" for row in rows
-        ]
-        self._stream.write("; ".join(parts))
+        self._stream.write("; ".join(map(_as_phrase, rows)))
         self._stream.flush()
+
+
+def _as_phrase(row: list[str]) -> str:
+    """Return a node's row for a log, which has no column heads."""
+    node, role, term, applied, _lag, reads, writes, _uptime, process = row
+    if process.isdigit():  # otherwise it says how the process ended
+        process = f"pid {process}"
+    return f"{node} {role}, term {term}, applied {applied}, {reads} reads/s, {writes} writes/s, {process}"
 
 
 def _rich_live(stack: ExitStack, stream: OutputWrapper, no_color: bool) -> Any:
