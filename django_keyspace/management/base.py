@@ -121,7 +121,8 @@ class KeyspaceCommand(BaseCommand):
             raise
 
     def _with_effects(self, message: str) -> str:
-        effects, separator = self.effects(), "\n" if "\n" in message else " "
+        effects = self.effects()
+        separator = "\n" if "\n" in message else " "
         return f"{cause_of(message)}{separator}{effects}" if effects else message
 
     def run(self, options: Options) -> None:

@@ -58,7 +58,8 @@ class EvictableRecords:
     """
 
     def __init__(self, alias: str, target: Target) -> None:
-        self._database, self._prefix = Database(target.engine.execute, target.database), site_prefix(alias)
+        self._database = Database(target.engine.execute, target.database)
+        self._prefix = site_prefix(alias)
         users = [name for name, database in target.aliases().items() if database == target.database]
         caches = {name: site_prefix(name) for name in users if alias_config(name).evictable}
         self._cache_prefixes = tuple(prefix for prefix in caches.values() if prefix.startswith(self._prefix))
@@ -71,7 +72,8 @@ class EvictableRecords:
         """Count them, for at most ``limit_s`` seconds."""
         if self.evictable_alias or not self._count_in_database():
             return Count(0, 0)
-        found, end_s = 0, monotonic() + limit_s
+        found = 0
+        end_s = monotonic() + limit_s
         for rows in self._pages():
             found += len(rows)
             if monotonic() > end_s:
@@ -92,7 +94,8 @@ class EvictableRecords:
         return busy
 
     def _count_in_database(self) -> int:
-        figures, number = self._database.execute("status"), self._database.number
+        figures = self._database.execute("status")
+        number = self._database.number
         counts = zip(figures["records_by_database"], figures["kept_records_by_database"], strict=True)
         return sum([max(records - kept, 0) for records, kept in counts][number : number + 1])
 

@@ -70,7 +70,8 @@ class SignatureCounts:
 
 def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
     """Count the outdated signatures among an alias's non-evictable records. A pure cache is not scanned."""
-    counts, end_s = SignatureCounts(), monotonic() + limit_s
+    counts = SignatureCounts()
+    end_s = monotonic() + limit_s
     database = _database_of(alias)
     if database is None or not any(database.execute("status")["kept_records_by_database"][database.number :][:1]):
         return counts
@@ -135,7 +136,9 @@ class _Items:
     """The signed values in one hash or list, which counts as one record."""
 
     def __init__(self, database: Database, key: bytes, record: bytes) -> None:
-        self._database, self._key, self._record = database, key, record
+        self._database = database
+        self._key = key
+        self._record = record
         self._type = COLLECTION_TYPES[record[TYPE_AT]]
         self._signers: set[int | None] = set()
 
@@ -168,12 +171,15 @@ class _Items:
 
     def _sweep(self) -> bool:
         """Re-sign portion by portion. Returns True if that proves that nothing is left."""
-        cursor, revisions, is_clean = b"0", set[int](), True
+        cursor = b"0"
+        revisions = set[int]()
+        is_clean = True
         while True:
             revision, following, words = read_portion(self._database, self._key, self._type, cursor)
             revisions.add(revision)
             if replacements := self._replacements(words):
-                following, is_clean = self._replace(cursor, replacements), False
+                following = self._replace(cursor, replacements)
+                is_clean = False
             if (cursor := following) == b"0":
                 break
         if self._type == "hash" or (is_clean and len(revisions) == 1):
@@ -189,7 +195,8 @@ class _Items:
 
         The signatures are made beforehand, which leaves other writers little time between the read and the write.
         """
-        number, key = self._database.number, self._key
+        number = self._database.number
+        key = self._key
         for _ in range(_ATTEMPTS_MAX):
             revision, following, words = read_portion(self._database, key, self._type, cursor)
             if self._type == "hash":

@@ -33,7 +33,8 @@ class Unclaimed(NamedTuple):
 
 def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
     """Search all aliases, or one that stands in for each model's own. Skips those that cannot be read."""
-    configs, metas = valid_configs(), [model._meta for model in get_models()]
+    configs = valid_configs()
+    metas = [model._meta for model in get_models()]
     known = {
         (_place(config), meta.under(config.model_prefix).prefix)
         for meta in metas
@@ -45,7 +46,8 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
         has_store = config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE))
         if using not in (None, alias) or not has_store:
             continue
-        site, database = f"{config.model_prefix}:" if config.model_prefix else "", MODELS_BASE + config.database
+        site = f"{config.model_prefix}:" if config.model_prefix else ""
+        database = MODELS_BASE + config.database
         with contextlib.suppress(KeyspaceError):  # the outage of a cache must not stop a deploy
             execute = keyspace_cache(alias)._alias_state.safe_engine.execute
             for prefix in _stored_prefixes(execute, database, site):

@@ -32,7 +32,8 @@ def asks_for_commit(alias: str) -> bool:
 
 def overwrite_each_other(first: str, second: str, configs: Mapping[str, Config]) -> bool:
     """Return whether two aliases have the same keys in one database, without being two ways to read the same records."""
-    one, other = configs[first], configs[second]
+    one = configs[first]
+    other = configs[second]
     if not _share_database(one, other) or _key_settings(first) != _key_settings(second):
         return False
     if one.evictable != other.evictable:
@@ -78,16 +79,19 @@ def copy_lines(configs: Mapping[str, Config], node_folder: str = "", on_node: Co
         node_folder: the folder of a node that the site has used since it left its own folders.
         on_node: the databases that have records there. They are copied from that folder.
     """
-    commands, left_out = {}, set()
+    commands = {}
+    left_out = set()
     for alias, database in _databases(configs).items():
         config = configs[alias]
         has_folder = not config.is_remote and os.path.isdir(config.location)
         if database in on_node:
-            folder, source_database = node_folder, database
+            folder = node_folder
+            source_database = database
             if has_folder:
                 left_out.add(config.location)
         elif has_folder:
-            folder, source_database = config.location, config.database
+            folder = config.location
+            source_database = config.database
         else:
             continue
         words = f"{shlex.join([folder, alias])} --database {source_database} --to-database {database}"

@@ -214,9 +214,11 @@ def about_headroom(store: dict[str, Any]) -> list[str]:
     """Return a warning if non-evictable data nears a store's limit. Nodes up to release 0.5.0 do not report that."""
     if not store.get("kept_bytes") or store["kept_bytes"] < KEPT_SHARE_MAX * store["limit_bytes"]:
         return []
-    limit, remedy = "max_bytes allows", "raise max_bytes"
+    limit = "max_bytes allows"
+    remedy = "raise max_bytes"
     if store["limit_bytes"] != store["max_bytes"]:
-        limit, remedy = "the disk has room for", "free some disk space"
+        limit = "the disk has room for"
+        remedy = "free some disk space"
     return [
         f"Non-evictable data takes {size(store['kept_bytes'])} of the {size(store['limit_bytes'])} that {limit}. "
         f"Writes fail when the store is full: delete records, or {remedy}."

@@ -80,7 +80,8 @@ def about_files_of_nodes(answers: Answers) -> list[str]:
 
 def about_file(figures: dict[str, Any]) -> list[str]:
     """Return a warning if a store's data file is far larger than ``max_bytes``, or has outgrown it and filled the disk."""
-    file_bytes, max_bytes = figures.get("file_bytes", 0), figures.get("max_bytes")
+    file_bytes = figures.get("file_bytes", 0)
+    max_bytes = figures.get("max_bytes")
     is_disk_low = figures.get("disk_free_bytes", DISK_FREE_BYTES_MIN) < DISK_FREE_BYTES_MIN
     share_max = _FILE_SHARE_USUAL if is_disk_low else _FILE_SHARE_MAX
     if not max_bytes or file_bytes <= max(share_max * max_bytes, max_bytes + _FILE_EXCESS_BYTES_MIN):
@@ -115,7 +116,8 @@ def _availability(answers: Answers) -> Verdict:
     voters = [member for member in leader.facts["members"] if member["role"] == "voter"]
     full = {status["member_id"] for status in answers.statuses if status.get("is_full")}
     lost = [voter["name"] for voter in voters if not _takes_part(voter) or voter["id"] in full]
-    there, needed = len(voters) - len(lost), len(voters) // 2 + 1
+    there = len(voters) - len(lost)
+    needed = len(voters) // 2 + 1
     lag = _lag(answers)
     sentence = f"{leader.name} leads in term {leader.facts['term']}; {there} of {counted(len(voters), 'voter')}"
     if down := [voter["name"] for voter in voters if not _takes_part(voter)]:
@@ -148,7 +150,8 @@ def _alone(status: dict[str, Any]) -> Verdict:
 
 def health_of_store(name: str, figures: dict[str, Any]) -> Verdict:
     """Return the health of a store without a cluster. It could be read, so only a lack of room can stop its writes."""
-    free_bytes, warnings = figures["disk_free_bytes"], about_headroom(figures) + about_file(figures)
+    free_bytes = figures["disk_free_bytes"]
+    warnings = about_headroom(figures) + about_file(figures)
     is_low = free_bytes < DISK_FREE_BYTES_MIN
     content = counted(figures["records"], "record")
     if models := sum(figures.get("model_records_by_database", ())):

@@ -132,7 +132,8 @@ def config_from(options: Mapping[str, Any]) -> Config:
 
 
 def _nodes_of_alias(options: Mapping[str, Any]) -> NodeGroup:
-    alias, config = options.get("using") or "default", config_from(options)
+    alias = options.get("using") or "default"
+    config = config_from(options)
     if not config.is_remote:
         raise NotSupported(
             f"The alias {alias!r} uses the folder {config.location}, so there are no nodes. Use keyspace_status for "
@@ -202,7 +203,8 @@ def _name_silent_nodes(found: Answers, members: Iterable[dict[str, Any]]) -> Non
     for answer in found.answers:
         member = by_address.get(str(answer.endpoint))
         if answer.status is None and member is not None:
-            answer.name, answer.member_id = member["name"], member["id"]
+            answer.name = member["name"]
+            answer.member_id = member["id"]
 
 
 def ask_leader(nodes: NodeGroup, name: str, *arguments: Any, timeout_ms: int, patience_ms: int = 10_000) -> Any:

@@ -84,7 +84,8 @@ class Command(KeyspaceCommand):
                     bar.advance(page.examined)
 
     def _print_report(self, report: _Report, fix: bool) -> None:
-        storage, label = report.storage, report.storage.meta.label
+        storage = report.storage
+        label = report.storage.meta.label
         if report.not_ready:
             names = ", ".join(report.not_ready)
             self.stdout.write(f"{label}: {names} not ready; keyspace_reindex builds what is missing.")

@@ -36,7 +36,8 @@ class Command(KeyspaceCommand):
             raise CommandError("Name what to clear with --alias or --database. Nothing was changed.")
         if warning := keys.database_warning():
             self.stderr.write(warning, self.style.WARNING)
-        database, figures = keys.database, keys.target.status()
+        database = keys.database
+        figures = keys.target.status()
         kept = 0 if options["everything"] else figures["kept_records_by_database"][database]
         number = max(figures["records_by_database"][database] - kept, 0)
         deleted = 0

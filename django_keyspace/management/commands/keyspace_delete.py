@@ -30,13 +30,15 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Confirm, delete, and print the count."""
-        names, prefix = options["keys"], options["prefix"]
+        names = options["keys"]
+        prefix = options["prefix"]
         if bool(names) == bool(prefix):
             raise CommandError("Give either keys or a non-empty --prefix. Nothing was changed.")
         keys = keys_from(options)
         if warning := keys.database_warning():
             self.stderr.write(warning, self.style.WARNING)
-        do, database = keys.target.engine.execute, keys.database
+        do = keys.target.engine.execute
+        database = keys.database
         stored = [keys.stored(name) for name in names]
         number = (
             keys.count(prefix) if prefix else sum(record is not None for record in do("get_many", database, stored))

@@ -43,7 +43,8 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Dump each model."""
-        chosen, output = storages(options["models"], options["using"]), options["output"]
+        chosen = storages(options["models"], options["using"])
+        output = options["output"]
         try:
             if output != "-" and os.path.exists(output) and not is_stream(output):
                 self._protect(output, chosen, options)
@@ -56,7 +57,8 @@ class Command(KeyspaceCommand):
     def _protect(self, output: str, chosen: list[Storage], options: Options) -> None:
         """Keep the earlier dump if it is of a store that was lost. Raises if the new one must not take its name."""
         earlier = EarlierDump(output, chosen, names_alias=bool(options["using"]))
-        stores, doubtful = earlier.new_stores, earlier.doubtful
+        stores = earlier.new_stores
+        doubtful = earlier.doubtful
         for store in stores:
             if store.never_held:
                 if any(storage._run(storage.number_of_records()) for storage in chosen):
@@ -84,7 +86,8 @@ class Command(KeyspaceCommand):
             self.stderr.write(f"{fewer}, which was kept as {old}.", self.style.WARNING)
 
     def _dump(self, chosen: list[Storage], output: str, options: Options) -> None:
-        number, quiet = 0, options["verbosity"] < 1
+        number = 0
+        quiet = options["verbosity"] < 1
         with self._writer(output) as write:
             for storage in chosen:
                 total = storage._run(storage.number_of_records())

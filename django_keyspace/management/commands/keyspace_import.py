@@ -144,8 +144,10 @@ class Command(KeyspaceCommand):
             if not marks.is_site and marks.key_prefix is not None:
                 raise CommandError(f"No key of the source has the KEY_PREFIX {marks.key_prefix!r}. Check --key-prefix.")
             if other is not None and self._moves_keys(other, options):
-                marks.is_site, marks.key_prefix = True, other
-        is_redis, cache = choices.is_from_redis, keyspace_cache(options["alias"])
+                marks.is_site = True
+                marks.key_prefix = other
+        is_redis = choices.is_from_redis
+        cache = keyspace_cache(options["alias"])
         if marks.is_site:
             return SiteImporter(SiteKeys(alias, marks.key_prefix), choices, is_redis=is_redis)
         if is_redis and isinstance(cache, DjangoRedisCache) and options["strip"] is None and not options["raw"]:
@@ -272,8 +274,11 @@ class _Mark:
         self._server = source.identity() if self._notes else None
         self._options = options
         self.last: str | None = None
-        self.done, self.strip, self.says = 0, options["strip"] or "", ""
-        self.is_site, self.key_prefix = False, options["key_prefix"]
+        self.done = 0
+        self.strip = options["strip"] or ""
+        self.says = ""
+        self.is_site = False
+        self.key_prefix = options["key_prefix"]
         noted = self._notes.read()
         if noted is not None:
             self._resume_from(noted)
@@ -283,7 +288,9 @@ class _Mark:
 
     def _resume_from(self, noted: dict[str, Any]) -> None:
         try:
-            from_source, last, done = noted["source"], str(noted["mark"]), int(noted["done"])
+            from_source = noted["source"]
+            last = str(noted["mark"])
+            done = int(noted["done"])
         except (ValueError, KeyError, TypeError) as error:
             raise self._notes.refusal(error) from error
         remedy = "Nothing was imported. Name another file, or delete it to start over."
@@ -301,7 +308,9 @@ class _Mark:
         if self._server is None or noted.get("server", "keys") != self._server:
             self.says = "The server has restarted and lists its keys in a different order, so the import starts over."
             return
-        self.last, self.done, self.is_site = last, done, bool(noted.get("is_site"))
+        self.last = last
+        self.done = done
+        self.is_site = bool(noted.get("is_site"))
         self.says = f"Resuming after the first {done:,} keys, from {self._notes.path}."
 
     def note(self, mark: str | None, done: int) -> None:

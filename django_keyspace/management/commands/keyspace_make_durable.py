@@ -45,7 +45,8 @@ class Command(KeyspaceCommand):
                 "one another folder or database first."
             )
         figures = target.status()
-        evicted, used_bytes = figures.get("evicted", 0), figures["used_bytes"]
+        evicted = figures.get("evicted", 0)
+        used_bytes = figures["used_bytes"]
         # A collection exists twice for a moment, and a value that was stored in pieces now takes whole pages.
         if 0 < figures["max_bytes"] < 2 * used_bytes and records.count(math.inf).found:
             confirm(

@@ -136,7 +136,8 @@ class Command(KeyspaceCommand):
 
     def add(self, nodes: NodeGroup, options: Options) -> None:
         """Wait for a node that joins, and promote it."""
-        name, give_up_s = options["member"], monotonic() + options["wait"]
+        name = options["member"]
+        give_up_s = monotonic() + options["wait"]
         has_explained = False
         while True:
             known = _leader_status(nodes, options)
@@ -162,7 +163,8 @@ class Command(KeyspaceCommand):
 
     def promote(self, nodes: NodeGroup, options: Options) -> None:
         """Wait until a learner has caught up, and promote it to voter."""
-        name, give_up_s = options["member"], monotonic() + options["wait"]
+        name = options["member"]
+        give_up_s = monotonic() + options["wait"]
         refused_since_s: float | None = None
         first = find(_leader_status(nodes, options), name)
         if first is not None and first["role"] != "voter":  # otherwise, let the leader report what is wrong
@@ -186,7 +188,8 @@ class Command(KeyspaceCommand):
 
     def remove(self, nodes: NodeGroup, options: Options) -> None:
         """Remove a member. A leader hands over first, because it would step down before it could confirm its removal."""
-        name, leader = options["member"], ask_all(nodes, options["timeout"]).leader
+        name = options["member"]
+        leader = ask_all(nodes, options["timeout"]).leader
         member = find(leader.facts, name) if leader is not None else None
         give_up_s = 0.0
         if leader is not None and name in (leader.name, leader.member_id) and _can_leave(leader.facts):
@@ -208,7 +211,8 @@ class Command(KeyspaceCommand):
 
     def move(self, nodes: NodeGroup, options: Options) -> None:
         """Record a member's new address."""
-        name, address = options["member"], options["address"]
+        name = options["member"]
+        address = options["address"]
         try:
             self._ask(nodes, "move_member", name, address)
         except UnknownOperation as error:
@@ -264,7 +268,8 @@ class Command(KeyspaceCommand):
                     return
                 reached = member["match"], member.get("snapshot_bytes_sent", 0)  # leaders before 0.7.0 do not tell
                 if reached > furthest and options["wait"] == WAIT_S:
-                    furthest, give_up_s = reached, monotonic() + options["wait"]
+                    furthest = reached
+                    give_up_s = monotonic() + options["wait"]
                 if monotonic() >= give_up_s:
                     raise CommandError(
                         f"{name} is {member['lag']:,} entries behind after {options['wait']} s, and was not promoted. "

@@ -176,7 +176,8 @@ def _require_free(address: str, findings: Findings, answers: Sequence[Answer], *
 
 def _require_lost(findings: Findings, answers: Sequence[Answer]) -> None:
     """Refuse if the reachable voters, together with this node, form a majority."""
-    voters, own = findings.membership.voters, findings.identity
+    voters = findings.membership.voters
+    own = findings.identity
     there = [
         answer
         for answer in answers
@@ -240,7 +241,8 @@ def _offers_tls(endpoint: Endpoint) -> bool:
 
 def sentences(findings: Findings, answers: Sequence[Answer]) -> list[str]:
     """Return sentences that say what the node has and what may be lost."""
-    identity, unsure = findings.identity, findings.last_index - findings.commit
+    identity = findings.identity
+    unsure = findings.last_index - findings.commit
     lines = [
         f"Node {identity.member_id} of cluster {identity.cluster}, whose voters were {', '.join(findings.membership.voters)}.",
         f"It has the log up to entry {findings.last_index:,} of term {findings.last_term}{_age(findings.log_ms)}.",

@@ -66,7 +66,9 @@ class Command(KeyspaceCommand):
     def run(self, options: Options) -> None:
         """Reindex each model."""
         consent = Consent(*([names] if isinstance(names := options[flag], str) else names for flag in Consent._fields))
-        failed, losses, unused = [], set[tuple[str, str]](), set[str]()
+        failed = []
+        losses = set[tuple[str, str]]()
+        unused = set[str]()
         self._states: dict[str, str] = {}
         self.effects = lambda: listed("Reindexed", [f"{label} ({state})" for label, state in self._states.items()])
         for storage in storages(options["models"], options["using"]):
@@ -100,7 +102,8 @@ class Command(KeyspaceCommand):
 
     def _reindex(self, storage: Storage, findings: Findings, options: Options) -> list[Drift]:
         """Inspect a model's objects, and then change them. Returns the objects that need the operator."""
-        label, schema = storage.meta.label, storage.schema
+        label = storage.meta.label
+        schema = storage.schema
         repairs = storage._run(schema.pending_repairs())
         state = schema.known
         for rows in self._pages(storage, "Checked", options):
@@ -137,7 +140,8 @@ class Command(KeyspaceCommand):
                 bar.advance(len(rows))
 
     def _convert(self, storage: Storage, findings: Findings, options: Options) -> None:
-        fields, consent = storage.schema.fields, findings.consent
+        fields = storage.schema.fields
+        consent = findings.consent
 
         def rewrite() -> int:
             with partial_write(storage) as progress:
@@ -247,7 +251,8 @@ class Command(KeyspaceCommand):
 
 def _kept(storage: Storage, findings: Findings) -> Iterator[str]:
     """Describe the values that stay as they are for lack of a flag."""
-    fields, consent = storage.schema.fields, findings.consent
+    fields = storage.schema.fields
+    consent = findings.consent
     renames = fields.possible_renames(findings)
     for name, number in findings.counts(REMOVED).items():
         if name not in consent.discard:

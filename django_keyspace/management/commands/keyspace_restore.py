@@ -185,7 +185,8 @@ class Command(KeyspaceCommand):
 
     def _restore_member(self, options: Options) -> Result:
         host, port = parse_listen(options["advertise"])
-        data, address = options["data"], format_address(host, port)
+        data = options["data"]
+        address = format_address(host, port)
         with self._progress("bytes", options) as progress:
             identity = restore_member(
                 options["file"], data, options["id"], address, progress.advance, options["skip_ids"]
@@ -241,7 +242,8 @@ class Command(KeyspaceCommand):
         if in_use := [alias for alias, target in targets.items() if target.record_counts()[target.database]]:
             question = f"These aliases have records: {', '.join(in_use)}. {_OVERWRITES}"
             confirm(question, yes=options["yes"] or options["keep_existing"])
-        lines, results = [], {}
+        lines = []
+        results = {}
         for alias, (_, job) in zip(targets, jobs, strict=True):
             sentence, results[alias] = self._restore_into(job | {"using": alias, "yes": True})
             lines.append(f"{alias}: {sentence}")
@@ -249,7 +251,8 @@ class Command(KeyspaceCommand):
         return "\n".join(lines), {"aliases": results, "warnings": warnings}
 
     def _restore_into(self, options: Options) -> Result:
-        file, about = options["file"], _description(options["file"])
+        file = options["file"]
+        about = _description(options["file"])
         target = _open_target(options)
         database = about.aliases.get(target.alias or "", about.database)
         if target.alias is None and target.database in about.used_databases:

@@ -43,7 +43,8 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Salvage, and print the report."""
-        source, target = find_folder(options["folder"]), find_folder(options["to"])
+        source = find_folder(options["folder"])
+        target = find_folder(options["to"])
         if os.path.isdir(os.path.join(source, STORE_FOLDER)):
             source = os.path.join(source, STORE_FOLDER)
         only_database_0 = not any(config.database for config in valid_configs().values())

@@ -35,7 +35,9 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Store the value, and report what it replaced."""
-        key, kind, timeout = options["key"], options["type"], options["timeout"]
+        key = options["key"]
+        kind = options["type"]
+        timeout = options["timeout"]
         try:
             value = TYPES[kind](options["value"])
         except (ValueError, KeyError):
@@ -43,7 +45,8 @@ class Command(KeyspaceCommand):
         if timeout is not None and not 0 < timeout < 10**11:
             raise CommandError(f"--timeout must be a positive number of seconds, not {timeout}. Nothing was changed.")
         keys = keys_from(options, may_be_new=True)
-        stored, encoded = keys.stored(key), keys.encode(value)
+        stored = keys.stored(key)
+        encoded = keys.encode(value)
         before = keys.get(key)
         if before is not None:
             confirm(

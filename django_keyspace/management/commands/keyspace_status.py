@@ -94,7 +94,8 @@ class Command(KeyspaceCommand):
             self._show_store(target, options)
             return
         answers = ask_all(target.nodes, options["timeout"])
-        reasons, notes = why_no_leader(answers), about_location(target, answers)
+        reasons = why_no_leader(answers)
+        notes = about_location(target, answers)
         if options["json"]:
             self.write_json(as_json(answers) | {"notes": notes})
         else:
@@ -137,7 +138,8 @@ def verdict_of(options: Options) -> Verdict:
         checked.append(target_from(options))
         health, sentence = _health_of(checked[0], options)
     except (KeyspaceError, CommandError) as error:
-        health, sentence = Health.UNKNOWN, str(error)
+        health = Health.UNKNOWN
+        sentence = str(error)
     if options["location"]:
         return Verdict(health, sentence)
     first = options["using"] or "default"
@@ -145,7 +147,8 @@ def verdict_of(options: Options) -> Verdict:
     for alias in [first] if options["using"] else keyspace_aliases():
         if alias != first or health <= Health.WARNING:
             for found in _findings(alias, options, checked, failed):
-                health, sentence = max(health, found.health), f"{sentence} {found.sentence}"
+                health = max(health, found.health)
+                sentence = f"{sentence} {found.sentence}"
     return Verdict(health, sentence)
 
 
@@ -257,7 +260,8 @@ def _row(answer: Answer, answers: Answers) -> list[str]:
     address = str(answer.endpoint)
     if answer.status is None:
         return [answer.name or "?", "no answer", *[NOTHING] * (len(HEADS) - 3), address]
-    status, store = answer.status, answer.status["store"]
+    status = answer.status
+    store = answer.status["store"]
     common = [
         f"{store['records']:,}" if store else NOTHING,
         size(status["disk_free_bytes"]),
@@ -283,7 +287,8 @@ def _row(answer: Answer, answers: Answers) -> list[str]:
 
 def as_json(answers: Answers) -> dict[str, Any]:
     """Return the result for ``--json``."""
-    known, leader = answers.freshest or {}, answers.leader
+    known = answers.freshest or {}
+    leader = answers.leader
     return {
         "cluster": known.get("cluster"),
         "leader": leader.name if leader else None,

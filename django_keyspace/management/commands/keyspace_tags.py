@@ -72,7 +72,9 @@ class Command(KeyspaceCommand):
         names = [named] if named else [alias for alias in keyspace_aliases() if alias_config(alias).evictable]
         if not names:
             raise CommandError("No evictable alias uses django-keyspace. Name the store with --location.")
-        in_use, done, failures = set[str](), list[str](), []
+        in_use = set[str]()
+        done = list[str]()
+        failures = []
         self.effects = lambda: listed("They were invalidated in", done)
         for name in names:
             try:

@@ -50,7 +50,8 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Print the report."""
-        limit, window_ms = options["limit"], window_of(options["seconds"])
+        limit = options["limit"]
+        window_ms = window_of(options["seconds"])
         if limit < 1:
             raise CommandError("--limit must be at least 1.")
         target = target_from(options)

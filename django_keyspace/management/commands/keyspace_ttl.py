@@ -30,11 +30,13 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Change the timeout if asked to, and print it."""
-        key, seconds = options["key"], options["set"]
+        key = options["key"]
+        seconds = options["set"]
         if seconds is not None and not 0 < seconds < 10**11:
             raise CommandError(f"--set must be a positive number of seconds, not {seconds}. Nothing was changed.")
         keys = keys_from(options)
-        do, stored = keys.target.engine.execute, keys.stored(key)
+        do = keys.target.engine.execute
+        stored = keys.stored(key)
         if seconds is not None or options["persist"]:
             do("touch", keys.database, stored, None if seconds is None else max(round(seconds * 1000), 1))
         left_ms = do("ttl", keys.database, stored)

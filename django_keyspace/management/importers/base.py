@@ -194,7 +194,8 @@ class KeyListingSource:
             keys = [key for key in keys if key > last]
         for begin in range(0, len(keys), self.request_keys):
             some = keys[begin : begin + self.request_keys]
-            page, size = Page([], mark, 0), 0
+            page = Page([], mark, 0)
+            size = 0
             rows = self._rows(some, page)
             while True:
                 with as_transport_errors(self._parts):
@@ -205,7 +206,9 @@ class KeyListingSource:
                 size += len(row.value)
                 if size >= PAGE_BYTES:  # an interrupted import repeats the request unless all its keys were written
                     yield Page(page.rows, mark or "", 0, page.skipped)
-                    page.rows, page.skipped, size = [], {}, 0
+                    page.rows = []
+                    page.skipped = {}
+                    size = 0
             mark = some[-1].hex()
             more = begin + self.request_keys < len(keys)
             yield Page(page.rows, mark if more else None, len(some), page.skipped)

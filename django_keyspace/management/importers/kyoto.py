@@ -28,7 +28,9 @@ from django_keyspace.protocol.kyoto_report import NEVER_S
 
 PORT: Final = 1978
 _KYOTO_GET_BULK: Final = b"\xba"
-_TOKYO_MGET, _TOKYO_KEYS, _TOKYO_COUNT = b"\xc8\x31", b"\xc8\x58", b"\xc8\x80"
+_TOKYO_MGET = b"\xc8\x31"
+_TOKYO_KEYS = b"\xc8\x58"
+_TOKYO_COUNT = b"\xc8\x80"
 _REQUEST_KEYS: Final = 100
 """These servers build the whole answer before they send it."""
 _DECODERS: Final[dict[str, Callable[[bytes], bytes]]] = {
@@ -45,7 +47,8 @@ class KyotoSource(KeyListingSource):
     request_keys = _REQUEST_KEYS
 
     def __init__(self, url: str, parts: SplitResult) -> None:
-        self._parts, self._number = parts, database_of(parts)
+        self._parts = parts
+        self._number = database_of(parts)
         self._address = address_of(parts, PORT)
         self._call("status")
         self._stream = Stream(self._address)
@@ -82,7 +85,8 @@ class KyotoSource(KeyListingSource):
             raise TransportError(f"Kyoto Tycoon refuses to send values: it answers {magic!r}.")
         for _ in range(unpack("!I", self._stream.read(4))[0]):
             _, key_bytes, value_bytes, expires_s = unpack("!HIIq", self._stream.read(18))
-            key, value = self._stream.read(key_bytes), self._stream.read(value_bytes)
+            key = self._stream.read(key_bytes)
+            value = self._stream.read(value_bytes)
             # A key expires once the clock's second is greater than its expiration time.
             yield Row(key, value, (expires_s + 1) * 1000 if expires_s < NEVER_S else None)
 

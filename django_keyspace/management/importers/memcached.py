@@ -18,7 +18,9 @@ logger = logging.getLogger("django_keyspace.management")
 PORT: Final = 11211
 _KEY_BYTES_MAX: Final = 250
 _ODD: Final = re.compile(rb"[\x00-\x20\x7f]")
-_ZLIB, _TEXT, _BOOLEAN = 8, 16, 2**31 + 2
+_ZLIB = 8
+_TEXT = 16
+_BOOLEAN = 2**31 + 2
 """Flags of python-memcached, pylibmc and pymemcache."""
 
 

@@ -65,7 +65,8 @@ class _Alias:
     """
 
     def __init__(self, name: str, old_prefix: str | None = None) -> None:
-        self.name, self.cache = name, keyspace_cache(name)
+        self.name = name
+        self.cache = keyspace_cache(name)
         self.version = str(self.cache.version).encode()
         self.has_key_function = self.cache.key_func is not default_key_func or self.cache._makes_keys
         self._old_prefix = (self.cache.key_prefix if old_prefix is None else old_prefix).encode()
@@ -111,7 +112,8 @@ class SiteKeys:
         self.main = _Alias(alias or "default", old_prefix)
         self.renamed = _Alias(self.main.name)
         self.has_client = isinstance(self.main.cache, DjangoRedisCache)
-        self._is_limited, self._names_prefix = alias is not None, old_prefix is not None
+        self._is_limited = alias is not None
+        self._names_prefix = old_prefix is not None
         self._aliases = [self.main, *(_Alias(name) for name in valid_configs() if name != self.main.name)]
         self._sessions = _session_alias()
 
@@ -154,7 +156,9 @@ class SiteImporter:
     """Writes each key as its reader expects it: cache values for their alias, other keys of Redis byte for byte."""
 
     def __init__(self, keys: SiteKeys, options: ImportOptions, *, is_redis: bool) -> None:
-        self._keys, self._options, self._is_redis = keys, options, is_redis
+        self._keys = keys
+        self._options = options
+        self._is_redis = is_redis
         self.tally = Tally()
         self._is_for_client = is_redis and keys.has_client and not options.raw
         plain = replace(options, keeps_names=self._is_for_client, is_for_client=self._is_for_client or options.raw)
@@ -174,13 +178,15 @@ class SiteImporter:
             importer.add(Page(rows, None, 0))
 
     def _route(self, row: Row) -> tuple[Importer, Row] | None:
-        main, alias = self._keys.main, self._keys.reader_of(row.key)
+        main = self._keys.main
+        alias = self._keys.reader_of(row.key)
         if self._options.raw and not self._needs_conversion(alias, row):
             return self._others, row
         if alias is None and (fields := _first_words(row, "hash", _WORDS_SAMPLED)[::2]):
             reader = self._keys.reader_of(fields[0])
             if reader and all(map(reader.surely_wrote, fields)):
-                alias, row = reader, reader.converted_hash(row, reader.version_of(fields[0]) or b"")
+                alias = reader
+                row = reader.converted_hash(row, reader.version_of(fields[0]) or b"")
         if alias is None and self._is_redis and _is_celerys(row):
             reason = CELERY
         elif alias is None and main.has_key_function and (SESSION_KEY in row.key or is_packed_pickle(row.value)):

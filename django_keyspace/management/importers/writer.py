@@ -97,7 +97,9 @@ class Importer:
     """
 
     def __init__(self, cache: KeyspaceCache, options: ImportOptions, tally: Tally) -> None:
-        self._cache, self._options, self.tally = cache, options, tally
+        self._cache = cache
+        self._options = options
+        self.tally = tally
         self._prefix = options.strip.encode()
         self._is_djangos = options.keeps_names or bool(DJANGO_HEAD.fullmatch(self._prefix))
         self._sample: list[bytes] = []
@@ -166,7 +168,8 @@ class Importer:
         return set()
 
     def _add_collections(self, rows: list[Row]) -> None:
-        options, by_key = self._options, {}
+        options = self._options
+        by_key = {}
         for row in rows:
             with self._leaving_out(row):
                 by_key[self._key(row.key[len(self._prefix) :])] = row
@@ -187,7 +190,8 @@ class Importer:
 
     def _words(self, row: Row) -> Iterator[bytes]:
         """Yield the words of a collection, unchanged unless django-redis has serialized them."""
-        options, codec = self._options, self._cache._alias_state.codec
+        options = self._options
+        codec = self._cache._alias_state.codec
         has_items = row.form in ("hash", "list")
         for index, word in enumerate(row.words() if row.words else ()):
             is_name_or_score = row.form in ("hash", "zset") and not index % 2
@@ -216,7 +220,8 @@ class Importer:
             except Unreadable as error:
                 raise SkippedRecord("values that the alias's serializer cannot load again") from error
             if repr(stored) != repr(value):
-                old, new = type(value).__name__, type(stored).__name__
+                old = type(value).__name__
+                new = type(stored).__name__
                 self._retyped[row.key] = f"{old} became {new}" if old != new else f"the contents of a {old} changed"
 
     def _note_long_integer(self, row: Row, data: bytes) -> None:
@@ -258,7 +263,9 @@ class Importer:
             expire = None if row.deadline_ms is None else ("at", row.deadline_ms)
             if calls and size + len(value[2]) > _BATCH_BYTES_MAX:
                 yield calls, rows
-                calls, rows, size = [], [], 0
+                calls = []
+                rows = []
+                size = 0
             calls.append(("set", self._cache._database, key, value, expire, presence))
             rows.append(row)
             size += len(value[2])

@@ -28,7 +28,8 @@ class Rates:
 
     def of(self, answer: Answer, now_s: float) -> tuple[str, str]:
         """Return a node's reads and writes per second since the last reading."""
-        counts, process = answer.facts["requests"], answer.facts["process"]
+        counts = answer.facts["requests"]
+        process = answer.facts["process"]
         then_s, before_process, before = self._before.get(answer.name, (now_s, process, counts))
         self._before[answer.name] = (now_s, process, counts)
         if now_s <= then_s or process != before_process:
@@ -119,7 +120,8 @@ class LiveTable:
         ]
         if state == self._printed and now_s - self._printed_s < LINE_INTERVAL_S:
             return
-        self._printed, self._printed_s = state, now_s
+        self._printed = state
+        self._printed_s = now_s
         self._stream.write("; ".join(map(_as_phrase, rows)))
         self._stream.flush()
 
@@ -135,7 +137,8 @@ def _as_phrase(row: list[str]) -> str:
 def _rich_live(stack: ExitStack, stream: OutputWrapper, no_color: bool) -> Any:
     """The live display of rich, if that is installed."""
     try:
-        live, console = importlib.import_module("rich.live"), importlib.import_module("rich.console")
+        live = importlib.import_module("rich.live")
+        console = importlib.import_module("rich.console")
     except ImportError:
         return None
     # Django's wrapper ends each piece with a newline.

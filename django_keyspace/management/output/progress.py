@@ -35,7 +35,11 @@ class Progress:
         quiet: bool = False,
     ) -> None:
         self.done = done
-        self._stream, self._verb, self._noun, self._total, self._quiet = stream, verb, noun, total, quiet
+        self._stream = stream
+        self._verb = verb
+        self._noun = noun
+        self._total = total
+        self._quiet = quiet
         self._is_terminal = stream.isatty()
         self._interval_s = _TERMINAL_INTERVAL_S if self._is_terminal else _LOG_INTERVAL_S
         self._begun_s = self._shown_s = time.monotonic()

@@ -138,7 +138,8 @@ def show(record: bytes, now_ms: int, decode: Callable[[bytes], Any] | None = Non
 
 
 def _decode(record: bytes) -> Any:
-    value_type, flags = record[TYPE_AT], record[FLAGS_AT]
+    value_type = record[TYPE_AT]
+    flags = record[FLAGS_AT]
     load = _LOADERS.get(value_type)
     if load is None:
         return NOT_READ

@@ -84,8 +84,10 @@ class NodeSource:
     """Copies of a node's store, over its clients' port: see :class:`Source`."""
 
     def __init__(self, kind: str, name: str, endpoint: Endpoint, security: Security) -> None:
-        self.kind, self.name = kind, name
-        self._endpoint, self._security = endpoint, security
+        self.kind = kind
+        self.name = name
+        self._endpoint = endpoint
+        self._security = security
 
     @contextmanager
     def copy(self) -> Iterator[tuple[dict[str, Any], Iterator[bytes]]]:

@@ -138,7 +138,8 @@ class _StoreInBackup(DamagedFile):
     """Reads the store's pages where they are, among the chunks of a backup. Verifies the chunks first."""
 
     def __init__(self, path: str, advance: Callable[[int], None]) -> None:
-        self._starts, self._positions = [0], []  # of each chunk: in the store, and in the file
+        self._starts = [0]  # of each chunk: in the store, and in the file
+        self._positions = []
         folder, name = os.path.split(os.path.abspath(path))
         with SnapshotReader(_ReadingDisk(folder), name) as reader:
             for number, piece in enumerate(reader):
@@ -159,7 +160,8 @@ class _StoreInBackup(DamagedFile):
             chunk = bisect_right(self._starts, position) - 1
             length = min(size, self._starts[chunk + 1] - position)
             parts.append(super()._read(self._positions[chunk] + position - self._starts[chunk], length))
-            position, size = position + length, size - length
+            position = position + length
+            size = size - length
         return b"".join(parts)
 
 
@@ -234,7 +236,8 @@ class BackupWriter:
     """
 
     def __init__(self, path: str, description: Description) -> None:
-        self._path, self._description = path, description
+        self._path = path
+        self._description = description
         folder, self._name = os.path.split(os.path.realpath(path))  # keep a symbolic link, and replace its target
         self._disk = HostDisk(folder)
         head = Snapshot(description.revision, 0, Membership(), description.log_ms)
@@ -248,16 +251,21 @@ class BackupWriter:
 
     def finish(self) -> Outcome:
         """Sync the backup, :func:`verify` it, and rename it into place, unless the earlier backup is worth more."""
-        temporary, path, name = self._writer.finish(), self._path, self._name
+        temporary = self._writer.finish()
+        path = self._path
+        name = self._name
         damage = verify(self._disk.path(temporary))
         previous = description_in(path)
         at_risk = kept_records_in(self._disk.path(name)) if previous and self._description.supplants(previous) else 0
-        earlier, has_less = None, False
+        earlier = None
+        has_less = False
         if damage and not damage.is_harmless:
             name += ".damaged"
             require_target(path := self._disk.path(name))
         elif at_risk and has_far_less(kept_records_in(self._disk.path(temporary)), at_risk):
-            name, earlier, has_less = name + NEW, path, True
+            name = name + NEW
+            earlier = path
+            has_less = True
             require_target(path := self._disk.path(name))
         elif at_risk:
             require_target(earlier := self._disk.path(name + OLD))

@@ -90,8 +90,10 @@ class CollectionWriter:
             words: the arguments of the command that adds its members.
             replaces: write only if the key still has this record.
         """
-        database, parts = self._target.number, _split(words, 2 if type_name in ("hash", "zset") else 1)
-        first, second = next(parts, None), next(parts, None)
+        database = self._target.number
+        parts = _split(words, 2 if type_name in ("hash", "zset") else 1)
+        first = next(parts, None)
+        second = next(parts, None)
         if first is None:
             return
         conditions = [(database, unchanged(key, replaces))] if replaces or self._keeps_existing else []
@@ -106,7 +108,8 @@ class CollectionWriter:
             if self._waiting_bytes >= BATCH_BYTES_MAX:
                 self.flush()
             return
-        execute, temporary = self._target.execute, _TEMPORARY_PREFIX + os.urandom(8)
+        execute = self._target.execute
+        temporary = _TEMPORARY_PREFIX + os.urandom(8)
         present = [(database, ("present", temporary))]
         try:
             execute(*add(temporary, first, _TEMPORARY_MS))
@@ -127,7 +130,9 @@ class CollectionWriter:
 
     def flush(self) -> None:
         """Write the small collections. Raises the first refusal."""
-        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        waiting = self._waiting
+        self._waiting = []
+        self._waiting_bytes = 0
         answers = self._target.execute("batch", [call for _, call in waiting]) if waiting else []
         for (key, _), (word, answer) in zip(waiting, answers, strict=True):
             if word != "ok":
@@ -144,7 +149,8 @@ def _split(words: Iterable[bytes], per_member: int) -> Iterator[Words]:
     for word in words:
         if not len(part) % per_member and (len(part) >= _PORTION_WORDS or size_bytes >= BATCH_BYTES_MAX):
             yield part
-            part, size_bytes = [], 0
+            part = []
+            size_bytes = 0
         part.append(word)
         size_bytes += len(word)
     if part:
@@ -160,7 +166,8 @@ def copy_collections(source: Database, writer: CollectionWriter, keys: Iterable[
             record = source.get(key)
             if record is None or not is_collection(record):
                 break
-            type_name, revisions = COLLECTION_TYPES[record[TYPE_AT]], set[int]()
+            type_name = COLLECTION_TYPES[record[TYPE_AT]]
+            revisions = set[int]()
             words = _words(portions(source, key, type_name), revisions, may_change=attempt == _ATTEMPTS)
             try:
                 writer.put(key, type_name, words, record[FLAGS_AT] & int(Flag.EVICTABLE), deadline_of(record)[0])

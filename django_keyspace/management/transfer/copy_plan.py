@@ -94,7 +94,8 @@ def without_bystanders(source: Target, target: Target, plan: CopyPlan) -> CopyPl
     """
     if plan.keeps_existing or plan.into is not None or not target.database:
         return plan
-    theirs, ours = source.record_counts(), target.record_counts()
+    theirs = source.record_counts()
+    ours = target.record_counts()
     in_use = {number for number, counts in enumerate(zip(theirs, ours, strict=False)) if all(counts)}
     return replace(plan, databases=tuple(n for n in plan.databases if n == target.database or n not in in_use))
 
@@ -107,7 +108,8 @@ def require_database(name: str, number: int, databases: int) -> None:
 
 def records_at_risk(source: Target, target: Target, plan: CopyPlan) -> int:
     """Return how many records the target has in the databases that the copy writes. Raises if one does not exist."""
-    theirs, ours = source.record_counts(), target.record_counts()
+    theirs = source.record_counts()
+    ours = target.record_counts()
     written = [plan.destination(number) for number in plan.databases if theirs[number] or plan.into is not None]
     for number in written:
         require_database(target.name, number, len(ours))
@@ -122,7 +124,9 @@ def label(database: int, aliases: dict[str, int]) -> str:
 
 def what_is_at_risk(source: Target, target: Target, plan: CopyPlan) -> str:
     """Return a sentence that names the target's databases in which a merge may overwrite records."""
-    theirs, ours, aliases = source.record_counts(), target.record_counts(), target.aliases()
+    theirs = source.record_counts()
+    ours = target.record_counts()
+    aliases = target.aliases()
     written = [plan.destination(number) for number in plan.databases if theirs[number] or plan.into is not None]
     names = [label(number, aliases) for number in written if ours[number]]
     where = f"databases {', '.join(names)}; --database N writes only one" if names[1:] else f"database {''.join(names)}"

@@ -103,7 +103,8 @@ def _new_stores(
     found: dict[str, NewStore] = {}
     doubtful = []
     for storage in storages:
-        label, (name, created_ms) = storage.meta.label_lower, stores[storage.alias]
+        label = storage.meta.label_lower
+        name, created_ms = stores[storage.alias]
         held = storage._run(storage.number_of_records())
         is_unknown = not held and not any(storage._run(storage.schema.read())[0])
         is_behind = storage.meta.auto_field is not None and storage._run(storage.raise_sequence(0)) < last_ids[label]
@@ -125,7 +126,9 @@ def _may_be_from(storage: Storage, line: dict[str, Any] | None) -> bool:
 def _contents(path: str) -> tuple[Counter[str], Counter[str], dict[str, dict[str, Any]]]:
     """Return each model's number of objects, last automatic id and first line, as far as the file is a dump."""
     first_lines: dict[str, dict[str, Any]] = {}
-    counts, last_ids, last_keys = Counter[str](), dict[str, int](), dict[str, int]()
+    counts = Counter[str]()
+    last_ids = dict[str, int]()
+    last_keys = dict[str, int]()
     with open(path, "rb") as stream, contextlib.suppress(KeyspaceError):
         for _, _, content in entries_of(stream):
             with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):

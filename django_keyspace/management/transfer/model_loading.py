@@ -47,12 +47,14 @@ def entries_of(stream: BinaryIO) -> Iterator[Entry]:
         InvalidArgument: the file is not UTF-8, or a list is not JSON.
     """
     reader = io.BufferedReader(stream) if isinstance(stream, io.RawIOBase) else stream
-    first, start = reader.readline(), 1
+    first = reader.readline()
+    start = 1
     if first.startswith(_COMPRESSED):
         raise InvalidArgument("it is compressed. Unpack it first.")
     first = first.removeprefix(_UTF8_MARK)
     while first.isspace():
-        first, start = reader.readline(), start + 1
+        first = reader.readline()
+        start = start + 1
     if wide := _WIDE_ENCODING.match(json.detect_encoding(first)):
         raise InvalidArgument(
             f"it is not UTF-8 but {wide[0].upper()}, as some editors and PowerShell write it. Save it as UTF-8."
@@ -67,14 +69,20 @@ def entries_of(stream: BinaryIO) -> Iterator[Entry]:
 
 def _listed(first: bytes, stream: BinaryIO, line: int) -> Iterator[Entry]:
     """Read the objects of a JSON list that begins in a line, of which only some are in memory at a time."""
-    decoder, utf8 = json.JSONDecoder(), codecs.getincrementaldecoder("utf-8")()
-    buffer, position, number, more = "", 0, 0, first.partition(b"[")[2]
+    decoder = json.JSONDecoder()
+    utf8 = codecs.getincrementaldecoder("utf-8")()
+    buffer = ""
+    position = 0
+    number = 0
+    more = first.partition(b"[")[2]
     while True:
         if more:
             line += buffer.count("\n", 0, position)
-            buffer, position = buffer[position:], 0
+            buffer = buffer[position:]
+            position = 0
             try:
-                buffer, more = buffer + utf8.decode(more), b""
+                buffer = buffer + utf8.decode(more)
+                more = b""
             except UnicodeDecodeError as error:
                 line += buffer.count("\n") + error.object.count(b"\n", 0, error.start)
                 raise InvalidArgument(
@@ -111,7 +119,8 @@ class InvalidEntry(Exception):
 
     def __init__(self, entry: Entry, error: KeyspaceError) -> None:
         super().__init__(str(error))
-        self.entry, self.error = entry, error
+        self.entry = entry
+        self.error = error
 
 
 class Loader:
@@ -129,7 +138,9 @@ class Loader:
     """
 
     def __init__(self, using: str | None, *, keep_existing: bool = False, ignore_unknown: bool = False) -> None:
-        self._using, self._keep_existing, self._ignore_unknown = using, keep_existing, ignore_unknown
+        self._using = using
+        self._keep_existing = keep_existing
+        self._ignore_unknown = ignore_unknown
         self._waiting: list[tuple[Entry, Dumped]] = []
         self._bytes = 0
         self.tally: Counter[str] = Counter()
@@ -166,7 +177,9 @@ class Loader:
         Raises:
             InvalidEntry: one of the objects cannot be stored.
         """
-        waiting, self._waiting, self._bytes = self._waiting, [], 0
+        waiting = self._waiting
+        self._waiting = []
+        self._bytes = 0
         if not waiting:
             return False
         alive = [item for _, item in waiting if not item.has_expired]

@@ -22,8 +22,13 @@ from django_keyspace.operations.ordered_encoding import read_ordered
 from django_keyspace.operations.range_scans import RangeCount
 from django_keyspace.store.records.record import ValueType, payload_of, revision_of, unchanged
 
-OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA = b"r", b"i", b"u", b"s", b"m"
-_LAYOUT, _FIELDS = b"layout", b"fields"
+OBJECT = b"r"
+INDEX = b"i"
+UNIQUE = b"u"
+SEQUENCE = b"s"
+SCHEMA = b"m"
+_LAYOUT = b"layout"
+_FIELDS = b"fields"
 _ROUNDS: Final = 5
 """How often a merge retries objects that the site changes meanwhile."""
 _BLOCK_OBJECTS: Final = 200
@@ -33,7 +38,9 @@ _KEPT_CHANGING: Final = "the site kept changing them. Stop its writers"
 
 def find_models(database: Database) -> tuple[list[bytes], list[bytes]]:
     """Return the prefixes of the models in a database, and the keys that belong to no model."""
-    prefixes, others, start = set(), [], b""
+    prefixes = set()
+    others = []
+    start = b""
     while keys := database.execute("list", database.number, b"", start, False, True, 1, False)[0]:
         head, separator, _ = keys[0].partition(b"\0")
         if separator and head[:1] in (OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA):
@@ -121,7 +128,8 @@ class ModelCopy:
 
     def _delete(self, keys: list[bytes], extra: dict[bytes, _Object]) -> int:
         """Delete the objects that are unchanged since the scan, and remove them from ``extra``."""
-        into, names = self.target.number, [name for key in keys for name in (key, *extra[key].entries)]
+        into = self.target.number
+        names = [name for key in keys for name in (key, *extra[key].entries)]
         conditions = [(into, extra[key].unchanged(key)) for key in keys]
         done, results = self.target.execute("atomic", conditions, [("delete_many", into, names)])
         if not done:
@@ -136,7 +144,8 @@ class ModelCopy:
 
     def _raise_sequence(self, skip_ids: int) -> None:
         key = SEQUENCE + self.prefix
-        theirs, ours = self.source.get(key), self.target.get(key)
+        theirs = self.source.get(key)
+        ours = self.target.get(key)
         if theirs is not None and (ours is None or int(payload_of(ours)) < int(payload_of(theirs))):
             self.target.raise_counter(key, int(payload_of(theirs)) + skip_ids)
             self.advance(1)
@@ -178,7 +187,8 @@ class ModelCopy:
 
     def _compare_definitions(self) -> bytes | None:
         """Return the source's schema record, or None if its entries were built by other definitions than the target's."""
-        schema, key = self.source.get(SCHEMA + self.prefix), SCHEMA + self.prefix + _LAYOUT
+        schema = self.source.get(SCHEMA + self.prefix)
+        key = SCHEMA + self.prefix + _LAYOUT
         records = self.source.get(key), self.target.get(key)
         theirs, ours = (msgpack.unpackb(payload_of(record)) if record else None for record in records)
         if ours and theirs != ours:
@@ -195,7 +205,8 @@ class ModelCopy:
     def _compare_fields(self, replaces: bool) -> None:
         """Keep the target's field record valid for the copied objects: ``keyspace_reindex`` relies on it."""
         key = SCHEMA + self.prefix + _FIELDS
-        theirs, ours = self.source.get(key), self.target.get(key)
+        theirs = self.source.get(key)
+        ours = self.target.get(key)
         if ours is None or (theirs and payload_of(theirs) == payload_of(ours)):
             return
         if theirs and replaces:
@@ -232,7 +243,8 @@ class ModelCopy:
         self, groups: list[list[bytes]], pending: dict[bytes, _Object], present: dict[bytes, _Object]
     ) -> list[bytes]:
         """Replace objects with their entries atomically. Returns the keys of groups that changed since the scan."""
-        into, keys = self.target.number, [key for group in groups for key in group]
+        into = self.target.number
+        keys = [key for group in groups for key in group]
         stale = {entry for key in keys for entry in present[key].entries}
         names = [name for key in keys for name in (key, *pending[key].entries)]
         conditions: list[Call] = [("absent", name) for name in names if name[:1] == UNIQUE and name not in stale]
@@ -265,7 +277,8 @@ def _plan_merge(pending: dict[bytes, _Object], present: dict[bytes, _Object]) ->
     An object can take a unique value from another object only if that one is replaced in the same transaction.
     """
     holders = {entry: key for key, old in present.items() for entry in old.entries if entry[:1] == UNIQUE}
-    takers, linked = defaultdict(list), defaultdict(list)
+    takers = defaultdict(list)
+    linked = defaultdict(list)
     for key, new in pending.items():
         for holder in {holders.get(entry, key) for entry in new.entries} - {key}:
             takers[holder].append(key)
@@ -294,7 +307,8 @@ def _blocks(groups: list[list[bytes]], objects: dict[bytes, _Object]) -> Iterato
         added = sum(objects[key].size_bytes for key in group)
         if block and (len(block) >= _BLOCK_OBJECTS or size_bytes + added > BATCH_BYTES_MAX):
             yield block
-            block, size_bytes = [], 0
+            block = []
+            size_bytes = 0
         block.append(group)
         size_bytes += added
     if block:

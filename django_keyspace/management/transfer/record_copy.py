@@ -65,8 +65,10 @@ class MarkFile:
         if found is None:
             return None
         try:
-            plan, mark = found["plan"], Mark(int(found["part"]), bytes.fromhex(found["key"]), int(found["records"]))
-            source, target = plan["source"], plan["target"]
+            plan = found["plan"]
+            mark = Mark(int(found["part"]), bytes.fromhex(found["key"]), int(found["records"]))
+            source = plan["source"]
+            target = plan["target"]
         except (ValueError, LookupError, TypeError) as error:
             raise self._file.refusal(error) from error
         if found.get("format") != FORMAT or plan != self._plan:
@@ -131,7 +133,8 @@ class RecordCopy:
             copy(Database(self.source.engine.execute, database), Database(write, into))
             if self.source.store is not None and not self.plan.keeps_existing:
                 write_all(write, _expiry_calls(self.source.store, database, into, self.plan.prefix))
-            mark.part, mark.key = mark.part + 1, b""
+            mark.part = mark.part + 1
+            mark.key = b""
             self.marks.write(mark)
         self.marks.remove()
         if (evicted := write("status").get("evicted", 0) - evicted) > 0:
@@ -145,7 +148,8 @@ class RecordCopy:
         if self.source.is_same_as(self.target):
             return
         database, key = TOKEN_COUNTER
-        figures, counter = self.source.engine.execute("status"), self.source.engine.execute("get", database, key)
+        figures = self.source.engine.execute("status")
+        counter = self.source.engine.execute("get", database, key)
         last = max(figures["revision"], int(payload_of(counter)) if counter else 0)
         floor = max(revision_floor(figures["log_time_ms"]), last)
         Database(self.target.engine.execute, database).raise_counter(key, floor, TOKEN_COUNTER_FLAGS)

@@ -145,7 +145,8 @@ def write_all(write: Execute, calls: Iterable[Call], advance: Advance | None = N
         added = payload_bytes_of(call)
         if portion and (size_bytes + added > BATCH_BYTES_MAX or len(portion) >= PAGE_ROWS_MAX):
             results += _write(write, portion, advance)
-            portion, size_bytes = [], 0
+            portion = []
+            size_bytes = 0
         portion.append(call)
         size_bytes += added
     return results + _write(write, portion, advance) if portion else results

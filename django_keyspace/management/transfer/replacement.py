@@ -57,12 +57,14 @@ def plan_replacement(
     Raises:
         ConfigurationError: a database does not exist, or the choice is ambiguous.
     """
-    theirs, ours = source.record_counts(), target.record_counts()
+    theirs = source.record_counts()
+    ours = target.record_counts()
     if database is None and into is not None:
         raise ConfigurationError("--to-database requires --database.")
     if into is None and target.names_database:
         require_database(target.name, target.database, len(ours))
-        into, saved = target.database, about.aliases.get(target.alias or "")
+        into = target.database
+        saved = about.aliases.get(target.alias or "")
         if database not in (None, saved, into):
             raise ConfigurationError(
                 f"The target names database {into}, and --database names {database}. Choose the one to replace with "
@@ -97,7 +99,9 @@ class Replacement(RecordCopy):
 
     def describe(self, about: Description) -> Iterator[str]:
         """Yield a line for each database that has records on either side, so that a wrong file or target stands out."""
-        theirs, ours, aliases = self.source.record_counts(), self.target.record_counts(), self.target.aliases()
+        theirs = self.source.record_counts()
+        ours = self.target.record_counts()
+        aliases = self.target.aliases()
         made = f", made at {about.made_at}" if about.made_at else ""
         for number in self.plan.databases:
             into = self.plan.destination(number)
@@ -120,7 +124,8 @@ class Replacement(RecordCopy):
 
     def doubts(self, about: Description) -> Iterator[str]:
         """Yield the reasons to think that the backup is not of the aliases whose records it would replace."""
-        counts, aliases = self.target.record_counts(), self.target.aliases()
+        counts = self.target.record_counts()
+        aliases = self.target.aliases()
         for number in self.plan.databases:
             into = self.plan.destination(number)
             ours = [alias for alias, database in aliases.items() if database == into]
@@ -154,7 +159,8 @@ class Replacement(RecordCopy):
         """Delete the records, objects and expiries that the backup lacks. Returns the number of records deleted."""
         deleted = 0
         for database, into in self.plan.parts():
-            source, target = Database(self.source.engine.execute, database), Database(self.target.engine.execute, into)
+            source = Database(self.source.engine.execute, database)
+            target = Database(self.target.engine.execute, into)
             if database < MODELS_BASE:
                 target.execute("clear_expiries", into)
                 deleted += _delete(target, (key for key, record in _differences(source, target) if record is None))
@@ -218,9 +224,11 @@ def require_room(replacements: Sequence[Replacement]) -> None:
         together = [one for one in remaining if one.target is target or one.target.is_same_as(target)]
         remaining = [one for one in remaining if not any(one is other for other in together)]
         figures = target.status()
-        limit, remedy = figures["max_bytes"], "Raise max_bytes"
+        limit = figures["max_bytes"]
+        remedy = "Raise max_bytes"
         if target.store and (room := figures["file_bytes"] + free_disk_bytes(target.store.path)) < limit:
-            limit, remedy = room, "Make room on its disk"
+            limit = room
+            remedy = "Make room on its disk"
         backups = {one.source.name: one.source.status()["used_bytes"] for one in together}
         if figures["used_bytes"] + _GROWTH_MAX * sum(backups.values()) <= limit:
             continue
@@ -265,7 +273,8 @@ def _differences(source: Database, target: Database) -> Iterator[tuple[bytes, by
     ours = ((key, "target", record) for key, record in target.rows())
     for key, rows in groupby(merge(theirs, ours), key=itemgetter(0)):
         records = {side: record for _, side, record in rows}
-        wanted, present = records.get("source"), records.get("target")
+        wanted = records.get("source")
+        present = records.get("target")
         # The record of a large collection is only its root, so equal records prove nothing.
         is_equal = wanted and present and not wanted[1] & Flag.PAGED and fingerprint(wanted) == fingerprint(present)
         if present is None or not (is_lease(present) or is_equal):
@@ -273,7 +282,8 @@ def _differences(source: Database, target: Database) -> Iterator[tuple[bytes, by
 
 
 def _delete(database: Database, keys: Iterable[bytes]) -> int:
-    deleted, remaining = 0, iter(keys)
+    deleted = 0
+    remaining = iter(keys)
     while page := list(islice(remaining, PAGE_ROWS_MAX)):
         deleted += database.execute("delete_many", database.number, page)
     return deleted

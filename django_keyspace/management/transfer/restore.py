@@ -83,7 +83,8 @@ def create_store(
     """Create a store in an empty folder from the bytes of a copy, and return its statistics."""
     folder = Folder(os.path.abspath(data))
     folder.create()
-    disk, staging = HostDisk(folder.path), Folder(folder.file(_PARTIAL))
+    disk = HostDisk(folder.path)
+    staging = Folder(folder.file(_PARTIAL))
     try:
         disk.remove(_PARTIAL)
         staging.create()
@@ -141,7 +142,8 @@ def _give_all_to_owner(data: str) -> None:
 
 def replacement_advice(folder: str) -> str:
     """Return how to restore in place of a folder that holds a store, damaged or not."""
-    name, aside = shell_command([folder]), shell_command([f"{os.path.normpath(folder)}.old"])
+    name = shell_command([folder])
+    aside = shell_command([f"{os.path.normpath(folder)}.old"])
     return (
         f"To replace the store, stop the processes that use it, move it aside (mv {name} {aside}), and restore with "
         f"--data {name}. If it is damaged, keyspace_salvage recovers what is still readable."
