@@ -56,7 +56,8 @@ class Location:
 
 def is_remote(location: str) -> bool:
     """Return whether a ``LOCATION`` names nodes, not a folder. Case and spaces around it do not matter."""
-    return location.strip().partition("://")[0].lower() in SCHEMES and "://" in location
+    scheme, separator, _ = location.strip().partition("://")
+    return bool(separator) and scheme.lower() in SCHEMES
 
 
 def tidy_url(location: str) -> str:
@@ -81,7 +82,9 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
         )
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
-        legal = bool(bracket) and ":" in host and bool(_IPV6.fullmatch(host)) and rest[:1] in ("", ":")
+        is_ipv6 = ":" in host and bool(_IPV6.fullmatch(host))
+        has_valid_end = bool(bracket) and (not rest or rest.startswith(":"))
+        legal = is_ipv6 and has_valid_end
         port_text = rest[1:]
     else:
         host, rest, port_text = text.partition(":")
@@ -91,13 +94,16 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
         raise ConfigurationError(f"{shown(text, 80)} is not HOST:PORT{hint}")
     if not rest:
         return Endpoint(host, PORT_DEFAULT)
-    if not (
-        port_text.isascii() and port_text.isdigit() and len(port_text) < 9 and least_port <= int(port_text) <= 65_535
-    ):
+    if not _is_number(port_text, digits_max=8) or not least_port <= int(port_text) <= 65_535:
         raise ConfigurationError(
             f"{shown(text, 80)} is not HOST:PORT: {shown(port_text, 40)} is not a valid port ({least_port} to 65535)"
         )
     return Endpoint(host, int(port_text))
+
+
+def _is_number(text: str, *, digits_max: int) -> bool:
+    """Return whether a text is a short number. ``isdigit`` alone also accepts digits that ``int`` cannot read."""
+    return text.isascii() and text.isdigit() and len(text) <= digits_max
 
 
 def parse_addresses(text: str) -> tuple[Endpoint, ...] | None:
@@ -126,9 +132,13 @@ def _is_ip(text: str) -> bool:
 def split_url(url: str) -> SplitResult:
     """Like ``urlsplit``, whose recent versions refuse a list of hosts if one of them is an IPv6 address."""
     found = re.fullmatch(r"([^/]+//)([^/?#]*)(.*)", url)
-    if found is None or "," not in found[2] or "[" not in found[2]:
+    if found is None:
         return urlsplit(url)
-    return urlsplit(f"{found[1]}hosts{found[3]}")._replace(netloc=found[2])
+    start, hosts, rest = found.groups()
+    if "," not in hosts or "[" not in hosts:
+        return urlsplit(url)
+    with_placeholder = urlsplit(f"{start}hosts{rest}")
+    return with_placeholder._replace(netloc=hosts)
 
 
 def parse_location(location: str) -> Location:
@@ -173,7 +183,7 @@ def _parse_unix(location: str, netloc: str, path: str, query: str) -> Location:
 
 
 def _parse_database(location: str, text: str) -> int:
-    if not (text.isascii() and text.isdigit() and len(text) < 6):
+    if not _is_number(text, digits_max=5):
         raise _bad_location(
             location,
             f"the database {shown(text, 40)} is not a number; by default they are 0 to {DATABASES_DEFAULT - 1}",

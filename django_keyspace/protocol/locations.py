@@ -61,7 +61,9 @@ def parse_store_location(location: Any) -> StoreLocation:
     if holds_store(location):
         return _folder(location, location)
     addresses, slash, database = location.strip().partition("/")
-    nodes = parse_addresses(addresses) if not slash or (":" in addresses and database.isdigit()) else None
+    # A slash makes it a path, unless it stands between a port and a database number.
+    may_be_nodes = not slash or (":" in addresses and database.isdigit())
+    nodes = parse_addresses(addresses) if may_be_nodes else None
     if nodes is not None:
         return parse_store_location(f"keyspace://{','.join(map(str, nodes))}/{database or 0}")
     _refuse_url(location)
@@ -80,8 +82,10 @@ def is_path(location: object) -> bool:
     """Return whether a location is written as a path, for callers that also accept a bare host name."""
     if not isinstance(location, str):
         return isinstance(location, os.PathLike)
-    has_prefix = location.lstrip().lower().startswith((EMBEDDED_SCHEME, ".", "~"))
-    return has_prefix or ((os.sep in location or "/" in location) and not is_remote(location))
+    if location.lstrip().lower().startswith((EMBEDDED_SCHEME, ".", "~")):
+        return True
+    has_separator = os.sep in location or "/" in location
+    return has_separator and not is_remote(location)
 
 
 def folder_path(path: str | os.PathLike[str]) -> str:
