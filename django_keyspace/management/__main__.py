@@ -38,7 +38,8 @@ def main(arguments: Sequence[str]) -> None:
     Arguments:
         arguments: its name and flags.
     """
-    if not settings.configured and not any(word.partition("=")[0] == "--settings" for word in arguments):
+    names_settings = any(word.partition("=")[0] == "--settings" for word in arguments)
+    if not settings.configured and not names_settings:
         settings.configure(INSTALLED_APPS=["django_keyspace"], USE_TZ=True)
         django.setup()
     utility = _Utility(["python -m django_keyspace.management", *arguments])

@@ -87,11 +87,20 @@ class EvictableRecords:
             rows = page
             for _ in range(_ATTEMPTS_MAX):
                 changed = self._rewrite(rows, advance)
-                rows = [(key, now) for key in changed if (now := self._database.get(key)) and self._counts(key, now)]
+                rows = self._read_again(changed)
                 if not rows:
                     break
             busy += [key for key, _ in rows]
         return busy
+
+    def _read_again(self, keys: set[bytes]) -> list[tuple[bytes, bytes]]:
+        """Return the current records of those keys that still need rewriting."""
+        rows = []
+        for key in keys:
+            record = self._database.get(key)
+            if record and self._counts(key, record):
+                rows.append((key, record))
+        return rows
 
     def _count_in_database(self) -> int:
         figures = self._database.execute("status")
@@ -107,7 +116,10 @@ class EvictableRecords:
             yield rows
 
     def _counts(self, key: bytes, record: bytes) -> bool:
-        if not record[FLAGS_AT] & _EVICTABLE or is_lease(record) or belongs_to_tags(key, record):
+        """Return whether a record is evictable, and should become durable."""
+        if not record[FLAGS_AT] & _EVICTABLE:
+            return False
+        if is_lease(record) or belongs_to_tags(key, record):
             return False
         if key.startswith(self._cache_prefixes) or not key.startswith(self._prefix):
             return False
@@ -131,5 +143,7 @@ class EvictableRecords:
         return {key for key, _ in rows}.difference(done, writer.stored)
 
     def _call(self, key: bytes, record: bytes) -> Call:
-        value = (record[TYPE_AT], record[FLAGS_AT] & ~int(Flag.EVICTABLE | Flag.OVERLAID), payload_of(record))
+        """Return the write that makes a record durable, unless it has changed since it was read."""
+        flags = record[FLAGS_AT] & ~int(Flag.EVICTABLE | Flag.OVERLAID)
+        value = (record[TYPE_AT], flags, payload_of(record))
         return ("cas", self._database.number, unchanged(key, record), value, KEEP)

@@ -73,7 +73,10 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
     counts = SignatureCounts()
     end_s = monotonic() + limit_s
     database = _database_of(alias)
-    if database is None or not any(database.execute("status")["kept_records_by_database"][database.number :][:1]):
+    if database is None:
+        return counts
+    kept_records = database.execute("status")["kept_records_by_database"]
+    if database.number >= len(kept_records) or not kept_records[database.number]:
         return counts
     for rows in database.pages(site_prefix(alias)):
         if monotonic() > end_s:

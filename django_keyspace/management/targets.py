@@ -129,7 +129,10 @@ class Target:
 
     def _is_at(self, location: str) -> bool:
         if is_remote(location):
-            return self.nodes is not None and bool({*self.nodes.endpoints} & {*parse_location(location).endpoints})
+            if self.nodes is None:
+                return False
+            endpoints = parse_location(location).endpoints
+            return any(endpoint in self.nodes.endpoints for endpoint in endpoints)
         return self.store is not None and self.store.path == os.path.realpath(location)
 
     def is_same_as(self, other: Target) -> bool:
@@ -177,11 +180,17 @@ def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_f
         path = folder_of(location)
         if path is None:
             return _target_of_nodes(options)
-        if makes_folder and (not os.path.lexists(path) or (os.path.isdir(path) and not folder_content(path))):
+        if makes_folder and _is_missing_or_empty(path):
             open_store(path, _options(DATABASES_DEFAULT)).read("status")
         return _target_of_folder(path, options)
     except KeyspaceError as error:
         raise CommandError(str(error)) from error
+
+
+def _is_missing_or_empty(path: str) -> bool:
+    if not os.path.lexists(path):
+        return True
+    return os.path.isdir(path) and not folder_content(path)
 
 
 def folder_of(location: Any) -> str | None:

@@ -69,7 +69,11 @@ class Top:
         """The groups that had misses, each with its ``hit_ratio``; most misses first."""
         found = [group for group in self.groups if group["misses_per_s"] and group["reads_per_s"]]
         found.sort(key=lambda group: -group["misses_per_s"])
-        return [group | {"hit_ratio": max(1 - group["misses_per_s"] / group["reads_per_s"], 0)} for group in found]
+        rated = []
+        for group in found:
+            miss_ratio = group["misses_per_s"] / group["reads_per_s"]
+            rated.append(group | {"hit_ratio": max(1 - miss_ratio, 0)})
+        return rated
 
     @property
     def largest(self) -> list[dict[str, Any]]:
@@ -151,16 +155,24 @@ def _text(key: bytes) -> str:
     return key.decode(errors="surrogateescape")
 
 
+def _calls(rows: list[dict[str, Any]]) -> int:
+    """Return the number of a key's reads and writes on all nodes."""
+    return sum(row["reads"] + row["writes"] for row in rows)
+
+
 def _merge(figures: dict[str, Any], reports: list[list[dict[str, Any]]], window_ms: int, silent: list[str]) -> Top:
     """Add up the nodes' reports. All nodes hold the same records, but each counts only its own clients' calls."""
 
     def rates(rows: list[dict[str, Any]]) -> dict[str, float | None]:
-        # Nodes of 0.4.0 and earlier count no misses.
-        known = [name for name in COUNTED if window_ms and all(name in row for row in rows)]
-        return {
-            f"{name}_per_s": sum(row[name] for row in rows) * 1000 / window_ms if name in known else None
-            for name in COUNTED
-        }
+        found: dict[str, float | None] = {}
+        for name in COUNTED:
+            is_known = window_ms and all(name in row for row in rows)  # nodes of 0.4.0 and earlier count no misses
+            if is_known:
+                total = sum(row[name] for row in rows)
+                found[f"{name}_per_s"] = total * 1000 / window_ms
+            else:
+                found[f"{name}_per_s"] = None
+        return found
 
     groups: dict[tuple[int, bytes], list[dict[str, Any]]] = {}
     keys: dict[tuple[int, bytes], list[dict[str, Any]]] = {}
@@ -174,14 +186,15 @@ def _merge(figures: dict[str, Any], reports: list[list[dict[str, Any]]], window_
         if prefix != RESERVED_PREFIX:
             row = max(rows, key=lambda row: int(row["keys"]))
             texts = {"prefix": _text(prefix), "largest_key": _text(row["largest_key"])}
-            prefixes.append({name: row[name] for name in row if name not in COUNTED} | texts | rates(rows))
-    hottest = sorted(keys.items(), key=lambda item: -sum(row["reads"] + row["writes"] for row in item[1]))
+            contents = {name: value for name, value in row.items() if name not in COUNTED}
+            prefixes.append(contents | texts | rates(rows))
+    hottest = sorted(keys, key=lambda address: -_calls(keys[address]))
     return Top(
         figures,
         sorted(prefixes, key=lambda row: -int(row["bytes"])),
         [
-            {"database": database % MODELS_BASE, "key": _text(key)} | rates(rows)
-            for (database, key), rows in hottest
+            {"database": database % MODELS_BASE, "key": _text(key)} | rates(keys[database, key])
+            for database, key in hottest
             if not key.startswith(RESERVED_PREFIX)
         ],
         silent,

@@ -52,12 +52,14 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
             execute = keyspace_cache(alias)._alias_state.safe_engine.execute
             for prefix in _stored_prefixes(execute, database, site):
                 is_of_other_site = ":" in prefix and prefix not in by_prefix
-                if not is_of_other_site and (stored := (_place(config), site + prefix)) not in known:
-                    known.add(stored)
-                    total = RangeCount(database, f"r{site}{prefix}\0".encode())
-                    for call in total:
-                        total.take(execute(*call))
-                    yield Unclaimed(alias, prefix, total.number, _remedy(alias, prefix, by_prefix.get(prefix)))
+                stored = (_place(config), site + prefix)
+                if is_of_other_site or stored in known:
+                    continue
+                known.add(stored)  # another alias may name the same place
+                total = RangeCount(database, f"r{site}{prefix}\0".encode())
+                for call in total:
+                    total.take(execute(*call))
+                yield Unclaimed(alias, prefix, total.number, _remedy(alias, prefix, by_prefix.get(prefix)))
 
 
 def _place(config: Config) -> tuple[str, int]:

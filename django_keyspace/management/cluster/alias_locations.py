@@ -112,9 +112,14 @@ def has_left_single_node(location: str, configs: Mapping[str, Config]) -> bool:
     """Return whether an alias already uses the cluster at ``location``, another cluster, or another host."""
     cluster = parse_location(location).endpoints
     used = [parse_location(config.location).endpoints for config in configs.values() if config.is_remote]
-    return any(
-        nodes == cluster or len(nodes) > 1 or not (nodes[0].path or is_loopback(nodes[0].host)) for nodes in used
-    )
+    for nodes in used:
+        if nodes == cluster or len(nodes) > 1:
+            return True
+        (node,) = nodes
+        is_on_this_host = node.path or is_loopback(node.host)
+        if not is_on_this_host:
+            return True
+    return False
 
 
 def _databases(configs: Mapping[str, Config]) -> dict[str, int]:

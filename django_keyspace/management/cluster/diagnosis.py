@@ -83,9 +83,10 @@ class Answers:
 
 def lag_of(answer: Answer, answers: Answers) -> int | None:
     """Return how many entries a node is behind the largest known commit index."""
-    if answer.facts.get("cluster") is None:
+    cluster = answer.facts.get("cluster")
+    if cluster is None:
         return None
-    commit = max(status["commit"] for status in answers.statuses if status["cluster"] == answer.facts["cluster"])
+    commit = max(status["commit"] for status in answers.statuses if status["cluster"] == cluster)
     return int(commit - answer.facts["applied"])
 
 
@@ -173,10 +174,14 @@ def _electable(statuses: list[dict[str, Any]], needed: int) -> list[str]:
     def end(status: dict[str, Any]) -> tuple[int, int]:
         return status["last_term"], status["last_index"]
 
+    def possible_votes(candidate: dict[str, Any]) -> int:
+        """A node votes only for a candidate whose log is at least as recent as its own."""
+        return sum(end(voter) <= end(candidate) for voter in statuses)
+
     ends = ", ".join(
         f"{status['node']} at {status['last_index']:,} of term {status['last_term']}" for status in statuses
     )
-    complete = [status for status in statuses if sum(end(other) <= end(status) for other in statuses) >= needed]
+    complete = [status for status in statuses if possible_votes(status) >= needed]
     sentences = [f"The logs end: {ends}."]
     if all(status["is_full"] for status in complete):
         sentences.append("No node with an up-to-date log is able to lead.")
@@ -212,15 +217,17 @@ def warnings_of(answers: Answers) -> list[str]:
 
 def about_headroom(store: dict[str, Any]) -> list[str]:
     """Return a warning if non-evictable data nears a store's limit. Nodes up to release 0.5.0 do not report that."""
-    if not store.get("kept_bytes") or store["kept_bytes"] < KEPT_SHARE_MAX * store["limit_bytes"]:
+    kept_bytes = store.get("kept_bytes")
+    if not kept_bytes or kept_bytes < KEPT_SHARE_MAX * store["limit_bytes"]:
         return []
-    limit = "max_bytes allows"
-    remedy = "raise max_bytes"
-    if store["limit_bytes"] != store["max_bytes"]:
+    if store["limit_bytes"] == store["max_bytes"]:
+        limit = "max_bytes allows"
+        remedy = "raise max_bytes"
+    else:
         limit = "the disk has room for"
         remedy = "free some disk space"
     return [
-        f"Non-evictable data takes {size(store['kept_bytes'])} of the {size(store['limit_bytes'])} that {limit}. "
+        f"Non-evictable data takes {size(kept_bytes)} of the {size(store['limit_bytes'])} that {limit}. "
         f"Writes fail when the store is full: delete records, or {remedy}."
     ]
 

@@ -64,7 +64,10 @@ def health_of_nodes(answers: Answers) -> Verdict:
         answers: the nodes' replies.
     """
     health, sentence = _availability(answers)
-    if health > Health.WARNING or answers.freshest is None or not (files := about_files_of_nodes(answers)):
+    if health > Health.WARNING or answers.freshest is None:
+        return Verdict(health, sentence)
+    files = about_files_of_nodes(answers)
+    if not files:
         return Verdict(health, sentence)
     return Verdict(Health.WARNING, " ".join([sentence, *files]))
 
@@ -104,7 +107,8 @@ def _availability(answers: Answers) -> Verdict:
         return Verdict(Health.CRITICAL, " ".join(["No node leads.", *why_no_leader(answers)]))
     low_disks = sum(status["disk_free_bytes"] < DISK_FREE_BYTES_MIN for status in answers.statuses)
     behind = about_lag(answers)
-    needs_attention = bool(behind or about_headroom(answers.store)) or 2 * low_disks >= len(answers.statuses)
+    are_many_disks_low = 2 * low_disks >= len(answers.statuses)  # the others alone are no majority
+    needs_attention = bool(behind or about_headroom(answers.store)) or are_many_disks_low
     if leader.facts.get("log") == ETCD:
         nodes = counted(len(leader.facts["members"]), "node")
         sentence = f"{leader.name} leads, and etcd keeps the log; {nodes}; lag {_lag(answers):,}."
@@ -115,19 +119,21 @@ def _availability(answers: Answers) -> Verdict:
         return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings_of(answers)]))
     voters = [member for member in leader.facts["members"] if member["role"] == "voter"]
     full = {status["member_id"] for status in answers.statuses if status.get("is_full")}
-    lost = [voter["name"] for voter in voters if not _takes_part(voter) or voter["id"] in full]
-    there = len(voters) - len(lost)
+    down = [voter["name"] for voter in voters if not _takes_part(voter)]
+    taking_part = [voter for voter in voters if _takes_part(voter)]
+    there = sum(voter["id"] not in full for voter in taking_part)  # a voter with a full disk stores no writes
     needed = len(voters) // 2 + 1
     lag = _lag(answers)
     sentence = f"{leader.name} leads in term {leader.facts['term']}; {there} of {counted(len(voters), 'voter')}"
-    if down := [voter["name"] for voter in voters if not _takes_part(voter)]:
+    if down:
         sentence = f"{', '.join(down)} {'is' if len(down) == 1 else 'are'} down. {sentence}"
     disks = about_full_disks(answers.statuses) + about_headroom(answers.store)
     if there < needed:
         return Verdict(Health.CRITICAL, " ".join([f"{sentence}; writes need {needed}.", *disks]))
     if len(voters) > 1 and there - 1 < needed:
         return Verdict(Health.WARNING, " ".join([f"{sentence}; one more loss stops writes.", *disks, *behind]))
-    more = disks if lost and not needs_attention else warnings_of(answers)
+    has_lost_voter = there < len(voters)
+    more = disks if has_lost_voter and not needs_attention else warnings_of(answers)
     return Verdict(Health.WARNING if needs_attention else Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
 
 

@@ -27,6 +27,7 @@ from django_keyspace.node.process import (
     node_environment,
     peer_flags,
 )
+from django_keyspace.protocol.addresses import PORT_DEFAULT
 from django_keyspace.protocol.security import make_security
 from django_keyspace.store.files.file_ownership import give_to_owner, make_folders
 
@@ -79,7 +80,11 @@ def make_plan(folder: Path, nodes: int | None, port: int | None) -> ClusterLayou
     count = 3 if nodes is None else nodes
     if not 1 <= count <= 9:
         raise ConfigurationError(f"A cluster for development has 1 to 9 nodes, not {count}.")
-    ports = free_ports(count) if port == 0 else [(port or 7080) + number for number in range(count)]
+    if port == 0:
+        ports = free_ports(count)
+    else:
+        first_port = PORT_DEFAULT if port is None else port
+        ports = list(range(first_port, first_port + count))
     if ports[0] < 0:
         raise ConfigurationError(f"There is no port {port}. Pass a --port from 0 to 65535.")
     if ports[-1] > 65_535:

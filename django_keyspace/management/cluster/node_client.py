@@ -155,10 +155,9 @@ def ask_all(nodes: NodeGroup, timeout_ms: int = ASK_TIMEOUT_MS) -> Answers:
     asked = {str(endpoint) for endpoint in nodes.endpoints}
     members = (found.freshest or {}).get("members") or []
     met = {answer.member_id for answer in found.answers if answer.member_id}
-    others = [
-        member for member in members if member["id"] not in met and member["address"] and member["address"] not in asked
-    ]
-    found.answers += _ask_each(nodes, [endpoint_of(member["address"]) for member in others], timeout_ms)
+    not_met = [member["address"] for member in members if member["id"] not in met]
+    others = [endpoint_of(address) for address in not_met if address and address not in asked]
+    found.answers += _ask_each(nodes, others, timeout_ms)
     _name_silent_nodes(found, members)
     found.answers.sort(key=lambda answer: (not answer.name, answer.name, str(answer.endpoint)))
     return found

@@ -24,7 +24,9 @@ class Command(shadowed("dumpdata")):  # type: ignore[misc]
                 raise CommandError(
                     f"{meta.label} is a key-value model. Use manage.py keyspace_dump_models {meta.label}."
                 )
-            if (not labels or meta.app_label in labels) and not excluded & {meta.app_label.lower(), meta.label_lower}:
+            is_selected = not labels or meta.app_label in labels
+            is_excluded = meta.app_label.lower() in excluded or meta.label_lower in excluded
+            if is_selected and not is_excluded:
                 left_out.append(meta.label)
         if left_out and options["verbosity"]:
             self.stderr.write(

@@ -151,7 +151,8 @@ class Command(KeyspaceCommand):
 def _only_copy(alias: str, folder: str) -> str | None:
     """Return an earlier backup of an alias that has non-evictable records. Its name may be that of another alias."""
     for file in map(str, Path(folder).glob(f"*{SUFFIX}")):
-        if (found := description_in(file)) and alias in found.aliases and kept_records_in(file):
+        description = description_in(file)
+        if description and alias in description.aliases and kept_records_in(file):
             return file
     return None
 

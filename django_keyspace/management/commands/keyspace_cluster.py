@@ -111,7 +111,8 @@ class Command(KeyspaceCommand):
                 sleep(INTERVAL_S)
 
     def _stop(self, cluster: LocalCluster, options: Options) -> None:
-        if options["verbosity"] >= 1 and not options["json"] and not options["once"]:
+        shows_table = not options["json"] and not options["once"]
+        if shows_table and options["verbosity"] >= 1:
             self.stderr.write("Stopping the nodes ...")
         # A second Ctrl-C must not leave some nodes running. The shutdown has its own time limit.
         with _deaf():

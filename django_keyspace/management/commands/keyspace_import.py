@@ -101,7 +101,8 @@ class Command(KeyspaceCommand):
         if _is_own_store(options["source"]):
             self._copy(options)
             return
-        if options["key_prefix"] is not None and (options["strip"] is not None or options["raw"]):
+        has_other_key_flag = options["strip"] is not None or options["raw"]
+        if options["key_prefix"] is not None and has_other_key_flag:
             raise CommandError("--key-prefix cannot be combined with --strip or --raw.")
         keyspace_cache(options["alias"])
         source = open_source(options["source"])
@@ -150,14 +151,16 @@ class Command(KeyspaceCommand):
         cache = keyspace_cache(options["alias"])
         if marks.is_site:
             return SiteImporter(SiteKeys(alias, marks.key_prefix), choices, is_redis=is_redis)
-        if is_redis and isinstance(cache, DjangoRedisCache) and options["strip"] is None and not options["raw"]:
+        has_key_flag = options["strip"] is not None or options["raw"]
+        if is_redis and isinstance(cache, DjangoRedisCache) and not has_key_flag:
             self.stderr.write("The keys become cache keys. If the site reads them with a Redis client, use --raw.", str)
         return Importer(cache, choices, Tally())
 
     def _moves_keys(self, prefix: str, options: Options) -> bool:
         """Ask whether the keys with another ``KEY_PREFIX`` are this site's. Without a terminal, name the flag."""
         what = f"The source has cache keys with the KEY_PREFIX {prefix!r}, which the alias {options['alias']!r} does not read."
-        if not options["interactive"] or sys.stdin is None or not sys.stdin.isatty():
+        can_ask = options["interactive"] and sys.stdin is not None and sys.stdin.isatty()
+        if not can_ask:
             remedy = f"If they are this site's, give the alias that KEY_PREFIX, or use --key-prefix {prefix!r}."
             self.stderr.write(f"{what} The prefix is kept. {remedy}", self.style.WARNING)
             return False
@@ -238,13 +241,16 @@ def _effects(tally: Tally) -> str:
 
 def _why_nothing(source: Source, tally: Tally, strip: str) -> Iterator[str]:
     """Yield advice for an import that has found no key."""
-    reasons = {*(+tally.left_out)}
+    reasons = {reason for reason, count in tally.left_out.items() if count > 0}
     if not reasons:
         used = source.used_databases() if isinstance(source, RedisSource) else []
         others = f" These databases have keys: {', '.join(used)}. Name one at the end of the URL." if used else ""
         yield f"The source has no keys.{others or ' Check the URL.'}"
-    elif WITHOUT_PREFIX in reasons and not any(key.startswith(strip.encode()) for key in source.names()):
-        head = next(filter(None, map(DJANGO_HEAD.match, source.names())), None)
+    elif WITHOUT_PREFIX in reasons:
+        if any(key.startswith(strip.encode()) for key in source.names()):
+            return
+        heads = (DJANGO_HEAD.match(key) for key in source.names())
+        head = next((match for match in heads if match), None)
         other = f", or use --strip {head[0].decode(errors='replace')!r}" if head else ""
         yield f"No key begins with {strip!r}. Leave out --strip{other}."
 

@@ -62,7 +62,8 @@ class Command(KeyspaceCommand):
         if limit < 0:
             raise CommandError("--limit must be positive, or 0 for all keys.")
         keys = keys_from(options)
-        if (hint := keys.spelling_hint(options["prefix"])) and not keys.count(options["prefix"]):
+        hint = keys.spelling_hint(options["prefix"])
+        if hint and not keys.count(options["prefix"]):
             self.stderr.write(hint, str)
         rows = keys.rows(options["prefix"])
         self._write(islice(rows, limit or None), options)

@@ -201,9 +201,10 @@ class Command(KeyspaceCommand):
                 self._ask(nodes, "change_member", "remove", name)
                 break
             except ChangeRefused:
-                leader = _wait_for_leader(nodes, options).leader if member is not None else None
-                if member is not None and leader is not None and find(leader.facts, member["id"]) is None:
-                    break  # the next leader has the change
+                if member is not None:
+                    leader = _wait_for_leader(nodes, options).leader
+                    if leader is not None and find(leader.facts, member["id"]) is None:
+                        break  # the next leader has the change
                 if monotonic() >= give_up_s:
                     raise
                 sleep(POLL_INTERVAL_S)
@@ -325,16 +326,20 @@ def find(known: dict[str, Any], name: str) -> dict[str, Any] | None:
 
 def _can_leave(leader: dict[str, Any]) -> bool:
     """Return whether a majority of the voters other than the leader is connected."""
-    others = [one for one in leader["members"] if one["role"] == "voter" and one["id"] != leader["member_id"]]
-    return 2 * sum(bool(one["is_connected"]) for one in others) > len(others)
+    voters = [member for member in leader["members"] if member["role"] == "voter"]
+    others = [voter for voter in voters if voter["id"] != leader["member_id"]]
+    connected = [voter for voter in others if voter["is_connected"]]
+    return 2 * len(connected) > len(others)
 
 
 def _wait_for_leader(nodes: NodeGroup, options: Options) -> Answers:
     """Ask the nodes until one of them leads, or for :data:`REFUSALS_S`. Return their last answers."""
     give_up_s = monotonic() + REFUSALS_S
-    while (answers := ask_all(nodes, options["timeout"])).leader is None and monotonic() < give_up_s:
+    while True:
+        answers = ask_all(nodes, options["timeout"])
+        if answers.leader is not None or monotonic() >= give_up_s:
+            return answers
         sleep(POLL_INTERVAL_S)
-    return answers
 
 
 def _leader_status(nodes: NodeGroup, options: Options) -> dict[str, Any]:

@@ -117,10 +117,14 @@ class Command(KeyspaceCommand):
 
 def _is_development(options: dict[str, Any], site: dict[str, Any]) -> bool:
     """Return whether the node may choose its name and folder. A deployment that forgot one of them must get an error."""
-    if any(options.get(flag) is not None or flag.upper() in site for flag in _DEPLOYMENT_FLAGS):
-        return False
+    for flag in _DEPLOYMENT_FLAGS:
+        if options.get(flag) is not None or flag.upper() in site:
+            return False
     listen = options.get("listen") or site.get("LISTEN")
-    return not listen or is_loopback(parse_listen(str(listen))[0])
+    if not listen:
+        return True
+    host, _ = parse_listen(str(listen))
+    return is_loopback(host)
 
 
 def _site_values() -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from argparse import ArgumentParser
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from django.core.management.base import CommandError
@@ -65,7 +65,7 @@ class Command(KeyspaceCommand):
 
     def run(self, options: Options) -> None:
         """Reindex each model."""
-        consent = Consent(*([names] if isinstance(names := options[flag], str) else names for flag in Consent._fields))
+        consent = Consent(discard=_field_names(options["discard"]), narrow=_field_names(options["narrow"]))
         failed = []
         losses = set[tuple[str, str]]()
         unused = set[str]()
@@ -333,3 +333,8 @@ class _Mark:
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise self._file.refusal(error) from error
         return noted
+
+
+def _field_names(option: str | Collection[str]) -> Collection[str]:
+    """Return the names given with a repeatable flag. ``call_command`` may pass a single name."""
+    return [option] if isinstance(option, str) else option

@@ -120,11 +120,14 @@ class Command(KeyspaceCommand):
         goes_into = bool(options["location"] or options["using"])
         if [bool(options["data"]), goes_into, options["all"], options["check"]].count(True) != 1:
             raise CommandError("Give exactly one of --data DIR, --alias, --location, --all or --check.")
-        if bool(options["id"]) != bool(options["advertise"]) or (options["id"] and not options["data"]):
+        is_new_cluster = options["id"] or options["advertise"]
+        has_cluster_flags = options["id"] and options["advertise"] and options["data"]
+        if is_new_cluster and not has_cluster_flags:
             raise CommandError("A new cluster needs --data DIR, --id NAME and --advertise HOST:PORT.")
         if (options["database"], options["to_database"]) != (None, None) and not goes_into:
             raise CommandError("--database and --to-database require --alias or --location.")
-        if options["replace"] and (options["data"] or options["check"] or options["keep_existing"]):
+        has_nothing_to_replace = options["data"] or options["check"]
+        if options["replace"] and (has_nothing_to_replace or options["keep_existing"]):
             raise CommandError("--replace requires --alias, --location or --all, and excludes --keep-existing.")
         if options["force"] and not options["replace"]:
             raise CommandError("--force requires --replace.")
@@ -179,7 +182,9 @@ class Command(KeyspaceCommand):
         facts = {"data": data, "records": figures["records"], "model_records": models, "revision": figures["revision"]}
         sentence = f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node."
         counts = zip(figures["records_by_database"], figures["model_records_by_database"], strict=True)
-        if others := [str(number) for number, pair in enumerate(counts) if number and any(pair)]:
+        used = [number for number, pair in enumerate(counts) if any(pair)]
+        others = [str(number) for number in used if number != 0]
+        if others:
             sentence += f" Set the 'database' option to read these databases: {', '.join(others)}."
         return sentence, facts
 
@@ -213,7 +218,8 @@ class Command(KeyspaceCommand):
 
     def _restore_all(self, options: Options) -> Result:
         """Restore each alias from the newest backup that has it."""
-        backups = [(str(path), _description(str(path))) for path in Path(options["file"]).glob(f"*{SUFFIX}")]
+        files = map(str, Path(options["file"]).glob(f"*{SUFFIX}"))
+        backups = [(file, _description(file)) for file in files]
         backups.sort(key=lambda backup: backup[1].made_at)
         saved = {alias: (file, number) for file, about in backups for alias, number in about.aliases.items()}
         aliases = keyspace_aliases()
@@ -232,14 +238,15 @@ class Command(KeyspaceCommand):
             for number in about.used_databases
             if (file, number) not in restored
         ]
-        jobs = [
-            (target, options | {"file": saved[alias][0], "database": saved[alias][1], "to_database": target.database})
-            for alias, target in targets.items()
-        ]
+        jobs = []
+        for alias, target in targets.items():
+            file, database = saved[alias]
+            jobs.append((target, options | {"file": file, "database": database, "to_database": target.database}))
         if options["replace"]:
             sentence, result = self._replace(jobs, options)
             return sentence, result | {"warnings": warnings + result["warnings"]}
-        if in_use := [alias for alias, target in targets.items() if target.record_counts()[target.database]]:
+        in_use = [alias for alias, target in targets.items() if target.record_counts()[target.database]]
+        if in_use:
             question = f"These aliases have records: {', '.join(in_use)}. {_OVERWRITES}"
             confirm(question, yes=options["yes"] or options["keep_existing"])
         lines = []

@@ -210,13 +210,14 @@ def about_location(target: Target, answers: Answers) -> list[str]:
     if target.alias is None or target.nodes is None:
         return []
     members = (answers.freshest or {}).get("members", ())
-    voters = [member["address"] for member in members if member["role"] != "learner" and member["address"]]
+    voters = [member for member in members if member["role"] != "learner"]
+    addresses = [voter["address"] for voter in voters if voter["address"]]
     first, *others = target.nodes.endpoints
-    if others or first.path or len(voters) < 2:
+    if others or first.path or len(addresses) < 2:
         return []
     return [
         f"The LOCATION of {target.alias!r} names only {first}, so new processes cannot find the cluster while that node "
-        f"is down. List these nodes: {','.join(voters)}."
+        f"is down. List these nodes: {','.join(addresses)}."
     ]
 
 
@@ -227,12 +228,21 @@ def store_lines(figures: dict[str, Any]) -> list[str]:
         f"Store {plain(figures['path'])}: {counted(figures['records'], 'record')}, {size(figures['used_bytes'])}{limit} used.",
         f"File {size(figures['file_bytes'])}; {size(figures['disk_free_bytes'])} free on disk; revision "
         f"{figures['revision']:,}.",
-        *([" ".join(cache_sentences(figures))] if cache_sentences(figures) else []),
     ]
-    columns = ("records_by_database", "kept_records_by_database", "model_records_by_database")
-    counts = zip(*(figures[name] for name in columns), strict=True)
-    rows = [[str(number), *(f"{one:,}" for one in row)] for number, row in enumerate(counts) if any(row)]
-    return [*lines, *(table(STORE_HEADS, rows) if rows else [])]
+    about_cache = cache_sentences(figures)
+    if about_cache:
+        lines.append(" ".join(about_cache))
+    columns = [
+        figures[name] for name in ("records_by_database", "kept_records_by_database", "model_records_by_database")
+    ]
+    rows = []
+    for database, counts in enumerate(zip(*columns, strict=True)):
+        if any(counts):
+            cells = [f"{count:,}" for count in counts]
+            rows.append([str(database), *cells])
+    if rows:
+        lines += table(STORE_HEADS, rows)
+    return lines
 
 
 def status_lines(answers: Answers) -> list[str]:

@@ -44,7 +44,8 @@ class Command(KeyspaceCommand):
         """Show or invalidate."""
         if (options["key"] is None) == (not options["invalidate"]):
             raise CommandError("Give either a key, or --invalidate with tags.")
-        if options["key_prefix"] is not None and not (options["location"] and options["invalidate"]):
+        invalidates_at_location = options["location"] and options["invalidate"]
+        if options["key_prefix"] is not None and not invalidates_at_location:
             raise CommandError("--key-prefix requires --invalidate and --location.")
         if options["invalidate"]:
             self._invalidate(options)

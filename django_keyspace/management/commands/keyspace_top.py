@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from typing import Final
+from typing import Any, Final
 
 from django.core.management.base import CommandError
 
@@ -98,12 +98,15 @@ def lines_of(found: Top, limit: int) -> list[str]:
         lines += ["", *table(MISS_HEADS, rows)]
     keys = found.keys[:limit]
     if keys:
-        rows = [
-            [str(one["database"]), _short(one["key"]), _rate(one["reads_per_s"]), _rate(one["writes_per_s"])]
-            for one in keys
-        ]
+        rows = [_key_row(key) for key in keys]
         lines += ["", *table(KEY_HEADS, rows)]
     return lines
+
+
+def _key_row(key: dict[str, Any]) -> list[str]:
+    reads = _rate(key["reads_per_s"])
+    writes = _rate(key["writes_per_s"])
+    return [str(key["database"]), _short(key["key"]), reads, writes]
 
 
 def _short(key: str) -> str:

@@ -24,6 +24,11 @@ _BOOLEAN = 2**31 + 2
 """Flags of python-memcached, pylibmc and pymemcache."""
 
 
+def _is_plain(key: bytes) -> bool:
+    """Return whether the text protocol can name a key."""
+    return 0 < len(key) <= _KEY_BYTES_MAX and not _ODD.search(key)
+
+
 class MemcachedSource(KeyListingSource):
     """Reads the items that ``lru_crawler metadump`` lists (1.4.31 or newer)."""
 
@@ -66,14 +71,16 @@ class MemcachedSource(KeyListingSource):
         return list(self._deadlines_ms)
 
     def _rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
-        plain = [key for key in keys if key and len(key) <= _KEY_BYTES_MAX and not _ODD.search(key)]
+        plain = [key for key in keys if _is_plain(key)]
         if plain:
             self._stream.send(b"get " + b" ".join(plain) + b"\r\n")
             while (line := self._stream.line()) != b"END":
                 words = line.split(b" ")
                 if words[0] != b"VALUE":
                     raise TransportError(f"memcached refuses to send values: {line!r:.200}.")
-                yield self._row(words[1], int(words[2]), self._value(int(words[3])))
+                flags = int(words[2])  # the line is VALUE <key> <flags> <bytes>
+                value = self._value(int(words[3]))
+                yield self._row(words[1], flags, value)
         for key in set(keys).difference(plain):
             row = self._odd(key)
             if row is None:
@@ -87,8 +94,11 @@ class MemcachedSource(KeyListingSource):
         words = self._stream.line().split(b" ")
         if words[0] != b"VA":
             return None
-        flags = next((int(word[1:]) for word in words[2:] if word[:1] == b"f"), 0)
-        return self._row(key, flags, self._value(int(words[1])))
+        # The line is VA <bytes>, followed by what was asked for, each after its letter. The client's flags follow "f".
+        flag_words = [word for word in words[2:] if word.startswith(b"f")]
+        flags = int(flag_words[0].removeprefix(b"f")) if flag_words else 0
+        value = self._value(int(words[1]))
+        return self._row(key, flags, value)
 
     def _value(self, size: int) -> bytes:
         return self._stream.read(size + 2)[:-2]

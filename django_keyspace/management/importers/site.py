@@ -96,8 +96,10 @@ class _Alias:
         match = self._key.match(key)
         if match is None or self.has_key_function:
             return key
-        number = b"%d" % version if version is not None and match[1] == self.version else match[1]
-        return b"%s:%s:%s" % (self.cache.key_prefix.encode(), number, match[2])
+        number, name = match.groups()
+        if version is not None and number == self.version:
+            number = b"%d" % version
+        return b"%s:%s:%s" % (self.cache.key_prefix.encode(), number, name)
 
 
 class SiteKeys:
@@ -213,14 +215,19 @@ class SiteImporter:
         """Return whether a record is the cache's, and the cache could not read it if it were stored raw."""
         if SESSION_KEY in row.key or is_packed_pickle(row.value) or lacks_decompressor(row.value):
             return alias is not None or self._keys.main.has_key_function
-        return alias is not None and alias.surely_wrote(row.key) and (bool(row.words) or self._values(alias) != "auto")
+        if alias is None or not alias.surely_wrote(row.key):
+            return False
+        is_collection = bool(row.words)
+        return is_collection or self._values(alias) != "auto"
 
     def _is_from_client(self, alias: _Alias, row: Row) -> bool:
         """Return whether a value under a cache key is the Redis client's. django-redis pickles all but integers."""
         is_pickling = isinstance(alias.cache, DjangoRedisCache) and self._values(alias) == "auto"
-        return (
-            self._is_redis and is_pickling and not (row.words or SESSION_KEY in row.key or is_packed_pickle(row.value))
-        )
+        if not self._is_redis or not is_pickling:
+            return False
+        if row.words or SESSION_KEY in row.key:
+            return False  # a collection, or a session
+        return not is_packed_pickle(row.value)
 
     def _values(self, alias: _Alias) -> str:
         if self._options.values != "auto" or not isinstance(alias.cache, DjangoRedisCache):

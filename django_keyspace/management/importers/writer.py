@@ -142,10 +142,15 @@ class Importer:
             yield f"The cache will not find the values of {counted(number, 'key')} with {text!r}. If it should, use {remedy}."
 
     def _note_head(self, row: Row) -> None:
+        """Count a pickle whose key has a ``KEY_PREFIX`` and version left in it, which would hide it from the cache."""
         head = DJANGO_HEAD.match(row.key)
-        if head and head.end() > len(self._prefix) and (row.is_plain or not self._options.keeps_names):
-            if (head[0] in self._heads or len(self._heads) < _SAMPLE_KEYS) and is_packed_pickle(row.value):
-                self._heads[head[0]] += 1
+        if not head or head.end() <= len(self._prefix):
+            return
+        if self._options.keeps_names and not row.is_plain:
+            return  # the key is a stored name, so the prefix belongs there
+        has_room = head[0] in self._heads or len(self._heads) < _SAMPLE_KEYS
+        if has_room and is_packed_pickle(row.value):
+            self._heads[head[0]] += 1
 
     def add(self, page: Page) -> None:
         """Write a page. Raises :class:`KeyspaceError` if the store is full or unreachable."""

@@ -21,7 +21,9 @@ _DESCRIPTOR_NAMES: Final = ("/dev/std", "/dev/fd/", "/proc/")
 def is_stream(name: str) -> bool:
     """Return whether a path is written to directly, and not replaced."""
     # /dev/stdout may be a regular file that a shell has open: only writing through the name reaches it.
-    return os.path.abspath(name).startswith(_DESCRIPTOR_NAMES) or (os.path.exists(name) and not os.path.isfile(name))
+    if os.path.abspath(name).startswith(_DESCRIPTOR_NAMES):
+        return True
+    return os.path.exists(name) and not os.path.isfile(name)
 
 
 def create_beside(path: str, suffix: str) -> str:

@@ -92,8 +92,10 @@ class DisplayedValue:
         value = self.value
         if isinstance(value, str):
             text = value
+        elif isinstance(value, bytes):
+            text = repr(value[:characters_max])  # cut first: the repr of a large value takes up to four times its size
         else:
-            text = repr(value if characters_max is None or not isinstance(value, bytes) else value[:characters_max])
+            text = repr(value)
         if characters_max is not None and len(text) > characters_max:
             text = f"{text[:characters_max]}..."
         return plain(text)

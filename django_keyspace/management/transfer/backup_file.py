@@ -138,8 +138,8 @@ class _StoreInBackup(DamagedFile):
     """Reads the store's pages where they are, among the chunks of a backup. Verifies the chunks first."""
 
     def __init__(self, path: str, advance: Callable[[int], None]) -> None:
-        self._starts = [0]  # of each chunk: in the store, and in the file
-        self._positions = []
+        self._starts = [0]  # where each chunk begins in the store; the last item is the store's end
+        self._positions = []  # where each chunk begins in the file
         folder, name = os.path.split(os.path.abspath(path))
         with SnapshotReader(_ReadingDisk(folder), name) as reader:
             for number, piece in enumerate(reader):
@@ -159,9 +159,10 @@ class _StoreInBackup(DamagedFile):
         while size:
             chunk = bisect_right(self._starts, position) - 1
             length = min(size, self._starts[chunk + 1] - position)
-            parts.append(super()._read(self._positions[chunk] + position - self._starts[chunk], length))
-            position = position + length
-            size = size - length
+            offset_in_chunk = position - self._starts[chunk]
+            parts.append(super()._read(self._positions[chunk] + offset_in_chunk, length))
+            position += length
+            size -= length
         return b"".join(parts)
 
 

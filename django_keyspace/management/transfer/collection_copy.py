@@ -147,7 +147,9 @@ def _split(words: Iterable[bytes], per_member: int) -> Iterator[Words]:
     part: list[bytes] = []
     size_bytes = 0
     for word in words:
-        if not len(part) % per_member and (len(part) >= _PORTION_WORDS or size_bytes >= BATCH_BYTES_MAX):
+        is_between_members = len(part) % per_member == 0
+        is_full = len(part) >= _PORTION_WORDS or size_bytes >= BATCH_BYTES_MAX
+        if is_between_members and is_full:
             yield part
             part = []
             size_bytes = 0

@@ -77,8 +77,12 @@ def choose_databases(
     if not used or target.database in used:
         return chosen, None
     # The default alias and a URL with /0 also stand for their whole store.
-    if target.database == 0 and (target.alias is None or set(used) <= set(target.aliases().values())):
-        return chosen, None
+    if target.database == 0:
+        if target.alias is None:
+            return chosen, None
+        read_by_site = set(target.aliases().values())
+        if read_by_site.issuperset(used):
+            return chosen, None
     if len(used) == 1:
         return (used[0],), target.database
     raise ConfigurationError(
@@ -97,7 +101,8 @@ def without_bystanders(source: Target, target: Target, plan: CopyPlan) -> CopyPl
     theirs = source.record_counts()
     ours = target.record_counts()
     in_use = {number for number, counts in enumerate(zip(theirs, ours, strict=False)) if all(counts)}
-    return replace(plan, databases=tuple(n for n in plan.databases if n == target.database or n not in in_use))
+    bystanders = in_use - {target.database}
+    return replace(plan, databases=tuple(number for number in plan.databases if number not in bystanders))
 
 
 def require_database(name: str, number: int, databases: int) -> None:
@@ -135,7 +140,8 @@ def what_is_at_risk(source: Target, target: Target, plan: CopyPlan) -> str:
 
 def plan_warnings(source: Target, target: Target, plan: CopyPlan, *, is_explicit: bool) -> Iterator[str]:
     """Yield warnings about records that the site will not find in the target."""
-    left_out = [str(n) for n, count in enumerate(source.record_counts()) if count and n not in plan.databases]
+    used = [number for number, count in enumerate(source.record_counts()) if count]
+    left_out = [str(number) for number in used if number not in plan.databases]
     if left_out and not is_explicit:
         yield f"Databases of {source.name} that were left out: {', '.join(left_out)}. Choose one with --database."
     for number in plan.databases:
@@ -151,7 +157,7 @@ def unreadable_reasons(source: Target, number: int, alias: str, *, has_its_name:
     """
     models, _ = find_models(Database(source.engine.execute, MODELS_BASE + number))
     wanted = alias_config(alias).model_prefix
-    if models and not any(name.startswith(f"{wanted}:".encode()) if wanted else b":" not in name for name in models):
+    if models and not any(_has_model_prefix(name, wanted) for name in models):
         yield f"The alias {alias!r} finds these objects only if it has the same model_prefix as the source."
     try:
         prefix = keyspace_cache(alias)._prefix_key("", None)
@@ -167,6 +173,12 @@ def unreadable_reasons(source: Target, number: int, alias: str, *, has_its_name:
     signed = [record for _, record in next(records.pages(prefix), []) if is_signed(record)]
     if signed and all(signing_key_index(record) is None for record in signed):
         yield f"The alias {alias!r} cannot verify these values. Add the source's SECRET_KEY to SECRET_KEY_FALLBACKS."
+
+
+def _has_model_prefix(stored_name: bytes, model_prefix: str | None) -> bool:
+    if not model_prefix:
+        return b":" not in stored_name  # a colon follows another site's prefix
+    return stored_name.startswith(f"{model_prefix}:".encode())
 
 
 def _has_only_other_sites(records: Database, alias: str) -> bool:

@@ -106,21 +106,33 @@ def _new_stores(
         label = storage.meta.label_lower
         name, created_ms = stores[storage.alias]
         held = storage._run(storage.number_of_records())
-        is_unknown = not held and not any(storage._run(storage.schema.read())[0])
+        is_unknown = not held and not _has_schema(storage)
         is_behind = storage.meta.auto_field is not None and storage._run(storage.raise_sequence(0)) < last_ids[label]
         if is_unknown or is_behind or created_ms > os.path.getmtime(path) * 1000:
             store = found.setdefault(name, NewStore(name))
             store.held += held
             store.at_risk += counts[label]
             store.never_held += [storage.meta.label] if is_unknown else []
-        elif storage.meta.auto_field is None and counts[label] >= _DOUBTFUL_MIN and has_far_less(held, counts[label]):
-            doubtful.append(storage.meta.label)
+        elif storage.meta.auto_field is None:
+            # Without a sequence to compare, only a loss of many objects hints at a new store.
+            dumped = counts[label]
+            if dumped >= _DOUBTFUL_MIN and has_far_less(held, dumped):
+                doubtful.append(storage.meta.label)
     return list(found.values()), doubtful
+
+
+def _has_schema(storage: Storage) -> bool:
+    """Return whether a store has ever held a model."""
+    records, _ = storage._run(storage.schema.read())
+    return any(records)
 
 
 def _may_be_from(storage: Storage, line: dict[str, Any] | None) -> bool:
     """Return whether a model has a first line, and that line names no other origin. Before format 3, it names none."""
-    return line is not None and all(line.get(name, ours) == ours for name, ours in origin_of(storage).items())
+    if line is None:
+        return False
+    origin = origin_of(storage)
+    return all(line[name] == ours for name, ours in origin.items() if name in line)
 
 
 def _contents(path: str) -> tuple[Counter[str], Counter[str], dict[str, dict[str, Any]]]:

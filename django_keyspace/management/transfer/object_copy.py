@@ -94,7 +94,8 @@ class ModelCopy:
         """
         before = self._source_state()
         self._raise_sequence(skip_ids)
-        if self.target.get(SCHEMA + self.prefix) is None and not self.target.has_prefix(OBJECT + self.prefix):
+        has_schema = self.target.get(SCHEMA + self.prefix) is not None
+        if not has_schema and not self.target.has_prefix(OBJECT + self.prefix):
             for kind in (SCHEMA, INDEX, UNIQUE, OBJECT):  # objects last, so that none exists without its entries
                 for rows in self.source.pages(kind + self.prefix):
                     self.target.put(rows, self.advance)
@@ -146,8 +147,11 @@ class ModelCopy:
         key = SEQUENCE + self.prefix
         theirs = self.source.get(key)
         ours = self.target.get(key)
-        if theirs is not None and (ours is None or int(payload_of(ours)) < int(payload_of(theirs))):
-            self.target.raise_counter(key, int(payload_of(theirs)) + skip_ids)
+        if theirs is None:
+            return
+        last_id = int(payload_of(theirs))
+        if ours is None or int(payload_of(ours)) < last_id:
+            self.target.raise_counter(key, last_id + skip_ids)
             self.advance(1)
             self.metadata_written += 1
 
@@ -263,7 +267,10 @@ class ModelCopy:
 
     def _report_skipped(self, keys: list[bytes], reason: str) -> None:
         if keys:
-            named = [repr(read_ordered(key, 1 + len(self.prefix))[0]) for key in sorted(keys)[:_KEYS_NAMED]]
+            named = []
+            for key in sorted(keys)[:_KEYS_NAMED]:
+                primary_key, _ = read_ordered(key, len(OBJECT + self.prefix))
+                named.append(repr(primary_key))
             more = ", ..." if len(keys) > _KEYS_NAMED else ""
             self._report(
                 f"skipped {counted(len(keys), 'object')} (key {', '.join(named)}{more}) because {reason}, then run the "

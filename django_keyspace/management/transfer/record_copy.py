@@ -66,7 +66,11 @@ class MarkFile:
             return None
         try:
             plan = found["plan"]
-            mark = Mark(int(found["part"]), bytes.fromhex(found["key"]), int(found["records"]))
+            mark = Mark(
+                part=int(found["part"]),
+                key=bytes.fromhex(found["key"]),
+                records=int(found["records"]),
+            )
             source = plan["source"]
             target = plan["target"]
         except (ValueError, LookupError, TypeError) as error:

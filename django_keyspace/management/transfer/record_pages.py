@@ -159,7 +159,9 @@ def _write(write: Execute, calls: Sequence[Call], advance: Advance | None) -> li
         if len(calls) == 1:
             raise
         # A store admits a batch by its size, although the records may fit into half-empty pages.
-        return _write(write, calls[: len(calls) // 2], advance) + _write(write, calls[len(calls) // 2 :], advance)
+        middle = len(calls) // 2
+        first_answers = _write(write, calls[:middle], advance)
+        return first_answers + _write(write, calls[middle:], advance)
     if advance:
         done = [(call[0], answer) for call, (word, answer) in zip(calls, answers, strict=True) if word == "ok"]
         advance(sum(answer[0] if name == "cas" else answer for name, answer in done))

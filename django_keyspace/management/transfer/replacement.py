@@ -38,7 +38,7 @@ from django_keyspace.management.transfer.scratch import needing_room, scratch_fo
 from django_keyspace.operations import MODELS_BASE, PAGE_ROWS_MAX, Call
 from django_keyspace.store import StoreOptions, forget_store, open_store
 from django_keyspace.store.options import MAP_BYTES_LEAST
-from django_keyspace.store.records.record import HEADER_BYTES, Flag
+from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, Flag
 from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 
 _GROWTH_MAX: Final = 4
@@ -226,9 +226,11 @@ def require_room(replacements: Sequence[Replacement]) -> None:
         figures = target.status()
         limit = figures["max_bytes"]
         remedy = "Raise max_bytes"
-        if target.store and (room := figures["file_bytes"] + free_disk_bytes(target.store.path)) < limit:
-            limit = room
-            remedy = "Make room on its disk"
+        if target.store:
+            room = figures["file_bytes"] + free_disk_bytes(target.store.path)
+            if room < limit:
+                limit = room
+                remedy = "Make room on its disk"
         backups = {one.source.name: one.source.status()["used_bytes"] for one in together}
         if figures["used_bytes"] + _GROWTH_MAX * sum(backups.values()) <= limit:
             continue
@@ -275,10 +277,17 @@ def _differences(source: Database, target: Database) -> Iterator[tuple[bytes, by
         records = {side: record for _, side, record in rows}
         wanted = records.get("source")
         present = records.get("target")
-        # The record of a large collection is only its root, so equal records prove nothing.
-        is_equal = wanted and present and not wanted[1] & Flag.PAGED and fingerprint(wanted) == fingerprint(present)
-        if present is None or not (is_lease(present) or is_equal):
+        can_stay = present is not None and (is_lease(present) or _is_surely_equal(wanted, present))
+        if not can_stay:
             yield key, wanted
+
+
+def _is_surely_equal(wanted: bytes | None, present: bytes) -> bool:
+    if not wanted:
+        return False
+    if wanted[FLAGS_AT] & Flag.PAGED:
+        return False  # the record of a large collection is only its root, so equal records prove nothing
+    return fingerprint(wanted) == fingerprint(present)
 
 
 def _delete(database: Database, keys: Iterable[bytes]) -> int:
