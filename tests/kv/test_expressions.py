@@ -143,7 +143,7 @@ def test_a_lookup_expression_converts_its_value_once(objects: None) -> None:
 @pytest.mark.parametrize(
     ("expressions", "message"),
     [
-        ({"x": Trunc("day", "month", models.DateTimeField())}, "cannot be truncated to datetime"),
+        ({"x": Trunc("day", "month", models.TimeField())}, "cannot be truncated to time"),
         ({"x": Trunc("at", "year", models.IntegerField())}, "cannot be truncated to int"),
         ({"x": Max("n"), "y": Sum("x")}, "an aggregate of an aggregate"),
     ],

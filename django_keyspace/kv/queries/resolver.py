@@ -578,7 +578,8 @@ def _date_function(
     if node.role == "extract":
         return Function(node.name, partial(functions.extract, node.name), int, value, where)
     kind = {"date": REAL.date, "time": datetime.time}.get(node.name, declared or value.kind)
-    if kind not in (*DATES, datetime.time) or value.kind not in (kind, REAL.datetime):
+    has_date = kind in DATES and value.kind in DATES
+    if not has_date and (kind is not datetime.time or value.kind is REAL.date):
         raise QueryError(f"{value} ({value.kind.__name__}) cannot be truncated to {kind.__name__}. Use Cast().")
     return Function(node.name, partial(functions.truncate, node.name, kind), kind, value, where)
 
