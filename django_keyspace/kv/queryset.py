@@ -16,7 +16,6 @@ from django_keyspace._utils.units import checked_integer
 from django_keyspace.backend.sync_async.effects import CallMethod
 from django_keyspace.kv.django_internals import AGGREGATE_KEEPS_ORDER, QuerySetBase
 from django_keyspace.kv.errors import Conflict, DuplicateValue, QueryError, warn_if_database
-from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.persistence import bulk_writes
 from django_keyspace.kv.persistence.indexed_writes import UNSET, attempts, partial_write, written_models
 from django_keyspace.kv.persistence.storage import PARTIAL_SAVE, PartialSave, Storage
@@ -779,10 +778,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         storage, query = self._own_storage(), self.__to_write("update")
         readings: Readings = {}
-        for name, value in changes.items():
-            if is_expression(value):
-                changes[name] = yield from query.resolver.assignment(storage.changeable(name), value).bound(readings)
-        checked = yield from storage.changes(changes, query.annotations, refuse_parts=True)
+        checked = yield from storage.changes(changes, query.annotations, refuse_parts=True, readings=readings)
         results = yield from self.__start(query, readings)
         # Read all objects first: a change could move one to where the query would find it again.
         found = (yield from results.cursor.all()) if checked else []

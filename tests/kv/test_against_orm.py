@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import datetime
 import os
@@ -21,6 +22,7 @@ from django.db.models import functions, lookups
 from django.db.models.fields.json import KT
 
 from django_keyspace import kv
+from django_keyspace._utils.real_dates import real_class
 from django_keyspace.kv import registry
 from tests.kv.drift import drift
 from tests.kv.other_client import between_calls
@@ -99,6 +101,14 @@ def tables(transactional_db: None, embedded_alias: None, monkeypatch: pytest.Mon
         editor.delete_model(Table)
 
 
+@pytest.fixture
+def site_time(settings: Any, seed: int) -> Iterator[None]:
+    """Seeds run in several time zones, and some under freezegun. SQLite's clock runs on, but both are later than all values."""
+    settings.TIME_ZONE = ZONES[seed % len(ZONES)]
+    with pytest.importorskip("freezegun").freeze_time("2031-05-06") if seed % 7 == 3 else contextlib.nullcontext():
+        yield
+
+
 def plain(value: Any) -> Any:
     if isinstance(value, Table | Ours):
         return [plain(getattr(value, field.name)) for field in value._meta.fields]
@@ -106,7 +116,7 @@ def plain(value: Any) -> Any:
         return [plain(each) for each in value]
     if isinstance(value, dict):
         return {str(key).replace("Ours", "Table"): plain(each) for key, each in value.items()}
-    return type(value).__name__, round(value, 9) if isinstance(value, float) else value
+    return real_class(type(value)).__name__, round(value, 9) if isinstance(value, float) else value
 
 
 def outcome(model: Any, statement: str, is_async: bool = False) -> Any:
@@ -127,8 +137,7 @@ LONG = [pytest.mark.exhaustive, pytest.mark.slow]
 
 @pytest.mark.parametrize("seed", [pytest.param(seed, marks=[] if seed == 1 else LONG) for seed in SEEDS])
 @pytest.mark.slow
-def test_generated_programs(tables: None, monkeypatch: pytest.MonkeyPatch, settings: Any, seed: int) -> None:
-    settings.TIME_ZONE = ZONES[seed % len(ZONES)]
+def test_generated_programs(tables: None, site_time: None, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     if seed % 2:
         shrink_pages(monkeypatch)
     use_reader(monkeypatch, Ours, READERS[seed // 2 % 3])

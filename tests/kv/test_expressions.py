@@ -102,7 +102,13 @@ def test_now_has_one_value_in_a_statement(objects: None, monkeypatch: pytest.Mon
     assert rows.annotate(x=Now()).filter(x__in=rows.values_list(Now())).count() == 24
     assert rows.aggregate(x=Max(Now()) - Max(Now())) == {"x": datetime.timedelta(0)}
     assert rows.update(at=Now(), day=Cast(Now(), models.DateField())) == 24
-    assert rows.filter(day=Cast("at", models.DateField())).count() == 24
+    obj = rows.get(pk=1)
+    for pk in (1, 25):  # the second save creates an object
+        obj.pk = pk
+        obj.at = Now()
+        obj.day = Cast(Now(), models.DateField())
+        obj.save()
+    assert rows.filter(day=Cast("at", models.DateField())).count() == 25
 
 
 def test_a_period_meets_a_date_at_local_midnight(objects: None, settings: Any) -> None:

@@ -45,7 +45,7 @@ from django_keyspace.kv.persistence.index_status import Schema
 from django_keyspace.kv.persistence.indexed_writes import BLOCK_OBJECTS, DELETE, UNSET, Write, Writer, make_record
 from django_keyspace.kv.persistence.key_layout import Index
 from django_keyspace.kv.queries.resolver import Resolver
-from django_keyspace.kv.queries.terms import Row, Term, fields_of
+from django_keyspace.kv.queries.terms import Readings, Row, Term, fields_of
 from django_keyspace.kv.records import Data, Found, ModelState
 from django_keyspace.operations import AFTER, MODELS_BASE, Expire, ops, value_too_large
 from django_keyspace.operations.ordered_encoding import read_ordered
@@ -214,7 +214,7 @@ class Storage(EffectRunner):
     def default(self, plan: FieldPlan) -> object:
         """Return the stored value of a field's default; None if it has no valid one."""
         try:
-            return self._initial(plan, plan.default())
+            return self._initial(plan, plan.default(), {})
         except InvalidValue:
             return None
 
@@ -265,6 +265,7 @@ class Storage(EffectRunner):
             raw: skip what fields do at each save, such as ``auto_now``.
         """
         data: Data = {} if self.meta.version == 1 else {VERSION_NAME: self.meta.version}
+        readings: Readings = {}
         for name, plan in self.meta.plans.items():
             value = self._value(obj, plan, raw, adding=True)
             if value is None and name in self.meta.key_names:
@@ -275,7 +276,7 @@ class Storage(EffectRunner):
                     value = plan.default()
                     setattr(obj, plan.attname, value)
             if type(value) is not plan.kind and is_expression(value):
-                data[name] = self._initial(plan, value)
+                data[name] = self._initial(plan, value, readings)
                 setattr(obj, plan.attname, plan.loaded(data[name]))
             else:
                 data[name] = plan.stored(value)
@@ -284,13 +285,13 @@ class Storage(EffectRunner):
     def _value(self, obj: Any, plan: FieldPlan, raw: bool = False, adding: bool = False) -> object:
         return plan.field.pre_save(obj, adding) if plan.has_pre_save and not raw else getattr(obj, plan.attname)
 
-    def _initial(self, plan: FieldPlan, value: object) -> object:
+    def _initial(self, plan: FieldPlan, value: object, readings: Readings) -> object:
         if not is_expression(value):
             return plan.stored(value)
         term = Resolver(self.model).assignment(plan, value)
         if fields_of([term]):
             raise plan.refusal(value, "a new object has no stored values to compute it from")
-        return plan.stored(term.evaluate({}))
+        return plan.stored(term.evaluate(readings))
 
     def changeable(self, name: str) -> FieldPlan:
         """Return the plan of a field that an update may set."""
@@ -302,18 +303,24 @@ class Storage(EffectRunner):
         return plan
 
     def changes(
-        self, values: Mapping[str, object], annotations: Mapping[str, Term] | None = None, refuse_parts: bool = False
+        self,
+        values: Mapping[str, object],
+        annotations: Mapping[str, Term] | None = None,
+        refuse_parts: bool = False,
+        readings: Readings | None = None,
     ) -> Steps[Data]:
         """Check the arguments of an update. Values become stored values, and expressions functions of the old data.
 
         Arguments:
             refuse_parts: refuse a value of which a part belongs in a field that is not named.
+            readings: those of the update's condition, so that ``Now()`` has one value in both.
         """
+        readings = {} if readings is None else readings
         changes = {}
         for name, value in values.items():
             plan = self.changeable(name)
             if type(value) is not plan.kind and is_expression(value):
-                term = yield from Resolver(self.model, annotations).assignment(plan, value).bound()
+                term = yield from Resolver(self.model, annotations).assignment(plan, value).bound(readings)
                 changes[plan.name] = self.evaluator(term)
             else:
                 changes[plan.name] = plan.stored(value)

@@ -174,8 +174,6 @@ class Resolver:
 
     def assignment(self, plan: FieldPlan, expression: object) -> Term:
         """Resolve an expression that is assigned to a field. The term gives an argument for ``plan.stored``."""
-        if isinstance(expression, Term):  # a result of this method, which the caller has bound
-            return expression
         term = limits.resolved(Resolver(self.model, self.annotations, saves=True).term, expression)
         if reductions_of([term]):
             raise QueryError(f"{plan.label} cannot be set to the aggregate {expression!r:.80}.")
