@@ -55,25 +55,16 @@ def without_repeats(keys: Iterable[Term]) -> list[Term]:
 
 def required_parts(condition: Term) -> list[Term]:
     """Return conditions that must all hold. Those without an aggregate select objects, and the others groups."""
-    parts = []
-    for part in operands(condition):
-        if isinstance(part, Group) and part.negated and reductions_of([part]):
-            parts += _negated_parts(part)
-        else:
-            parts.append(part)
-    return parts
+    return [part for operand in operands(condition) for part in _split(operand, is_negated=False)]
 
 
-def _negated_parts(group: Group) -> list[Term]:
-    """Split ``not (a or b)`` into ``not a`` and ``not b``, and ``not not a`` into the parts of ``a``."""
-    alternatives = operands(Group(group.children, group.any_of), any_of=True)
-    parts: list[Term] = []
-    for alternative in alternatives:
-        if isinstance(alternative, Group) and alternative.negated:
-            parts += required_parts(Group(alternative.children, alternative.any_of))
-        else:
-            parts.append(Group((alternative,), negated=True))
-    return parts
+def _split(condition: Term, is_negated: bool) -> list[Term]:
+    """Split ``~(a | b)`` into ``~a`` and ``~b``. Like the ORM, leave ``exclude(a | b)`` whole, since it negates an AND."""
+    if isinstance(condition, Group) and reductions_of([condition]):
+        negates_children = is_negated != condition.negated
+        if condition.any_of == negates_children:
+            return [part for child in condition.children for part in _split(child, negates_children)]
+    return [Group((condition,), negated=True) if is_negated else condition]
 
 
 def _is_condition(term: Term) -> bool:
