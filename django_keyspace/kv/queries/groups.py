@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from django_keyspace._utils.real_dates import REAL
 from django_keyspace.kv.queries.lookups import Condition, joined, operands
 from django_keyspace.kv.queries.matches import FIRST_ROWS, Listing
 from django_keyspace.kv.queries.paged_reader import EXACT_MAX, Answer
@@ -181,7 +181,7 @@ class Runs:
 
         This leaves out the many empty periods that lie between a few old or distant values and the others.
         """
-        is_fine = period.column.kind is datetime.datetime and period.unit in ("week", "day", "date")
+        is_fine = period.column.kind is REAL.datetime and period.unit in ("week", "day", "date")
         value_bytes = _FINE_SPAN_BYTES if is_fine else _COARSE_SPAN_BYTES
         answer = yield from scan(self._storage, self._grouping.ranges, ("spans", self._grouping, value_bytes))
         stretches = []
