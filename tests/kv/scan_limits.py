@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from django_keyspace.client.old_nodes import OldNodes
 from django_keyspace.exceptions import UnknownOperation
 from django_keyspace.kv.queries import cursor, groups, matches, paged_reader, scans, slice_scan, slices
 from django_keyspace.operations import scan_walker, scanner, unwrap
@@ -48,7 +49,7 @@ def use_reader(monkeypatch: pytest.MonkeyPatch, model: Any, reader: str) -> None
         monkeypatch.setattr(scans, "TIME_MS_MAX", 0)
         monkeypatch.setattr(paged_reader, "_COPIED_MAX", 0)
     elif reader == "old node":
-        monkeypatch.setattr(scans, "_ask_from_s", {})
+        monkeypatch.setattr(scans, "_old_nodes", OldNodes(scans._old_nodes.retry_s))
         for name in ("_send_operation", "_asend_operation"):
             monkeypatch.setattr(model._storage(), name, _without_scan(getattr(model._storage(), name)))
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakKeyDictionary
 
 from django_keyspace.backend.sync_async.effects import CallBlocking
+from django_keyspace.client.old_nodes import OldNodes
 from django_keyspace.exceptions import UnknownOperation, ValueTooLarge
 from django_keyspace.kv.queries.paged_reader import Answer, PagedReader
 from django_keyspace.kv.queries.planner import QueryPlan
@@ -21,11 +20,11 @@ from django_keyspace.operations.steps import Steps
 if TYPE_CHECKING:
     from django_keyspace.kv.persistence.storage import Storage
 
-_OLD_NODE_RETRY_S: Final = 5.0
 _UNPACKED_ROWS_MAX: Final = 5_000
 """A node decodes and checks this many rows in a few milliseconds."""
 
-_ask_from_s: WeakKeyDictionary[Storage, float] = WeakKeyDictionary()
+_old_nodes: Final = OldNodes(retry_s=5)
+"""The refusals of ``scan``, by the model's storage."""
 
 
 def scan(storage: Storage, ranges: Ranges, question: Sequence[Any], rivals: Sequence[QueryPlan] = ()) -> Steps[Answer]:
@@ -39,14 +38,14 @@ def scan(storage: Storage, ranges: Ranges, question: Sequence[Any], rivals: Sequ
     prefix = storage.meta.record_prefix
     # A scan measures a rival by its ranges alone, so one that also looks rows up would seem cheaper than it is.
     rival_ranges = [plan.bounds() for plan in rivals if not plan.lookups]
-    if monotonic() >= _ask_from_s.get(storage, 0):
+    if not _old_nodes.has_refused(storage):
         timeout_ms = storage.alias_state.config.timeout_ms
         time_ms = min(timeout_ms * 2 // 5, TIME_MS_MAX)  # less than half, which leaves time for a retry
         call = "scan", database, prefix, _packed_if_long(question), rival_ranges, time_ms
         try:
             outcome, revision, *_ = yield safe_read(call)
         except UnknownOperation:  # the node is of an earlier release
-            _ask_from_s[storage] = monotonic() + _OLD_NODE_RETRY_S
+            _old_nodes.note_refusal(storage)
         except ValueTooLarge:
             pass  # too many ranges or bytes for one call
         else:
