@@ -364,7 +364,7 @@ class RequestEngine:
             identity, _, _, _, _ = answer
             if not is_safe and identity != copy.identity:  # another node has answered
                 is_safe = True
-                without_report = (*call[:-1], (0, 0, []))  # the first attempt has delivered it
+                without_report: Call = (*call[:-1], (0, 0, []))  # the first attempt has delivered it
                 answer, _, _, node = yield from ops.at(level, 0, None, without_report)
         except UnknownOperation:
             _old_nodes.note_refusal(self)
