@@ -46,10 +46,11 @@ LITERALS: dict[str, list[str]] = {
 
 EXPRESSIONS: dict[str, list[str]] = {
     "int": [
-        "(<int> + <int>)", "(<int> * <a int>)", "(<int> / 2)", "Abs(<int>)", "Coalesce(<int>, <a int>)", "Length(<text>)",
+        "(<int> + <int>)", "(<int> * <a int>)", "Abs(<int>)", "Coalesce(<int>, <a int>)", "Length(<text>)",
         "NullIf(<int>, <a int>)", "Least(Coalesce(<int>, 0), Coalesce(<int>, 1))", "Extract(<moment>, <part>)",
         "ExtractYear(<day>)", "ExtractHour(<moment>)", "ExtractMinute(<clock>)", "Case(When(<q>, then=<int>), default=<int>)",
         "Cast(KT('data__amount'), IntegerField())", "Value(<a int>)",
+        "(Cast(<int>, IntegerField()) / 2)",  # PostgreSQL's Extract gives a decimal, which would keep its fraction
     ],
     "money": [
         "(<money> + <money>)", "(<money> * <int>)", "(<money> - <a money>)", "Abs(<money>)", "Round(<money>, 1)",
@@ -239,8 +240,9 @@ class Chain:
         is_total = len(sorts) == len(self.selected)
         self.chance.shuffle(sorts)
         if self.chance.random() < 0.4:
-            kind = self.chance.choice(["int", "money", "text", "day", "bool"])
-            sorts.insert(0, self.fill(f"<{kind}>", self.plain | self.totals))
+            # PostgreSQL would take a bare number for the position of a column.
+            template = self.chance.choice(["(<int> + 0)", "<money>", "<text>", "<day>", "<bool>"])
+            sorts.insert(0, self.fill(template, self.plain | self.totals))
         if not self.has_values:
             sorts = [*sorts[:2], "F('pk')"]
         directions = ["asc(nulls_first=True)", "desc(nulls_last=True)", "asc(nulls_last=True)"]
