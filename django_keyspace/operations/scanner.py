@@ -168,11 +168,13 @@ class _Slicer:
         first_run = _run_prefix(rows[0], level.prefix_bytes, level.columns)
         last_run = _run_prefix(rows[-1], level.prefix_bytes, level.columns)
 
+        # The last run may continue after the slice. Replace its objects with as many that come first in the later levels.
         if last_run != first_run:
             wanted = sum(row.startswith(last_run) for row in rows)
             ending = self._window_of_run(levels, probes, rows[-1], 0, wanted)
             keys[-wanted:] = ending.keys
 
+        # Likewise for the first run, which may also have begun before the slice.
         lead = 0
         is_first_run_complete = offset == 0 and last_run != first_run
         if not is_first_run_complete:

@@ -71,3 +71,12 @@ def test_a_longer_history_costs_nothing(rows_read: list[bytes], model: Any, cond
         assert list(waiting.order_by(*order)[:3]) == first_jobs
         costs.append(len(rows_read))
     assert costs[1] <= costs[0]
+
+
+def test_pages_of_a_run_that_comes_late(rows_read: list[bytes]) -> None:
+    """The walk through ``created`` gives way to the run of urgent jobs, which the client then sorts and slices."""
+    Job.objects.bulk_create(Job(pk=n, status="new", priority=int(n >= 300), created=n, region=0) for n in range(320))
+    urgent_first = Job.objects.order_by("-priority", "created").values_list("pk", flat=True)
+    expected = [*range(300, 320), *range(300)]
+    for low in (0, 4, 18):
+        assert list(urgent_first[low : low + 4]) == expected[low : low + 4]

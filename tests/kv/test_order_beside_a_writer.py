@@ -85,3 +85,27 @@ def test_results_are_in_order(monkeypatch: pytest.MonkeyPatch, reader: str) -> N
     for condition, order, part in itertools.product(CONDITIONS, ORDERS, SLICES):
         rows = list(Topic.objects.filter(condition).order_by(*order).values()[part])
         assert [row["id"] for row in rows] == sorted_by_the_orm(rows, order), (condition, order, part)
+
+
+@pytest.mark.usefixtures("embedded_alias")
+def test_an_object_that_moves_between_two_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Few topics are public, so the slice takes several rounds. After each call, one of them moves to the top."""
+    Topic.objects.bulk_create(Topic(pk=pk, forum=0, replied=pk, votes=0, is_public=pk % 5 == 0) for pk in range(100))
+    clock = itertools.count(100)
+    replied_to = itertools.cycle([90, 95, 85])
+    between_calls(monkeypatch, Topic, lambda: Topic(pk=next(replied_to)).update(replied=next(clock)))
+    for _ in range(3):
+        shown = [topic.replied for topic in Topic.objects.filter(is_public=True).order_by("-replied")[:8]]
+        assert len(shown) == 8
+        assert shown == sorted(shown, reverse=True)
+
+
+@pytest.mark.usefixtures("embedded_alias")
+def test_an_object_that_moves_behind_the_listed_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first topic moves to the end after the scan has listed it, so it must not fill the slice."""
+    monkeypatch.setattr("django_keyspace.store.reads.scans.RECORD_BYTES_MAX", 0)
+    Topic.objects.bulk_create(Topic(pk=pk, forum=0, replied=pk, votes=0, is_public=True) for pk in range(9))
+    Topic.objects.count()  # this reads the schema, so that the next call is the scan
+    moves = iter([99])
+    between_calls(monkeypatch, Topic, lambda: [Topic(pk=0).update(replied=replied) for replied in moves])
+    assert [topic.pk for topic in Topic.objects.order_by("replied")[:3]] == [1, 2, 3]

@@ -18,6 +18,8 @@ from django.db.models import Count, Q
 from django.utils import timezone
 
 from django_keyspace import kv
+from django_keyspace.operations import Limits, check_call, scan_arguments
+from django_keyspace.operations.scanner import Scanner
 from django_keyspace.store.reads.queries import READS
 from tests.kv.other_client import between_calls
 from tests.kv.scan_limits import READERS, shrink_pages, use_reader
@@ -283,3 +285,22 @@ def test_the_longest_list_is_one_scan(define: Define, monkeypatch: pytest.Monkey
     answers = between_calls(monkeypatch, model, lambda: cache.set("a", 1))
     assert model.objects.filter(x__in=range(21_000)).count() == 21
     assert len(answers) <= 3
+
+
+def test_a_node_that_lacks_packed_rows_still_gets_other_scans(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    shrink_pages(monkeypatch)
+    monkeypatch.delitem(scan_arguments._QUESTIONS, "keys_of_packed")
+    monkeypatch.delattr(Scanner, "keys_of_packed")
+    model = define(x=f.IntegerField(unique=True))
+    model.objects.bulk_create(model(x=n) for n in range(40))
+    storage = model._storage()
+    send = storage._send_operation
+
+    def check_like_a_node(*call: Any) -> Any:
+        check_call(call, Limits(), internal=True)
+        return send(*call)
+
+    monkeypatch.setattr(storage, "_send_operation", check_like_a_node)
+    assert len(model.objects.filter(x__in=range(30))) == 30
+    monkeypatch.delitem(READS, "list")  # the paged reader would need it
+    assert model.objects.filter(x__gt=9).count() == 30

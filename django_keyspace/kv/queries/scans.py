@@ -41,11 +41,13 @@ def scan(storage: Storage, ranges: Ranges, question: Sequence[Any], rivals: Sequ
     if not _old_nodes.has_refused(storage):
         timeout_ms = storage.alias_state.config.timeout_ms
         time_ms = min(timeout_ms * 2 // 5, TIME_MS_MAX)  # less than half, which leaves time for a retry
-        call = "scan", database, prefix, _packed_if_long(question), rival_ranges, time_ms
+        sent = _packed_if_long(question)
+        call = "scan", database, prefix, sent, rival_ranges, time_ms
         try:
             outcome, revision, *_ = yield safe_read(call)
         except UnknownOperation:  # the node is of an earlier release
-            _old_nodes.note_refusal(storage)
+            if sent is question:  # a node that lacks only the packed form can still answer other questions
+                _old_nodes.note_refusal(storage)
         except ValueTooLarge:
             pass  # too many ranges or bytes for one call
         else:

@@ -86,9 +86,12 @@ class SliceScan:
                 continue
 
             listing = yield from self._listing(answer, listed)
-            low = self._low - self._offset + listed.lead
-            high = self._high - self._offset + listed.lead
-            kept_max = high + self._size  # this bounds the memory for a long run of ties
+            # The slice's positions among this round's matches. These begin `lead` objects before the offset.
+            first_position = self._offset - listed.lead
+            low = self._low - first_position
+            high = self._high - first_position
+            # A long run of ties is not kept whole. Some matches beyond the slice are, to replace objects that moved.
+            kept_max = high + self._size
             matches = yield from listing.in_order(kept_max)
 
             # An object that was written after the scan may have moved behind objects that were not listed.
