@@ -151,6 +151,8 @@ class Chain:
         plain: the names that have a value for each object.
         totals: the names that have a value for each group.
         selected: the names in each result.
+        constants: the annotations that are a plain ``Value``.
+        is_one_group: whether the last aggregate found nothing to group by.
     """
 
     def __init__(self, chance: random.Random) -> None:
@@ -159,7 +161,9 @@ class Chain:
         self.plain = dict(FIELD_TYPES)
         self.totals: Names = {}
         self.selected = dict(FIELD_TYPES)
+        self.constants: set[str] = set()
         self.has_values = False
+        self.is_one_group = False
 
     def fill(self, template: str, names: Names, depth: int = 1) -> str:
         """Replace each ``<rule>`` of a template. Expressions refer to ``names``, and are nested ``depth`` times."""
@@ -212,6 +216,10 @@ class Chain:
     def _add(self, names: Names, kind: str, expression: str) -> None:
         name = self._new_name()
         names[name] = kind
+        if expression.startswith("Value("):
+            self.constants.add(name)
+        if names is self.totals:
+            self.is_one_group = self.selected.keys() <= self.totals.keys() | self.constants
         if self.chance.random() < 0.1:
             self.text += f".alias({name}={expression})"
         else:
@@ -291,4 +299,12 @@ def creation(chance: random.Random, pk: int) -> str:
 def statement(chance: random.Random) -> str:
     """Return a random statement."""
     chain = Chain(chance)
-    return chain.write() if chance.random() < 0.1 else chain.read()
+    if chance.random() < 0.1:
+        return chain.write()
+    text = chain.read()
+    selects_total = ".aggregate(" not in text and not chain.selected.keys().isdisjoint(chain.totals)
+    if chain.is_one_group and not selects_total:
+        return (
+            "M.objects.count()"  # the ORM's SQL would have neither an aggregate nor GROUP BY, and so forget the group
+        )
+    return text

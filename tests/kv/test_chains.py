@@ -60,7 +60,7 @@ def differences(model: Any, seed: int) -> Iterator[str]:
     for statement in program:
         try:
             theirs = outcome(Table, statement)
-        except (DatabaseError, FieldError):
+        except (DatabaseError, FieldError, ValueError):  # the last for the year 0
             refused += 1
             continue
         try:
