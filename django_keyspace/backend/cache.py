@@ -206,7 +206,7 @@ class KeyspaceCache(FormerBases, KeyspaceMethods, KyotoMethods, DjangoRedisMetho
     def _plan(self, call: Call) -> Steps[Any]:
         entry_limit = (max(self._max_entries, 0), self._cull_frequency) if self._culls else None
         state = self._alias_state
-        plan = Planner(state.codec, self._database, entry_limit, state.config.node_level, state.add_hints).steps
+        plan = Planner(state, state.codec, self._database, entry_limit, state.config.node_level, state.add_hints).steps
         if call[0] in ("delete_range", "invalidate"):
             return state.pending.overtaking(plan(call))
         return DestructiveReads(state.codec, self._database, plan).steps(call) if has_pops(call) else plan(call)

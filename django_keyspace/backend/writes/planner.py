@@ -44,7 +44,7 @@ _CAS_ATTEMPTS_MAX: Final = 100
 _UNUSED_KEY: Final = b"\xff"
 """Not UTF-8, so no cache has this key."""
 _old_nodes: Final = OldNodes(retry_s=60)
-"""The refusals of ``set_tagged``, by the alias's codec."""
+"""The refusals of ``set_tagged``, by the alias's state."""
 
 _Merge = Callable[[list[Any]], Any]
 _Expansion = tuple[list[Call], _Merge]
@@ -61,6 +61,7 @@ class Planner:
     """Plans the calls of one cache.
 
     Arguments:
+        alias_state: stands for the alias when an old node is remembered.
         codec, database: the alias's codec and database.
         entry_limit: ``(MAX_ENTRIES, CULL_FREQUENCY)``, or None for no limit.
         level: the alias's ``consistency``.
@@ -69,12 +70,14 @@ class Planner:
 
     def __init__(
         self,
+        alias_state: object,
         codec: Codec,
         database: int,
         entry_limit: tuple[int, int] | None,
         level: str = "safe",
         add_hints: AddHints | None = None,
     ) -> None:
+        self._alias_state = alias_state
         self._add_hints = add_hints
         self._level = level
         self._codec = codec
@@ -120,19 +123,18 @@ class Planner:
 
     def _tagged_write(self, call: Call) -> Steps[Any]:
         """Write values with tags: in one operation if possible, otherwise after reading the tag records."""
-        codec = self._codec
         operation = None
         # With MAX_ENTRIES, new tag records must exist before the cull counts.
         fits_one_operation = call[0] == "set" and not self._entry_limit
-        if fits_one_operation and not _old_nodes.has_refused(codec):
-            operation = tag_store.as_one_operation(call, codec.limit_bytes)
+        if fits_one_operation and not _old_nodes.has_refused(self._alias_state):
+            operation = tag_store.as_one_operation(call, self._codec.limit_bytes)
         if operation:
             try:
                 if presence_of(operation) == "always":  # Fast path: there is nothing more to plan.
                     return (yield operation)
                 return (yield from self.steps(operation))
             except (UnknownOperation, NotSupported):  # a node or a member of an earlier release
-                _old_nodes.note_refusal(codec)
+                _old_nodes.note_refusal(self._alias_state)
         plain_write = yield from self._with_tags(call)
         return (yield from self.steps(plain_write))
 
