@@ -18,6 +18,8 @@ class Pattern:
     Attributes:
         prefix: the literal start of every matching key.
         is_prefix: whether every key with that prefix matches.
+        is_literal: whether the pattern has no wildcards.
+        ends_in_star: whether it ends in the wildcard ``*``, so that a matching key still matches with any ending added.
     """
 
     def __init__(self, pattern: bytes) -> None:
@@ -27,6 +29,8 @@ class Pattern:
             plain += 1
         self.prefix = b"".join(token[-1:] for token in tokens[:plain])
         self.is_prefix = tokens[plain:] == [b"*"]
+        self.is_literal = plain == len(tokens)
+        self.ends_in_star = bool(tokens) and tokens[-1].startswith(b"*")
         parts: list[bytes] = [b""]
         for token in tokens[plain:]:
             if token[:1] == b"*":

@@ -16,7 +16,10 @@ _SHORTENED: Final = re.compile(rb"(?P<beginning>.{949,952})#sha256-[0-9a-f]{64}"
 
 
 class KeyPattern:
-    """A pattern for the keys of ``DjangoRedisCache``. It finds a long key by the key's beginning, or by the whole key.
+    """A pattern for the keys of ``DjangoRedisCache``.
+
+    A shortened key matches only its whole name, or a pattern that ends in ``*`` and matches its kept beginning. Any
+    other pattern depends on the lost end, so it could match a key that Redis would not.
 
     Attributes:
         prefix: the start of every stored key that matches.
@@ -27,31 +30,29 @@ class KeyPattern:
 
     def __init__(self, text: str) -> None:
         encoded = utf8_key(text)
-        self._pattern = Pattern(encoded)
-        self.is_prefix = self._pattern.is_prefix
-        # Apart from a final star, any wildcard keeps a pattern from matching its own literal start.
-        self._is_literal = not self.is_prefix and self._pattern.matches(self._pattern.prefix)
-        if len(encoded) > KEY_BYTES_MAX and not self._is_literal:
+        pattern = Pattern(encoded)
+        if len(encoded) > KEY_BYTES_MAX and not pattern.is_literal:
             raise KeyTooLong(
                 f"The pattern has {len(encoded):,} bytes, and one with wildcards can have {KEY_BYTES_MAX:,}, because only the "
                 "beginning of a long key is stored. Nothing was changed. Use a shorter pattern, or the whole key."
             )
-        self.prefix = stored_key(self._pattern.prefix)
+        self._pattern = pattern
+        self.prefix = stored_key(pattern.prefix)
+        self.is_prefix = pattern.is_prefix
 
     def matches(self, key: bytes) -> bool:
         """Return whether a stored key matches."""
-        if self._is_literal:
+        if self._pattern.is_literal:
             return key == self.prefix
-        if not self._pattern.matches(key):
-            return False
-        # A pattern such as "*42*" must not find a long key by a coincidence in its digest.
         shortened = _SHORTENED.fullmatch(key)
-        return shortened is None or self._pattern.matches(shortened["beginning"])
+        if shortened is None:
+            return self._pattern.matches(key)
+        return self._pattern.ends_in_star and self._pattern.matches(shortened["beginning"])
 
     def names(self, keys: list[bytes]) -> list[bytes]:
         """Return the matches among stored keys that all start with :attr:`prefix`."""
         if self.is_prefix:
             return keys
-        if self._is_literal:  # the pattern spells out even a long key
+        if self._pattern.is_literal:  # the pattern spells out even a long key
             return [self._pattern.prefix] if self.prefix in keys else []
         return [key for key in keys if self.matches(key)]
