@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
+from django.core.cache.backends.redis import RedisCache
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace.backend.arguments.keys import utf8_key
@@ -101,16 +102,14 @@ class DjangoRedisCache(KeyspaceCache):
             if not runs_checks():  # the checks report it as keyspace.E001
                 raise
         super().__init__(server, params)
+        if _stands_in_for_djangos_backend(type(self)):
+            # Code for Django's own RedisCache uses this private name, since that backend has no public way to its client.
+            self._cache = RedisCacheClient(self)
 
     @functools.cached_property
     def client(self) -> Client:
         """The source of a ``redis.Redis`` for this alias: ``cache.client.get_client()``."""
         return Client(self, self._given_options.get("CONNECTION_POOL_KWARGS") or {})
-
-    @functools.cached_property
-    def _cache(self) -> RedisCacheClient:
-        """Code for Django's own ``RedisCache`` uses this private name, since that backend has no public way to its client."""
-        return RedisCacheClient(self.client)
 
     def _check_client(self, client: object) -> None:
         if client is not None and not self.client.is_own(client):
@@ -135,13 +134,20 @@ class DjangoRedisCache(KeyspaceCache):
         return utf8_key(make(key, version)).decode()
 
     def _listed_name(self, key: str, version: Version) -> str:
-        """Return the name under which listings show a key. It determines the key's place in their order."""
-        if isinstance(key, str):  # the listing refuses other types
-            try:
-                self._prefix_key(key, version)
-            except KeyTooLong:
-                return self._user_key(self._key(key, version), version)
-        return key
+        """Return the name under which listings show and sort a key. For a long key, that is its shortened name."""
+        if not self._is_too_long_for_listing(key, version):
+            return key
+        shortened = self._key(key, version)
+        return self._user_key(shortened, version)
+
+    def _is_too_long_for_listing(self, key: str, version: Version) -> bool:
+        if not isinstance(key, str):
+            return False  # the listing refuses it with an error of its own
+        try:
+            self._prefix_key(key, version)  # adds KEY_PREFIX and the version, which count toward the limit
+        except KeyTooLong:
+            return True
+        return False
 
     def _start_key(self, start_key: str, version: Version) -> bytes:
         return super()._start_key(self._listed_name(start_key, version), version)
@@ -554,6 +560,12 @@ class DjangoRedisCache(KeyspaceCache):
         lock = DjangoRedisLock(self, stored, timeout, sleep, blocking, blocking_timeout, thread_local)
         lock.name = self._whole_name(key, version)  # as in redis-py, even if the stored key is shortened
         return lock
+
+
+def _stands_in_for_djangos_backend(backend: type) -> bool:
+    """Return whether a backend's ``_cache`` leads to the Redis client. Other subclasses may keep their own data there."""
+    inherits_djangos_attribute = getattr(backend, "_cache", None) is vars(RedisCache)["_cache"]
+    return backend is DjangoRedisCache or inherits_djangos_attribute
 
 
 def _add_collection_method(name: str) -> None:

@@ -110,14 +110,18 @@ class Client:
 
 
 class RedisCacheClient:
-    """Stands in for the class of this name behind Django's own ``RedisCache``. It only hands out the Redis client."""
+    """Stands in for the class of this name behind Django's own ``RedisCache``, to hand out the Redis client."""
 
-    def __init__(self, client: Client) -> None:
-        self._source = client
+    def __init__(self, cache: DjangoRedisCache) -> None:
+        self._backend = cache
 
     def get_client(self, key: object = None, *, write: bool = False) -> Redis:
         """Return the same client as ``cache.client.get_client()``. Both arguments are ignored."""
-        return self._source.get_client()
+        return self._backend.client.get_client()
+
+    def keys(self) -> list[str]:
+        """Return ``cache.keys("*")``, for code that takes every cache with a ``_cache`` for a ``LocMemCache``."""
+        return self._backend.keys("*")
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(f"cache._cache has no {name}. Use get_client() or the cache's methods.")

@@ -176,5 +176,5 @@ def _error_for_caller(remedy: str) -> Exception:
 _NO_CLIENT: Final = Replaced(
     "KeyspaceCache has no Redis client. Use django_keyspace.backend.DjangoRedisCache as the BACKEND for one."
 )
-REPLACED: Final[dict[str, Replaced]] = {"client": _NO_CLIENT, "_cache": _NO_CLIENT}
-"""The names of django-redis and of Django's ``RedisCache`` that have no counterpart, with what to use instead."""
+REPLACED: Final[dict[str, Replaced]] = {"client": _NO_CLIENT}
+"""The names of django-redis that have no counterpart, with what to use instead."""

@@ -40,8 +40,9 @@ def test_results_are_those_of_djangos_backend(make_cache, redis_url, backend, ke
     assert use(make_cache(backend, OPTIONS={"evictable": True}), key) == use(theirs, key)
 
 
-def test_both_ways_lead_to_one_client(make_cache):
-    cache = make_cache()
+@pytest.mark.parametrize("backend", [DjangoRedisCache, BothBackends])
+def test_both_ways_lead_to_one_client(make_cache, backend):
+    cache = make_cache(backend)
     assert cache._cache.get_client() is cache.client.get_client()
 
 
@@ -50,6 +51,45 @@ def test_other_private_names_are_refused(make_cache):
         make_cache()._cache._serializer.dumps(1)
 
 
-def test_the_native_backend_names_this_one(make_cache):
-    with pytest.raises(AttributeError, match="DjangoRedisCache"):
-        make_cache(KeyspaceCache)._cache.get_client()
+def test_the_native_backend_has_no_such_attribute(make_cache):
+    assert not hasattr(make_cache(KeyspaceCache), "_cache")
+
+
+def test_code_that_takes_the_attribute_for_a_sign_of_locmem_lists_the_keys(make_cache):
+    cache = make_cache()
+    cache.set("a", 1)
+    keys = cache._cache.keys() if hasattr(cache, "_cache") else cache.keys("*")
+    assert keys == ["a"]
+
+
+@pytest.mark.parametrize("backend", [DjangoRedisCache, KeyspaceCache])
+def test_a_subclass_can_create_its_own_attribute_lazily(make_cache, backend):
+    class Remembering(backend):
+        def local(self):
+            if not hasattr(self, "_cache"):
+                self._cache = {}
+            return self._cache
+
+    cache = make_cache(Remembering)
+    cache.local()["a"] = 1
+    assert cache.local() == {"a": 1}
+
+
+@pytest.mark.parametrize("backend", [DjangoRedisCache, KeyspaceCache])
+@pytest.mark.parametrize("attribute", ["own", property(lambda self: "own")], ids=["value", "property"])
+def test_a_mixin_keeps_its_own_attribute(make_cache, backend, attribute):
+    class Mixin:
+        _cache = attribute
+
+    for bases in [(Mixin, backend), (backend, Mixin), (Mixin, backend, RedisCache)]:
+        assert make_cache(type("Mixed", bases, {}))._cache == "own"
+
+
+@pytest.mark.parametrize("backend", [DjangoRedisCache, KeyspaceCache])
+def test_a_subclass_can_assign_its_own_attribute_before_it_calls_the_base(make_cache, backend):
+    class Assigning(backend):
+        def __init__(self, server, params):
+            self._cache = "own"
+            super().__init__(server, params)
+
+    assert make_cache(Assigning)._cache == "own"
