@@ -14,6 +14,12 @@ from django_keyspace.backend.config.options import Config
 
 _BROKER_VARIABLES: Final = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
 """The environment variables that Celery prefers to the broker in its settings."""
+_OLD_NAMES: Final = {
+    "CELERY_BROKER_TRANSPORT": "BROKER_TRANSPORT",
+    "CELERY_BROKER_URL": "BROKER_URL",
+    "CELERY_TASK_ALWAYS_EAGER": "CELERY_ALWAYS_EAGER",
+}
+"""Celery still reads a setting's old name if the new one is missing."""
 
 
 def check_results(configs: Mapping[str, Config]) -> Iterator[CheckMessage]:
@@ -25,10 +31,11 @@ def check_results(configs: Mapping[str, Config]) -> Iterator[CheckMessage]:
 
 def check_eager_tasks() -> Iterator[CheckMessage]:
     """Warn if jobs bypass this package's broker. Some applications turn that on when their own configuration has no broker."""
-    if _uses_our_broker() and getattr(settings, "CELERY_TASK_ALWAYS_EAGER", False):
+    name = _name_in_use("CELERY_TASK_ALWAYS_EAGER")
+    if _uses_our_broker() and getattr(settings, name, False):
         yield Warning(
-            "CELERY_TASK_ALWAYS_EAGER is on, so no job reaches the broker: each runs at once, in the process that sends it.",
-            hint="Set CELERY_TASK_ALWAYS_EAGER = False, after any settings that you import from an application.",
+            f"{name} is on, so no job reaches the broker: each runs at once, in the process that sends it.",
+            hint=f"Set {name} = False, after any settings that you import from an application.",
             id="keyspace.W026",
         )
 
@@ -44,13 +51,18 @@ def check_environment(configs: Mapping[str, Config]) -> Iterator[CheckMessage]:
 
     for name, setting in configured.items():
         variable = os.environ.get(name)
-        if variable and setting and variable != setting:
+        if variable and setting and _normalized(variable) != _normalized(setting):
             # The message leaves out the variable's value, which may contain a password.
             yield Warning(
                 f"The environment variable {name} overrides your settings, so Celery does not use the alias that they name.",
                 hint=f"Remove {name} from the environment of the site and its workers.",
                 id="keyspace.W027",
             )
+
+
+def _normalized(value: str) -> str:
+    """Return a form for comparing. A URL may end in a slash, and a colon or a dot may precede the name of a class."""
+    return value.rstrip("/").replace(":", ".")
 
 
 def _uses_our_broker() -> bool:
@@ -67,4 +79,11 @@ def _results_alias() -> str | None:
 
 def _setting(name: str) -> str:
     """Return a setting as text, which is empty if the setting is missing or None."""
-    return str(getattr(settings, name, None) or "")
+    return str(getattr(settings, _name_in_use(name), None) or "")
+
+
+def _name_in_use(name: str) -> str:
+    """Return the name under which Celery finds a setting."""
+    if hasattr(settings, name):
+        return name
+    return _OLD_NAMES.get(name, name)

@@ -39,6 +39,29 @@ def test_eager_tasks_are_reported_for_a_deployment(settings: Any) -> None:
     assert reported("keyspace.W026") == []
 
 
+@pytest.mark.parametrize("new_setting", [{}, {"CELERY_TASK_ALWAYS_EAGER": False}])
+def test_the_old_name_for_eager_tasks_counts_as_in_celery(settings: Any, new_setting: dict[str, bool]) -> None:
+    settings.CELERY_ALWAYS_EAGER = True
+    for name, value in new_setting.items():
+        setattr(settings, name, value)
+    app = celery.Celery(set_as_current=False, fixups=[])
+    app.config_from_object("django.conf:settings", namespace="CELERY")
+
+    named = [warning.msg.split()[0] for warning in reported("keyspace.W026", deploy=True)]
+    assert named == (["CELERY_ALWAYS_EAGER"] if app.conf.task_always_eager else [])
+
+
+def test_the_old_name_of_the_brokers_url_counts(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    del settings.CELERY_BROKER_URL
+    settings.BROKER_URL = "cache://jobs"
+    app = celery.Celery(set_as_current=False, fixups=[])
+    app.config_from_object("django.conf:settings", namespace="CELERY")
+    assert app.conf.broker_url == "cache://jobs"
+
+    monkeypatch.setenv("CELERY_BROKER_URL", OTHER_URL)
+    assert len(reported("keyspace.W027")) == 1
+
+
 @pytest.mark.parametrize("name", VARIABLES)
 def test_an_overriding_variable_is_reported_without_its_value(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, OTHER_URL)
@@ -51,9 +74,17 @@ def test_an_overriding_variable_is_reported_without_its_value(name: str, monkeyp
     assert "hunter2" not in str(warning)
 
 
-@pytest.mark.parametrize("value", ["", "cache://jobs"])
-def test_a_variable_without_an_effect_passes(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CELERY_BROKER_URL", value)
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("CELERY_BROKER_URL", ""),
+        ("CELERY_BROKER_URL", "cache://jobs"),
+        ("CELERY_BROKER_URL", "cache://jobs/"),
+        ("CELERY_RESULT_BACKEND", "django_keyspace.celery_results.Backend"),
+    ],
+)
+def test_a_variable_without_an_effect_passes(name: str, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(name, value)
     assert reported("keyspace.W027") == []
 
 

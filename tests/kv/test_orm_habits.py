@@ -267,6 +267,11 @@ class TenantCache(KeyspaceCache):
         return super().make_key(f"acme|{key}", version)
 
 
+class ValidatingTenantCache(KeyspaceCache):
+    def make_and_validate_key(self, key: Any, version: Any = None) -> str:
+        return super().make_and_validate_key(f"acme|{key}", version)
+
+
 class ValidatingCache(KeyspaceCache):
     def validate_key(self, key: Any) -> None:
         """Accept every key."""
@@ -277,6 +282,7 @@ class ValidatingCache(KeyspaceCache):
     [
         ({"KEY_FUNCTION": lambda key, prefix, version: f"acme:{key}"}, "KEY_FUNCTION"),
         ({"BACKEND": f"{__name__}.TenantCache"}, "make_key"),
+        ({"BACKEND": f"{__name__}.ValidatingTenantCache"}, "make_and_validate_key"),
         ({"BACKEND": f"{__name__}.ValidatingCache"}, None),
         ({"KEY_FUNCTION": "django.core.cache.backends.base.default_key_func"}, None),
     ],
