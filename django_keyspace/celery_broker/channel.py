@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from fnmatch import fnmatchcase
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final
@@ -29,7 +30,6 @@ class Channel(virtual.Channel):
     A binding's value is kombu's triple of a routing key, a pattern and a destination, which is a queue or an inbox.
 
     Attributes:
-        client: reads the queues as Redis' client would.
         has_backlog: whether the last ``fetch`` may have left messages in the store.
     """
 
@@ -40,9 +40,14 @@ class Channel(virtual.Channel):
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.session = connection.session
-        self.client = QueueClient(self.session.alias, connection.client.transport_options)
+        self._transport_options = connection.client.transport_options
         self.no_ack_queues: set[str] = set()
         self.has_backlog = False
+
+    @functools.cached_property
+    def client(self) -> QueueClient:
+        """Reads the queues as Redis' client would."""
+        return QueueClient(self.session.alias, self._transport_options)
 
     def inbox(self, queue: str) -> str:
         return INBOX + quoted(self.session.owner, queue)

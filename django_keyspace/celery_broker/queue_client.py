@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from bisect import bisect
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn
 
 from kombu.utils.encoding import bytes_to_str
 
+from django_keyspace._utils.units import checked_integer
 from django_keyspace.backend.aliases import keyspace_cache
 from django_keyspace.celery_broker.keys import INBOX, READY, Lane
 from django_keyspace.exceptions import NotSupported
@@ -15,6 +17,8 @@ from django_keyspace.exceptions import NotSupported
 # The defaults of kombu's transport for Redis.
 _PRIORITY_STEPS: Final = (0, 3, 6, 9)
 _SEPARATOR: Final = "\x06\x16"
+
+_Index = int | str | bytes
 
 
 class _UnknownCommand(NotSupported, AttributeError):
@@ -40,22 +44,25 @@ class QueueClient:
         """Return the number of waiting messages."""
         return sum(self._lengths(name).values())
 
-    def lindex(self, name: str | bytes, index: int) -> bytes | None:
+    def lindex(self, name: str | bytes, index: _Index) -> bytes | None:
         """Return the message at an index as JSON, or None. Workers take the one at -1 next."""
         messages = self.lrange(name, index, index)
         return messages[0] if messages else None
 
-    def lrange(self, name: str | bytes, start: int, end: int) -> list[bytes]:
+    def lrange(self, name: str | bytes, start: _Index, end: _Index) -> list[bytes]:
         """Return the messages in an inclusive range of indexes, each as JSON."""
+        start = _checked_index(start)
+        end = _checked_index(end)
         lengths = self._lengths(name)
-        before = 0
-        after = sum(lengths.values())
+        before = 0  # the messages in the lanes before the current one
+        after = sum(lengths.values())  # those in the lanes after it
         replies = []
         with keyspace_cache(self._alias).batch() as batch:
             for key, length in lengths.items():
                 after -= length
-                if part := _part_in_lane(start, end, before, after):
-                    first, last = part
+                first = _start_in_lane(start, before, after)
+                last = _end_in_lane(end, before, after)
+                if first is not None and last is not None:
                     replies.append(batch.lrange(key, _from_other_end(last), _from_other_end(first)))
                 before += length
         return [text.encode() for reply in replies for text in reversed(reply.result)]
@@ -81,26 +88,32 @@ class QueueClient:
         return f"{lane.queue}{self._separator}{step}" if step else lane.queue
 
 
-def _part_in_lane(start: int, end: int, before: int, after: int) -> tuple[int, int] | None:
-    """Translate a range of a list for one of its lanes. Returns None if the range starts or ends too far away.
+def _checked_index(index: object) -> int:
+    """Return an index as an integer. Redis also accepts one as text, such as a parameter of a request."""
+    if isinstance(index, str | bytes):
+        with contextlib.suppress(ValueError):
+            return int(index)
+    return checked_integer("The index", index, then=".")
 
-    ``before`` and ``after`` count the messages in the list's other lanes. Each index keeps its sign, so the result does
-    not depend on the lane's own length, which senders and workers may have changed since it was read.
+
+def _start_in_lane(start: int, before: int, after: int) -> int | None:
+    """Return the index in one lane at which a list's range starts, or None if it starts in a later lane.
+
+    With 2 messages in the lanes before this one and 3 in those after it, 5 becomes 3, and -5 becomes -2. An index keeps
+    its sign, so the result does not depend on the lane's own length, which senders and workers may change meanwhile.
     """
     if start >= 0:
-        first = max(start - before, 0)
-    elif start + after < 0:
-        first = start + after
-    else:
-        return None
+        return max(start - before, 0)  # 0 if the range starts in an earlier lane
+    from_lane_end = start + after
+    return from_lane_end if from_lane_end < 0 else None
 
+
+def _end_in_lane(end: int, before: int, after: int) -> int | None:
+    """Like :func:`_start_in_lane`, for the range's end. Returns None if it ends in an earlier lane."""
     if end < 0:
-        last = min(end + after, -1)
-    elif end >= before:
-        last = end - before
-    else:
-        return None
-    return first, last
+        return min(end + after, -1)  # -1 if the range ends in a later lane
+    from_lane_start = end - before
+    return from_lane_start if from_lane_start >= 0 else None
 
 
 def _from_other_end(index: int) -> int:

@@ -11,7 +11,7 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.backend.batch import Batch
-from django_keyspace.exceptions import NotSupported
+from django_keyspace.exceptions import InvalidArgument, NotSupported
 from django_keyspace.testing import running_node
 from tests.backend.django_redis.conftest import redis_url  # noqa: F401
 from tests.celery_broker.connections import Connect, bodies, kombu, listen, send
@@ -170,3 +170,29 @@ def test_other_commands_are_refused_by_name(connect: Connect, command: str) -> N
     assert not hasattr(client, command)
     with pytest.raises(NotSupported, match=f"no '{command}'.*llen, lindex and lrange"):
         getattr(client, command)("q")
+
+
+def test_an_index_may_be_text(connect: Connect) -> None:
+    connection = connect()
+    fill_three_lanes(connection)
+    client = connection.default_channel.client
+    assert client.lrange("q", "1", b"-2") == client.lrange("q", 1, 4)
+    assert job_id(client.lindex("q", "-1")) == "a"
+
+
+@pytest.mark.parametrize("index", ["first", b"1.5", 1.5, None])
+def test_an_index_that_is_no_integer_is_refused(connect: Connect, index: Any) -> None:
+    with pytest.raises(InvalidArgument, match="index"):
+        connect().default_channel.client.lindex("q", index)
+
+
+def test_a_subclass_of_the_channel_may_have_its_own_client(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    from django_keyspace.celery_broker import Channel, Transport
+
+    class OwnChannel(Channel):
+        @property
+        def client(self) -> str:
+            return "own"
+
+    monkeypatch.setattr(Transport, "Channel", OwnChannel)
+    assert connect().default_channel.client == "own"
