@@ -16,3 +16,8 @@ live_caches: WeakValueDictionary[int, Any] = WeakValueDictionary()
 def redirected(config: Config) -> Config:
     """Return the configuration that this process has to use instead of the one in the settings."""
     return sandboxes[-1].redirect(config) if sandboxes else config
+
+
+def is_temporary(location: str) -> bool:
+    """Return True if a store stands in for one of the site's during tests."""
+    return any(sandbox.owns(location) for sandbox in list(sandboxes))

@@ -19,7 +19,7 @@ import lmdb
 
 from django_keyspace._platform import REPLACES_OPEN_FILES
 from django_keyspace._platform.process_id import process_id
-from django_keyspace._utils.redirects import sandboxes
+from django_keyspace._utils.redirects import is_temporary
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
 from django_keyspace.operations import OPERATIONS, WITH_VALUE, Call
 from django_keyspace.operations.collections import COMBINING
@@ -695,12 +695,13 @@ class Store(WritableStore):
         """
         if clock.is_frozen():
             return False  # a test that fakes the year 2040 must not delete today's records
-        if any(sandbox.owns(self.path) for sandbox in list(sandboxes)):
-            return False  # the next test may set the clock back, and need the objects that were prepared for that date
         with self._inside("look for due records") as environment:
             if environment is None:
                 return False
             with environment.begin_checked() as txn:
+                # The next test may set the clock back, and need the objects that were prepared for that date.
+                if is_temporary(self.path) and environment.data_bytes(txn) < self._admission.limit_bytes // 2:
+                    return False
                 return expiry.is_sweep_due(WriteContext(txn, environment, self._now(txn), 0))
 
     def due_sessions(self, most: int) -> list[bytes]:

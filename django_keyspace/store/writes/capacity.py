@@ -16,6 +16,7 @@ from math import exp
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
+from django_keyspace._utils.redirects import is_temporary
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import BLOCKS, OPERATIONS, Call, expands, payload_bytes_of, unwrap_once
 from django_keyspace.operations.collections import command_of
@@ -149,6 +150,11 @@ class Admission:
             return None
         has_more = False
         if incoming < limit:  # do not evict for a write that can never fit
+            if is_temporary(self._path):
+                used = self._sweep(context, used, incoming, limit)
+                if used + incoming <= limit:
+                    self._note_fill(used + incoming)
+                    return None
             used, has_more = self._evict(context, used, incoming, limit)
         return self._judge(context, used, incoming, limit, has_more)
 
@@ -338,6 +344,20 @@ class Admission:
             self._counters.evicted += int(apply(context, ("evict", list(chosen))))
             context.touched += len(chosen)
         return bool(chosen)
+
+    def _sweep(self, context: WriteContext, used: int, incoming: int, limit: int) -> int:
+        """Delete expired records until a write fits, and return the fill afterwards.
+
+        The upkeep of a temporary store leaves them in place at first, and eviction takes only the evictable ones.
+        """
+        has_more = True
+        while has_more and used + incoming > limit:
+            deleted, has_more = apply(context, ("sweep", _ROUND_RECORDS_MAX))
+            if deleted:
+                self._counters.expired += deleted
+                context.touched += deleted
+                used = context.environment.used_bytes(context.txn)
+        return used
 
     def _evict(self, context: WriteContext, used: int, incoming: int, limit: int) -> tuple[int, bool]:
         """Evict in short rounds until the fill is low enough for now. Later writes evict the rest.
