@@ -16,14 +16,14 @@ from django.conf import settings
 from django.test import override_settings
 
 from django_keyspace._utils.redirects import sandboxes
-from django_keyspace.backend.aliases import is_keyspace_entry, keyspace_cache
+from django_keyspace.backend.aliases import is_keyspace_entry
 from django_keyspace.backend.config.entries import native_options
 from django_keyspace.backend.config.options import Config, read_config
 from django_keyspace.node.process import running_node
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.locations import parse_store_location
 from django_keyspace.protocol.security import make_security
-from django_keyspace.testing.rollback import temporary_aliases
+from django_keyspace.testing.rollback import setup_engine, temporary_aliases
 from django_keyspace.testing.sandbox import Sandbox, addresses, aliases_by_address, possible_stores, site_settings
 
 _OF_THE_REAL_NODE: Final = ("secret", "tls", "replica")
@@ -61,8 +61,8 @@ def isolated_caches(folder: Path | str | None = None) -> Iterator[dict[str, dict
 
 def clear_caches() -> None:
     """Delete all cache records in the temporary stores, including non-evictable ones. Objects are left to the rollback."""
-    for alias, config in temporary_aliases():
-        keyspace_cache(alias)._execute(("clear", config.database, True))
+    for _, config in temporary_aliases():
+        setup_engine(config).execute("clear", config.database, True)
 
 
 def site_addresses() -> dict[Hashable, str]:

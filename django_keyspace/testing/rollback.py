@@ -9,6 +9,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace._utils.redirects import sandboxes
@@ -16,6 +17,7 @@ from django_keyspace.testing.sandbox import Sandbox, is_ours
 
 if TYPE_CHECKING:
     from django_keyspace.backend.config.options import Config
+    from django_keyspace.client.embedded import Engine
     from django_keyspace.operations import Call, Expire, Value
 
 Records = dict[bytes, bytes]
@@ -28,6 +30,8 @@ Savepoint = dict[Database, Records]
 # The size of one write. A cluster replicates few large writes much faster than many small ones, but limits a request.
 _BLOCK_RECORDS: Final = 2000
 _BLOCK_BYTES: Final = 4 * 1024 * 1024
+# A site chooses its timeouts for a page's requests, not for copying all objects on a busy machine.
+_NODE_TIMEOUT_MS: Final = 120_000
 
 _savepoints: list[Savepoint] = []
 
@@ -111,6 +115,15 @@ def temporary_aliases(named: Container[str] = ()) -> Iterator[tuple[str, Config]
                 yield alias, config
 
 
+def setup_engine(config: Config) -> Engine:
+    """Return the engine that prepares a temporary store for a test. It waits long for a node, and hides no error."""
+    from django_keyspace.backend.alias_state import alias_state_for
+
+    if config.is_remote:
+        config = replace(config, timeout_ms=_NODE_TIMEOUT_MS, leader_timeout_ms=None)
+    return alias_state_for(config).safe_engine
+
+
 def _sandboxes_to_roll_back() -> list[Sandbox]:
     return [sandbox for sandbox in sandboxes if sandbox.needs_rollback]
 
@@ -128,20 +141,18 @@ def _snapshot(among: Iterable[Sandbox]) -> Savepoint:
 
 
 def _call(config: Config, operation: str, *arguments: object) -> Any:
-    from django_keyspace.backend.alias_state import alias_state_for
     from django_keyspace.store import open_store
 
     if config.is_remote:
-        return alias_state_for(config).safe_engine.execute(operation, *arguments)
+        return setup_engine(config).execute(operation, *arguments)
     return open_store(config.location, config.store).execute_without_expiry(operation, *arguments)
 
 
 def _version(config: Config) -> object:
     """Return a value that changes when an object does. Only this process's writes to a folder are told from cache writes."""
-    from django_keyspace.backend.alias_state import alias_state_for
     from django_keyspace.store import open_store
 
-    revision = alias_state_for(config).safe_engine.execute("status")["revision"]
+    revision = setup_engine(config).execute("status")["revision"]
     if config.is_remote:
         return revision
     store = open_store(config.location)

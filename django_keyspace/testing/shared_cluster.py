@@ -16,6 +16,9 @@ from django_keyspace.testing.cluster import RunningCluster, running_cluster
 from django_keyspace.testing.isolation import clear_caches, site_addresses
 from django_keyspace.testing.sandbox import Sandbox, aliases_by_address, possible_stores, site_settings
 
+Objects = dict[str, rollback.Records]
+"""The records of models, by alias."""
+
 
 class SharedCluster:
     """Three nodes that start with their first test, and run until a test stops or adds one.
@@ -33,23 +36,18 @@ class SharedCluster:
     def serving_site(self) -> Iterator[RunningCluster]:
         """Move the aliases to the cluster during a block, with the present objects and without cache records."""
         cluster = self._intact_cluster()
-        objects = rollback.dump_objects()
+        site_objects = rollback.dump_objects()
         with _ClusterSandbox(cluster) as sandbox:
             databases = {alias: (config.location, config.database) for alias, config in rollback.temporary_aliases()}
             clear_caches()
-            rollback.load_objects({alias: objects.get(alias, {}) for alias in databases})
-            with rollback.savepoint([sandbox]) as saved:
-                loaded = saved.copy()
+            # An alias without objects is loaded too, which deletes those of the previous test.
+            rollback.load_objects({alias: site_objects.get(alias, {}) for alias in databases})
+            # A savepoint ignores the test's own writes, but follows those of migrations and of fixtures with a wider scope.
+            with rollback.savepoint([sandbox]) as savepoint:
+                before_test = _by_alias(savepoint, databases)
                 yield cluster
-        # Migrations and fixtures of a wider scope may have run during this test. Later tests need their objects.
-        # Only the changes return, because the nodes have dropped the objects that are expired by their clock.
-        kept_objects: dict[str, rollback.Records] = {}
-        for alias, database in databases.items():
-            if saved.get(database) is not loaded.get(database):
-                before = loaded.get(database, {})
-                kept_objects[alias] = rollback.with_changes(objects.get(alias, {}), before, saved[database])
-        with rollback.kept():
-            rollback.load_objects(kept_objects)
+                after_test = _by_alias(savepoint, databases)
+        _keep_for_later_tests(site_objects, before_test, after_test)
 
     def close(self) -> None:
         """Stop the nodes, and delete their data."""
@@ -67,6 +65,24 @@ class SharedCluster:
     def _is_intact(self, cluster: RunningCluster) -> bool:
         """Return False if a test has stopped, restarted, added or frozen a node."""
         return _processes(cluster) == self._processes and _all_answer(cluster)
+
+
+def _by_alias(savepoint: rollback.Savepoint, databases: dict[str, rollback.Database]) -> Objects:
+    return {alias: savepoint.get(database, {}) for alias, database in databases.items()}
+
+
+def _keep_for_later_tests(site_objects: Objects, before_test: Objects, after_test: Objects) -> None:
+    """Repeat in the site's temporary stores what migrations and fixtures with a wider scope have changed on the cluster.
+
+    Only the changes are copied, because the nodes have dropped the objects that are expired by their clock.
+    """
+    updated: Objects = {}
+    for alias, before in before_test.items():
+        after = after_test[alias]
+        if after != before:
+            updated[alias] = rollback.with_changes(site_objects.get(alias, {}), before, after)
+    with rollback.kept():
+        rollback.load_objects(updated)
 
 
 def _processes(cluster: RunningCluster) -> list[object]:

@@ -93,6 +93,23 @@ def test_on_the_cluster(keyspace_cluster, request):
 def test_back_in_the_folder():
     assert Player.objects.filter(name__in=["expired", "latecomer"]).count() == 2
 """
+SHORT_TIMEOUTS = """
+import pytest
+from django.conf import settings
+from django.test import override_settings
+from shop.models import Player
+
+@pytest.fixture(scope="module")
+def impatient_site(django_db_setup):
+    Player.objects.bulk_create(Player(name=f"prepared {number}") for number in range(500))
+    options = {"timeout_ms": 1, "leader_timeout_ms": 1}
+    with override_settings(CACHES={alias: entry | {"OPTIONS": options} for alias, entry in settings.CACHES.items()}):
+        yield
+
+def test_on_the_cluster(impatient_site, keyspace_cluster):
+    status = keyspace_cluster.ask(keyspace_cluster.leader().node_id, "status")
+    assert sum(status["model_records_by_database"]) >= 500
+"""
 
 
 @pytest.fixture
@@ -133,3 +150,8 @@ def test_a_failed_start_fails_only_the_tests_that_need_the_cluster(site: Site) -
 def test_prepared_objects_reach_the_cluster_in_blocks_and_stay_in_the_folder(site: Site) -> None:
     site.write("prepared.py", PREPARED_OBJECTS)
     assert "2 passed" in site.pytest("prepared.py")
+
+
+def test_the_sites_timeouts_do_not_limit_the_setup(site: Site) -> None:
+    site.write("short_timeouts.py", SHORT_TIMEOUTS)
+    assert "1 passed" in site.pytest("short_timeouts.py")
