@@ -294,6 +294,19 @@ def test_the_rollback_restores_large_objects_in_requests_of_bounded_size(monkeyp
     assert rollback.dump_objects()["default"].keys() == sizes.keys()
 
 
+def test_the_writes_and_deletions_of_a_wider_fixture_outlast_the_rollback() -> None:
+    def write(*keys: bytes) -> None:
+        caches["default"]._execute(("set_many", MODELS_BASE, [(key, (1, 0, b"")) for key in keys], None))
+
+    write(b"deleted", b"untouched")
+    with rollback.rolled_back():
+        write(b"of the test")
+        with rollback.kept():
+            write(b"added")
+            caches["default"]._execute(("delete_many", MODELS_BASE, [b"deleted"]))
+    assert rollback.dump_objects()["default"].keys() == {b"added", b"untouched"}
+
+
 @pytest.mark.slow
 def test_the_rollback_notices_objects_of_another_process() -> None:
     config = caches["default"]._alias_state.config

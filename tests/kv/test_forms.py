@@ -157,6 +157,15 @@ def test_conflict_found_during_validation() -> None:
     assert Book.objects.get().pages == 6
 
 
+def test_a_change_is_a_conflict_even_if_part_of_the_version_stays_the_same() -> None:
+    emma(pages=0)
+    sent = data(BookForm(instance=Book.objects.get()))
+    # For at least one of these numbers, the top six bits of the checksum are those of the shown version.
+    for pages in range(1, 128):
+        Book.objects.update(pages=pages)
+        assert BookForm(sent, instance=Book.objects.get()).has_error("__all__", "conflict"), pages
+
+
 def test_conflict_between_validation_and_save() -> None:
     """The other write comes between validation and saving."""
     emma()
