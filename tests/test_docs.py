@@ -27,7 +27,7 @@ from typing import Any
 import pytest
 from django.conf import global_settings
 from django.core.cache import cache as default_cache
-from django.test import modify_settings, override_settings
+from django.test import override_settings
 
 from django_keyspace import exceptions, keyspace, kyoto, operations
 from django_keyspace._platform import IS_WINDOWS
@@ -48,6 +48,8 @@ from tests.doc_pages import (
     run_block,
     table_rows,
 )
+from tests.doc_site import our_cache
+from tests.doc_site import shop as shop
 from tests.kyoto.signatures import KYOTO, TOKYO
 
 PAGES = [
@@ -86,29 +88,10 @@ def take_settings(namespace: dict[str, Any]) -> dict[str, Any]:
     return {name: namespace.pop(name) for name in list(namespace) if name.isupper() and hasattr(global_settings, name)}
 
 
-def our_cache(folder: Path | str, **options: Any) -> dict[str, Any]:
-    entry = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": str(folder), "OPTIONS": options}
-    return {"default": entry}
-
-
 def site_caches(folder: Path) -> dict[str, Any]:
     """The aliases that the pages assume: a cache, and the durable store ``records``."""
     records = {"BACKEND": "django_keyspace.backend.DurableCache", "LOCATION": str(folder / "records")}
     return our_cache(folder / "default") | {"records": records}
-
-
-@pytest.fixture
-def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """An installed app ``shop``, in whose ``models.py`` the pages' models stand; nobody knows them afterwards."""
-    from django_keyspace.kv import registry
-
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "__init__.py").touch()
-    monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.setattr(registry, "_models", dict(registry._models))
-    with modify_settings(INSTALLED_APPS={"append": "shop"}):
-        yield
-    sys.modules.pop("shop", None)
 
 
 @pytest.mark.usefixtures("shop")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 from typing import Any
+from urllib.request import urlopen
 
 from django_keyspace.exceptions import KeyspaceError, TransportError
-from django_keyspace.testing import RunningCluster
+from django_keyspace.testing import RunningCluster, RunningNode
 from django_keyspace.testing.cluster import await_found
 
 
@@ -56,3 +57,8 @@ def await_log(cluster: RunningCluster, name: str, words: str) -> None:
     node = cluster.nodes[name]
     found = await_found(lambda: words in node.errors() or None)
     assert found, f"{name} never said {words!r}: {node.errors()[-2000:]}"
+
+
+def page(node: RunningNode, path: str) -> str:
+    with urlopen(f"{node.facts['http'].removesuffix('/status')}{path}", timeout=30) as answer:
+        return str(answer.read().decode())

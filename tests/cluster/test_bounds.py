@@ -31,8 +31,8 @@ from django_keyspace.testing.cluster import ask_node, await_found
 from tests.cluster.releases import OURS
 from tests.cluster.upgrading import await_caught_up, digests, hand_over, restart
 from tests.earlier_releases import release_source
+from tests.node.redis.differential import Client
 from tests.node.redis.helpers import address_of
-from tests.node.redis.test_differential import Client
 from tests.operations import samples
 from tests.store.logged import set_call
 

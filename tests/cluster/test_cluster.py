@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import shutil
 from typing import Any
-from urllib.request import urlopen
 
 import pytest
 
 from django_keyspace.exceptions import NotLeader
 from django_keyspace.testing import RunningCluster, RunningNode
+from tests.cluster.helpers import page
 
 from .helpers import await_copy, await_log, await_true, do, has, put, value
 
@@ -42,11 +42,6 @@ def test_leader_accepts_writes_and_followers_redirect(cluster: RunningCluster) -
             with pytest.raises(NotLeader, match=f"the leader is {leader.node_id} at {leader.address}"):
                 cluster.ask(follower.node_id, *call)
     assert do(cluster, "exists", 0, b"refused") is False
-
-
-def page(node: RunningNode, path: str) -> str:
-    with urlopen(f"{node.facts['http'].removesuffix('/status')}{path}", timeout=30) as answer:
-        return str(answer.read().decode())
 
 
 def test_operators_see_role_term_and_lag(cluster: RunningCluster) -> None:

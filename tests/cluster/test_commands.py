@@ -21,6 +21,7 @@ from django_keyspace.protocol.addresses import parse_listen
 from django_keyspace.protocol.security import is_loopback
 from django_keyspace.testing import RunningCluster, running_cluster, running_node
 from django_keyspace.testing.cluster import ask_node, await_found
+from tests.cluster.commands import run
 from tests.cluster.helpers import put
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.node]
@@ -29,17 +30,6 @@ ROOT = Path(__file__).resolve().parents[2]
 
 ELECTION_MS = 2_000
 """Long enough that a busy machine causes no unplanned elections."""
-
-
-def run(name: str, *arguments: str) -> tuple[str, str | None]:
-    """``(output, error or None)`` of a command."""
-    out = io.StringIO()
-    more = [] if name == "keyspace_recover" else ["--timeout", "20000"]  # the machine may be busy
-    try:
-        call_command(name, *arguments, *more, stdout=out, stderr=io.StringIO(), no_color=True)
-    except CommandError as error:
-        return out.getvalue(), str(error)
-    return out.getvalue(), None
 
 
 def await_state(cluster: RunningCluster, wanted: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.node.process import option_flags
 from django_keyspace.testing import RunningCluster, running_cluster
 from tests.certificates import Certificates
-from tests.cluster.test_commands import run
+from tests.cluster.commands import run
 from tests.waiting import await_condition
 
 pytestmark = [pytest.mark.slow, pytest.mark.node]

@@ -10,7 +10,7 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
-from tests.cluster.test_cluster import page
+from tests.cluster.helpers import page
 from tests.management.conftest import run
 from tests.node.etcd.conftest import one_server as one_server
 

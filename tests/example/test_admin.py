@@ -21,7 +21,7 @@ from selenium.common import WebDriverException
 from selenium.webdriver.support.ui import Select, WebDriverWait
 
 from tests.example.conftest import PROJECT
-from tests.example.test_demo import running_demo
+from tests.example.demo_process import running_demo
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("chromedriver"), reason="needs chromedriver")]
 

@@ -11,22 +11,11 @@ import subprocess
 import sys
 import time
 import urllib.request
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-MANAGE = Path(__file__).resolve().parents[2] / "example_project" / "manage.py"
-
-
-def environment(tmp_path: Path, **extra: str) -> dict[str, str]:
-    """Return this process's environment without its own Django settings, and with a store of this test."""
-    kept = {key: value for key, value in os.environ.items() if key not in ("DJANGO_SETTINGS_MODULE", "DEMO_NODE")}
-    # The package may be tested from its source, without being installed.
-    import_path = os.pathsep.join(entry for entry in (os.environ.get("PYTHONPATH"), str(MANAGE.parents[1])) if entry)
-    ours = {"DEMO_CACHE": str(tmp_path / "cache"), "DEMO_NODE_DATA": str(tmp_path / "node"), "PYTHONPATH": import_path}
-    ours["DEMO_CLUSTER_DATA"] = str(tmp_path / "cluster")
-    return {**kept, **ours, **extra}
+from tests.example.demo_process import MANAGE, environment, running_demo
 
 
 def run_demo(tmp_path: Path, *arguments: str, timeout_s: float = 100, **extra: str) -> subprocess.CompletedProcess[str]:
@@ -38,32 +27,6 @@ def run_demo(tmp_path: Path, *arguments: str, timeout_s: float = 100, **extra: s
         text=True,
         timeout=timeout_s,
     )
-
-
-@contextmanager
-def running_demo(tmp_path: Path, *arguments: str, **extra: str):
-    """Run the demo and give (process, its lines up to the address, the address); ends it whatever happens."""
-    process = subprocess.Popen(
-        [sys.executable, str(MANAGE), "demo", *arguments],
-        env=environment(tmp_path, **extra),
-        cwd=tmp_path,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-    try:
-        lines = []
-        for line in process.stdout:
-            lines.append(line.rstrip())
-            if "Serving at " in line:
-                yield process, lines, line.partition("Serving at ")[2].split()[0]
-                break
-        else:
-            pytest.fail(f"the demo ended without serving: {lines}")
-    finally:
-        if process.poll() is None:
-            process.terminate()
-        process.communicate(timeout=60)
 
 
 def status_of(address: str) -> int:

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 from django.test import override_settings
 
+from django_keyspace import kv
+from django_keyspace.kv import registry
 from django_keyspace.operations import MODELS_BASE
 from tests.contract.conftest import long_lived as long_lived
 from tests.contract.conftest import place as place
@@ -64,3 +66,17 @@ def embedded_alias(store_folder: Path, settings: Any) -> None:
         }
         for alias, database in (("default", 0), ("other", 1))
     }
+
+
+Define = Callable[..., Any]
+
+
+@pytest.fixture
+def define(embedded_alias: None) -> Iterator[Define]:
+    def make(*bases: type, meta: dict[str, Any] | None = None, **body: Any) -> Any:
+        options = type("Meta", (), {"app_label": "like_orm", **(meta or {})})
+        return type(kv.Model)("Thing", bases or (kv.Model,), {"__module__": __name__, "Meta": options, **body})
+
+    yield make
+    for model in kv.get_models("like_orm"):
+        registry.forget(model)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import datetime
-import os
 import random
 import re
 from collections.abc import Iterator
@@ -28,9 +27,9 @@ from tests.kv.drift import drift
 from tests.kv.other_client import between_calls
 from tests.kv.programs import generate
 from tests.kv.scan_limits import READERS, shrink_pages, use_reader
+from tests.kv.seeds import SEEDS
 from tests.waiting import await_condition
 
-SEEDS = range(*map(int, os.environ.get("KEYSPACE_ORM_SEEDS", "6").split("-")))
 ZONES = ["America/Chicago", "Asia/Kolkata", "UTC", "Europe/Berlin", "Pacific/Honolulu"]
 ERRORS = (
     IntegrityError,

@@ -20,20 +20,12 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.kv import checks
 from django_keyspace.kv.persistence import field_changes, key_migration
 from django_keyspace.store.records.record import ValueType
+from tests.kv.changed_classes import alone as alone
+from tests.kv.changed_classes import define, erase, records, run
 from tests.kv.drift import drift
 
 pytestmark = pytest.mark.usefixtures("embedded_alias", "no_waiting_for_readers")
 both_releases = pytest.mark.parametrize("has_layout", [True, False], ids=["today", "0.1.0"])
-
-
-@pytest.fixture(autouse=True)
-def alone(only_models: Any) -> None:
-    only_models("changed")
-
-
-def run(*flags: str) -> str:
-    call_command("keyspace_reindex", *flags, verbosity=0, stdout=(out := io.StringIO()), stderr=io.StringIO())
-    return out.getvalue()
 
 
 def reindex(model: Any, *flags: str, needed: bool = True) -> str:
@@ -44,21 +36,12 @@ def reindex(model: Any, *flags: str, needed: bool = True) -> str:
     return said
 
 
-def define(meta: dict[str, Any] | None = None, **fields: Any) -> Any:
-    options = type("Meta", (), {"app_label": "changed", **(meta or {})})
-    return type(kv.Model)("Item", (kv.Model,), {"__module__": __name__, "Meta": options, **fields})
-
-
 def store(field: Any, values: Any, has_layout: bool = True) -> Any:
     model = define(x=field)
     model.objects.bulk_create(model(x=value) for value in values)
     if not has_layout:
         erase(model, model._meta.schema_key + b"layout")
     return model
-
-
-def erase(model: Any, prefix: bytes) -> None:
-    assert model._storage()._send_operation("prune", model._storage().database, prefix)
 
 
 @both_releases
@@ -184,11 +167,6 @@ def test_a_full_store_of_an_earlier_release(settings: Any) -> None:
     model = define(x=f.SlugField())
     assert "index x" in model.objects.filter(x="a").explain()
     assert model.objects.filter(x="a").delete()[0] == 1
-
-
-def records(model: Any) -> list[dict[str, Any]]:
-    storage = model._storage()
-    return [storage.data_of(record) for rows in storage.pages(model._meta.record_prefix) for _, record in rows]
 
 
 @pytest.mark.parametrize("has_record", [True, False], ids=["today", "0.2.0"])

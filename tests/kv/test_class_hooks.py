@@ -24,8 +24,7 @@ from django_keyspace import kv
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.kv import checks
 from django_keyspace.kv.persistence import rollbacks
-from tests.kv.test_orm_classes import Define
-from tests.kv.test_orm_classes import define as define
+from tests.kv.conftest import Define
 
 
 @pytest.fixture(autouse=True)

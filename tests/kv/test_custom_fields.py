@@ -33,7 +33,7 @@ from django_keyspace.kv.field_checks import field_problem
 from django_keyspace.kv.fields import FieldPlan
 from django_keyspace.kv.persistence import key_migration
 from django_keyspace.operations.ordered_encoding import ordered
-from tests.kv.test_changed_classes import define, erase, records, run
+from tests.kv.changed_classes import define, erase, records, run
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
 Size = enum.Enum("Size", "SMALL LARGE")

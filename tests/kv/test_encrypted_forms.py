@@ -14,8 +14,7 @@ from django import forms
 from django.db import models as f
 
 from django_keyspace import kv
-from tests.kv.test_orm_classes import Define
-from tests.kv.test_orm_classes import define as define
+from tests.kv.conftest import Define
 
 VALUES = [
     ("secret", "Secret"),

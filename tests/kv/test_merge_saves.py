@@ -17,10 +17,9 @@ from rest_framework.serializers import ModelSerializer
 
 from django_keyspace import kv
 from django_keyspace.backend.sync_async.effects import Sleep
+from tests.kv.conftest import Define
 from tests.kv.drift import drift
 from tests.kv.other_client import between_calls
-from tests.kv.test_orm_classes import Define
-from tests.kv.test_orm_classes import define as define
 
 
 @pytest.fixture

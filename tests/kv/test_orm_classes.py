@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime
 import uuid
-from collections.abc import Callable, Iterator
 from decimal import Decimal
 from typing import Any
 from unittest import mock
@@ -20,20 +19,8 @@ from django.test.utils import isolate_apps
 
 from django_keyspace import kv
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.kv import checks, registry
-
-Define = Callable[..., Any]
-
-
-@pytest.fixture
-def define(embedded_alias: None) -> Iterator[Define]:
-    def make(*bases: type, meta: dict[str, Any] | None = None, **body: Any) -> Any:
-        options = type("Meta", (), {"app_label": "like_orm", **(meta or {})})
-        return type(kv.Model)("Thing", bases or (kv.Model,), {"__module__": __name__, "Meta": options, **body})
-
-    yield make
-    for model in kv.get_models("like_orm"):
-        registry.forget(model)
+from django_keyspace.kv import checks
+from tests.kv.conftest import Define
 
 
 def test_a_field_that_needs_a_database_is_reported_and_stores_nothing(define: Define) -> None:

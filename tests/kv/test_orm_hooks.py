@@ -14,8 +14,7 @@ from django.db import models as f
 from django_keyspace import kv
 from django_keyspace.kv import checks
 from django_keyspace.kv.fields import make_plan
-from tests.kv.test_orm_classes import Define
-from tests.kv.test_orm_classes import define as define
+from tests.kv.conftest import Define
 
 META = {"orm_hooks": True}
 

@@ -11,8 +11,7 @@ from django.db.models import F
 
 from django_keyspace import kv
 from django_keyspace.exceptions import ConfigurationError
-from tests.kv.test_orm_classes import Define
-from tests.kv.test_orm_classes import define as define
+from tests.kv.conftest import Define
 
 
 def keys(define: Define, **body: Any) -> Any:

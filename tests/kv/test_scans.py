@@ -13,7 +13,7 @@ from django.db.models import Q
 
 from django_keyspace import kv
 from django_keyspace.kv.queries import text_prefilter
-from tests.kv.test_changed_classes import define
+from tests.kv.changed_classes import define
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
 PIECES = ["s", "ß", "f", "ﬃ", "K", "\u212a", "ﬁ", "fi", "É", "é", "İ", "i", "12", "x", "\0"]

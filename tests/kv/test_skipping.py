@@ -13,9 +13,9 @@ from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.kv.queries.matches import KeyWalk, Listing
+from tests.kv.changed_classes import define
 from tests.kv.other_client import between_calls
 from tests.kv.scan_limits import use_reader
-from tests.kv.test_changed_classes import define
 
 pytestmark = pytest.mark.usefixtures("alias")
 

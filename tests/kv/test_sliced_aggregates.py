@@ -5,8 +5,7 @@ from __future__ import annotations
 from django.db import models as f
 from django.db.models import Max, Min
 
-from tests.kv.test_orm_classes import Define
-from tests.kv.test_orm_classes import define as define
+from tests.kv.conftest import Define
 
 
 def test_the_extremes_of_an_indexed_field_come_from_the_slice(define: Define) -> None:

@@ -21,11 +21,10 @@ from django_keyspace import kv
 from django_keyspace.operations import Limits, check_call, scan_arguments
 from django_keyspace.operations.scanner import Scanner
 from django_keyspace.store.reads.queries import READS
+from tests.kv.conftest import Define
 from tests.kv.other_client import between_calls
 from tests.kv.scan_limits import READERS, shrink_pages, use_reader
-from tests.kv.test_against_orm import SEEDS
-from tests.kv.test_orm_classes import Define
-from tests.kv.test_orm_classes import define as define
+from tests.kv.seeds import SEEDS
 
 START, HOUR = datetime.datetime(2023, 6, 1, tzinfo=datetime.UTC), datetime.timedelta(hours=1)
 QUERIES = [

@@ -10,8 +10,8 @@ import pytest
 from django.core.management import call_command
 
 from django_keyspace.kv import registry
-from tests.kv.test_changed_classes import alone as alone
-from tests.kv.test_changed_classes import define
+from tests.kv.changed_classes import alone as alone
+from tests.kv.changed_classes import define
 
 pytestmark = pytest.mark.usefixtures("alias")
 both_commands = pytest.mark.parametrize("command", ["keyspace_reindex", "keyspace_check_models"])

@@ -194,13 +194,8 @@ def test_values_of_other_serializers(writer: str, reader: str, tycoon: Make) -> 
 
 
 def test_numbers_of_other_apis_are_numbers(place: Place, tycoon: Make) -> None:
-    cache = place.cache(params={"KEY_FUNCTION": "tests.kyoto.test_bad_input.plain_key"})
+    cache = place.cache(params={"KEY_FUNCTION": "tests.kyoto.key_functions.plain_key"})
     cache.set("n", 41, None)
     for serializer in SERIALIZERS:
         assert int(tycoon(serializer=serializer).get("n")) == 41
     assert tycoon().incr("n") == 42 == cache.get("n")
-
-
-def plain_key(key: str, prefix: str, version: int) -> str:
-    """A KEY_FUNCTION that adds nothing."""
-    return key

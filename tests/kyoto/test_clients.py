@@ -118,7 +118,7 @@ def test_pickles_need_the_secret_that_signed_them(tycoon: Make, caplog: pytest.L
 
 
 def test_pickles_are_those_of_the_sites_caches(place: Place, tycoon: Make) -> None:
-    cache = place.cache(params={"KEY_FUNCTION": "tests.kyoto.test_bad_input.plain_key"})
+    cache = place.cache(params={"KEY_FUNCTION": "tests.kyoto.key_functions.plain_key"})
     db = tycoon(serializer=KT_PICKLE)
     cache.set("from-the-cache", {1, 2})
     db["from-the-client"] = {3}

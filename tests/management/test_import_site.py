@@ -13,7 +13,7 @@ from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
 
 from tests.management.conftest import alias_at, run
-from tests.management.test_import_servers import servers
+from tests.management.real_servers import servers
 
 __all__ = ["servers"]
 VALUES = {"text": "h\xe4llo", "digits": "12", "number": 7, "off": False, "list": [1, "a" * 200]}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import random
-from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -13,41 +12,17 @@ from typing import Any
 import pytest
 from django.contrib.sessions.backends.cache import SessionStore
 from django.core.cache import cache, caches
-from django.db import IntegrityError, models
+from django.db import IntegrityError
 
-from django_keyspace import kv
-from django_keyspace.kv import registry
 from django_keyspace.management.transfer import object_copy
 from django_keyspace.store import clock
 from django_keyspace.testing import RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import _free_ports, await_found
 from tests.management.conftest import Place, alias_at, run
+from tests.management.moves import forget_models as forget_models
+from tests.management.moves import member_model, succeed, token
 
 pytestmark = pytest.mark.node
-
-
-@pytest.fixture(autouse=True)
-def forget_models() -> Iterator[None]:
-    yield
-    for model in registry.get_models("moves"):
-        registry.forget(model)
-
-
-def member_model(using: str = "default", index: object = "plan") -> Any:
-    meta = type("Meta", (), {"app_label": "moves", "using": using, "indexes": [index], "unique": ["email"]})
-    fields = {"email": models.CharField(max_length=40), "plan": models.CharField(max_length=9, default="free")}
-    return type(kv.Model)("Member", (kv.Model,), {"__module__": __name__, "Meta": meta, **fields})
-
-
-def succeed(*words: Any) -> str:
-    ran = run(*words)
-    assert ran.code == 0, (ran.error, ran.out)
-    return ran.out
-
-
-def token(alias: str = "default") -> int:
-    with caches[alias].lock("report", wait=0) as lock:
-        return lock.token
 
 
 @pytest.mark.exhaustive

@@ -22,8 +22,8 @@ from django_keyspace.management.transfer.record_pages import Database, fingerpri
 from django_keyspace.operations import MODELS_BASE, WRITES
 from django_keyspace.testing import running_node
 from tests.management.conftest import Place, alias_at, run
+from tests.management.moves import forget_models, member_model, succeed, token
 from tests.management.samples import fill
-from tests.management.test_moves import forget_models, member_model, succeed, token
 
 __all__ = ["forget_models"]
 pytestmark = pytest.mark.node

@@ -13,7 +13,7 @@ from django_keyspace.store.records.tag_records import RESERVED_PREFIX
 from django_keyspace.testing import running_cluster, running_node
 from django_keyspace.testing.cluster import await_found
 from tests.management.conftest import Place, alias_at, run
-from tests.management.test_moves import succeed
+from tests.management.moves import succeed
 
 pytestmark = pytest.mark.node
 

@@ -16,8 +16,6 @@ from unittest import mock
 import pytest
 import trustme
 
-from django_keyspace.exceptions import AuthenticationFailed
-from django_keyspace.node.cluster.handshake import ASK, IncomingHandshake, OutgoingHandshake, PeerHello
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.credential_reload import CredentialReloader
 from django_keyspace.node.tls import ServerTls
@@ -25,9 +23,8 @@ from django_keyspace.protocol.certificates import validity_of
 from django_keyspace.protocol.security import make_security
 from django_keyspace.protocol.shared_secret import secrets_of
 from tests.certificates import Certificates
+from tests.node.peer_secrets import NEW, OLD, greet
 from tests.waiting import until
-
-OLD, NEW = b"the old secret, long enough", b"the new secret, long enough"
 
 
 async def shows(context: ssl.SSLContext, port: int) -> bool:
@@ -212,20 +209,6 @@ def test_nodes_and_clients_use_the_same_verify_flags(tmp_path: Path) -> None:
 )
 def test_two_lines_are_two_secrets(content: bytes, number: int) -> None:
     assert len(secrets_of(content)) == number
-
-
-def greet(dialler: bytes, acceptor: bytes) -> bool:
-    """Whether two nodes with these secrets accept each other."""
-    hellos = [PeerHello(f"{name}.00000001", "c1", ASK, "", 1, (16, 1000)) for name in "ab"]
-    calls, called = OutgoingHandshake(hellos[0], dialler), IncomingHandshake(hellos[1], acceptor, lambda peer: None)
-    messages: list[Any] = calls.first()
-    try:
-        while not calls.done:
-            messages = called.take(messages[0])
-            messages = calls.take(messages[0])
-    except AuthenticationFailed:
-        return False
-    return called.done
 
 
 def test_a_secret_is_changed_without_an_outage() -> None:

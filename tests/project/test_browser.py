@@ -18,8 +18,8 @@ import pytest
 
 from django_keyspace.node.process import free_ports
 from tests.doc_pages import blocks, read
+from tests.project.guides import MODELS, URLS, examples
 from tests.project.site import Site
-from tests.project.test_guides import MODELS, URLS, examples
 from tests.waiting import await_condition
 
 pytestmark = [

@@ -8,23 +8,11 @@ import pytest
 
 from django_keyspace._platform import IS_WINDOWS
 from tests.doc_pages import ROOT, blocks, read
+from tests.project.guides import MODELS, URLS, examples
 from tests.project.site import Site
 
 pytestmark = pytest.mark.slow
 
-MODELS = """
-from django.db import models
-
-class Product(models.Model):
-    name = models.CharField(max_length=40)
-    price = models.IntegerField()
-"""
-URLS = """
-from django.urls import path
-from shop.views import product_page
-
-urlpatterns = [path("products/<int:pk>/", product_page)]
-"""
 SESSION = """
 import sys
 from django.db import connection
@@ -41,10 +29,6 @@ with CaptureQueriesContext(connection) as queries:
     browser.get("/products/1/")
 print(len(queries))
 """
-
-
-def examples(page: str) -> list[str]:
-    return [block.text for block in blocks(read(page)) if Path(__file__).name in block.left_out]
 
 
 @pytest.mark.parametrize("is_registered", [False, True], ids=["tracked", "registered"])

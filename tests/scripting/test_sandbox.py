@@ -15,7 +15,7 @@ from django_keyspace.exceptions import ScriptLimit
 from django_keyspace.scripting import ScriptRunner, database, pool, worker
 from django_keyspace.scripting.values import encode
 from django_keyspace.store import Store
-from tests.scripting.test_workers import call
+from tests.scripting.helpers import call
 
 MEMORY_BYTES = 16 * 2**20
 VERSIONS = pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from django_keyspace.exceptions import Overloaded, ScriptError, ScriptLimit, Scr
 from django_keyspace.scripting import ScriptRunner, pool, script_call, script_result
 from django_keyspace.scripting.threads import ScriptThreads
 from django_keyspace.store import Store
-from tests.scripting.conftest import LONG_MS
+from tests.scripting.helpers import call
 from tests.waiting import await_condition, has_ended
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -30,10 +30,6 @@ def workers() -> Any:
     yield own
     own.shutdown()
     assert own.pids() == []
-
-
-def call(source: str, time_ms: int = LONG_MS) -> Any:
-    return script_call(0, "f", sources=[("test.lua", source)], time_ms=time_ms)
 
 
 def test_a_worker_is_kept_and_replaced_when_it_had_to_be_stopped(store: Store, workers: pool.WorkerPool) -> None:

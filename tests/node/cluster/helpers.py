@@ -17,6 +17,7 @@ from django_keyspace.node.cluster.peers import Credentials, Peers
 from django_keyspace.node.identity import member_info
 from django_keyspace.node.raft import BadMessage, Membership, make_membership
 from django_keyspace.node.tls import ServerTls
+from tests.certificates import Certificates
 from tests.waiting import until
 
 CLUSTER = "c0ffee"
@@ -96,3 +97,10 @@ async def started() -> AsyncIterator[Callable[..., Any]]:
 
 async def until_linked(first: Node, second: Node) -> None:
     await until(lambda: second.node in first.peers._dialled and first.node in second.peers._dialled)
+
+
+def tls_of(certificates: Certificates, name: str, *, ca: str | None = None, authority: Any = None) -> ServerTls:
+    cert, key = certificates.issue(name, "127.0.0.1", authority)
+    found = ServerTls(cert, key, None)
+    found.meet_peers(ca or certificates.ca)
+    return found

@@ -19,10 +19,9 @@ from django_keyspace.node.cluster.peers import Credentials, kind_of
 from django_keyspace.node.identity import Identity, member_info
 from django_keyspace.node.raft import AppendRequest, Entry, Heartbeat, Membership, make_membership, to_wire
 from django_keyspace.node.replication.peer_messages import RAFT
-from django_keyspace.node.tls import ServerTls
 from django_keyspace.protocol.frames import Encoder
 from tests.certificates import Certificates
-from tests.node.cluster.helpers import IDS, Node, members_of, until_linked
+from tests.node.cluster.helpers import IDS, Node, members_of, tls_of, until_linked
 from tests.node.cluster.helpers import started as started
 from tests.waiting import until
 
@@ -362,13 +361,6 @@ async def test_peer_requests_are_answered_or_refused(started: Any) -> None:
 
 
 # --- TLS
-
-
-def tls_of(certificates: Certificates, name: str, *, ca: str | None = None, authority: Any = None) -> ServerTls:
-    cert, key = certificates.issue(name, "127.0.0.1", authority)
-    found = ServerTls(cert, key, None)
-    found.meet_peers(ca or certificates.ca)
-    return found
 
 
 async def test_peers_use_mutual_tls(started: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

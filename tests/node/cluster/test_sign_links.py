@@ -13,9 +13,8 @@ from django_keyspace.node.cluster import sign_links
 from django_keyspace.node.cluster.sign_links import send_signs
 from django_keyspace.node.io.standby import Standby
 from tests.certificates import Certificates
-from tests.node.cluster.helpers import Node, until, until_linked
+from tests.node.cluster.helpers import Node, tls_of, until, until_linked
 from tests.node.cluster.helpers import started as started
-from tests.node.cluster.test_peers import tls_of
 
 SIGN = ("sign", 1, "a.00000001")
 

@@ -22,6 +22,7 @@ from django_keyspace.node.state.generations import Generations
 from django_keyspace.node.state.snapshot_files import SnapshotStore, SnapshotWriter
 from tests.node.journal import test_generations, test_snapshots
 from tests.node.journal.model import Broken, random_ordeal
+from tests.node.journal.stores import snapshot
 from tests.sim.disk import SimFile
 
 STEPS = 40
@@ -214,19 +215,19 @@ SNAPSHOT_CASES = [
     pytest.param(
         point_at_a_folder_that_is_not_there_yet,
         INSTALLING,
-        (test_snapshots.snapshot(50, 3),),
+        (snapshot(50, 3),),
         id="rule_35_the_folder_is_durable_before_it_counts",
     ),
     pytest.param(
         remove_the_old_store_first,
         INSTALLING,
-        (test_snapshots.snapshot(50, 3),),
+        (snapshot(50, 3),),
         id="rule_35_the_old_store_stays_until_the_new_one_counts",
     ),
     pytest.param(
         write_the_pointer_in_place,
         INSTALLING,
-        (test_snapshots.snapshot(50, 3),),
+        (snapshot(50, 3),),
         id="rule_46_no_file_is_replaced_in_place",
     ),
 ]

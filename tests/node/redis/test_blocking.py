@@ -17,8 +17,8 @@ from django_keyspace.node.server.base_connection import IN_FLIGHT_TIMEOUT_S
 from django_keyspace.operations import WRITES, Limits
 from django_keyspace.operations.steps import run_steps
 from django_keyspace.testing import RunningNode, running_node
+from tests.node.redis.differential import Client, alone, in_transaction, pipelined, real  # noqa: F401
 from tests.node.redis.helpers import address_of
-from tests.node.redis.test_differential import Client, alone, in_transaction, pipelined, real  # noqa: F401
 from tests.waiting import await_condition
 
 redis = pytest.importorskip("redis")

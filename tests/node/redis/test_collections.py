@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from tests.backend.django_redis.conftest import long_lived, make_cache, place, redis_url  # noqa: F401
-from tests.node.redis.test_differential import SEEDS, alone, in_script, in_transaction, ours, pipelined, real  # noqa: F401
+from tests.node.redis.differential import SEEDS, alone, in_script, in_transaction, ours, pipelined, real  # noqa: F401
 from tests.store.collections.drawing import ALL_KEYS, draw_command
 
 pytestmark = [

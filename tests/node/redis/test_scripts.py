@@ -17,8 +17,8 @@ from django_keyspace.exceptions import UnknownScript
 from django_keyspace.operations import Limits
 from django_keyspace.operations.steps import run_steps
 from django_keyspace.testing import running_node
+from tests.node.redis.differential import DUMP, Client, outcome, pipelined, real  # noqa: F401
 from tests.node.redis.helpers import address_of
-from tests.node.redis.test_differential import DUMP, Client, outcome, pipelined, real  # noqa: F401
 from tests.scripting.hostile import UNREACHABLE
 
 pytestmark = pytest.mark.node

@@ -12,7 +12,7 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store.replicated import ReplicatedStore
 from django_keyspace.store.writes import large_entries
-from tests.node.state.test_state_machine import NOW_MS, Host, write
+from tests.node.state.helpers import NOW_MS, Host, write
 from tests.operations import samples
 from tests.store.helpers import MIB, small_options
 from tests.store.logged import once, session_id, set_call

@@ -11,7 +11,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from random import Random
 from typing import Any
 from unittest.mock import Mock
 
@@ -29,20 +28,15 @@ from django_keyspace.store.files import pacing
 from django_keyspace.store.files.folder import DATA_FILE, boot_id
 from django_keyspace.store.repair import compaction
 from tests.node.journal.helpers import MEMBERS
+from tests.node.state.helpers import NOW_MS, OPTIONS, Host, write
 from tests.store.helpers import MIB, small_options, val
 from tests.waiting import await_condition
 
 WAIT_S = 30
-NOW_MS = 1_800_000_000_000
-OPTIONS = small_options(max_bytes=4 * MIB)
 
 
 def set_call(key: bytes, payload: bytes = b"v", expire: Any = None) -> Any:
     return ("set", 0, key, val(payload), expire, "always")
-
-
-def write(machine: Machine, *calls: Any, log_ms: int = NOW_MS) -> list[Any]:
-    return machine.apply([LoggedCalls(machine.applied_index + 1, log_ms, calls)])[0]
 
 
 def has(machine: Machine, key: bytes) -> bool:
@@ -54,32 +48,6 @@ def take_snapshot(machine: Machine, snapshots: SnapshotStore, **fields: Any) -> 
         made = Snapshot(copy.index, 1, MEMBERS, copy.log_ms, "c1")._replace(**fields)
         snapshots.build(made, copy)
     return made
-
-
-class Host:
-    """Where machines are opened, each on a disk of its own."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._machines: list[Machine] = []
-
-    def disk(self, name: str = "n1") -> HostDisk:
-        (self._path / name).mkdir(exist_ok=True)
-        return HostDisk(str(self._path / name))
-
-    def open(self, name: str = "n1", boot: str = "boot-1", options: StoreOptions = OPTIONS) -> Machine:
-        machine = Machine.open(self.disk(name), options, boot, Random(1), upkeep=False)
-        self._machines.append(machine)
-        return machine
-
-    def begun(self, name: str = "n1", boot: str = "boot-1") -> Machine:
-        machine = self.open(name, boot)
-        machine.begin()
-        return machine
-
-    def close(self) -> None:
-        for machine in self._machines:
-            machine.close(clean=False)
 
 
 @pytest.fixture
