@@ -1,0 +1,1 @@
+"""Tests of models that were written for earlier releases."""

@@ -1,0 +1,1 @@
+"""Tests of how objects and their indexes are stored, changed and repaired."""

@@ -1,0 +1,1 @@
+"""Tests of how queries are planned and answered."""
