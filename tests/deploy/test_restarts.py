@@ -31,7 +31,7 @@ PATIENT = {"timeout_ms": 600_000}
 
 
 @pytest.mark.skipif(find_spec("gunicorn") is None, reason="gunicorn is not installed")
-@pytest.mark.parametrize("uses_tls", [False, True], ids=["plain", "TLS"])
+@pytest.mark.parametrize("uses_tls", [False, pytest.param(True, marks=pytest.mark.exhaustive)], ids=["plain", "TLS"])
 def test_visitors_do_not_notice_a_restart(uses_tls: bool, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     flags, ca = (certificates.node_options(), certificates.ca) if uses_tls else ({}, "")
@@ -43,6 +43,7 @@ def test_visitors_do_not_notice_a_restart(uses_tls: bool, tmp_path: Path) -> Non
 
 
 @pytest.mark.skipif(find_spec("gunicorn") is None, reason="gunicorn is not installed")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(400)
 def test_the_kubernetes_manifest() -> None:
     if reason := why_no_namespaces():

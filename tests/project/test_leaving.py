@@ -11,7 +11,7 @@ from benchmarks.servers import Workspace
 from tests.doc_pages import blocks, read
 from tests.project.site import Site
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
 
 _, SECTION = read("docs/howto/switch.md").split("\n## Move to another backend\n")
 PAGE = list(blocks(SECTION))
