@@ -39,7 +39,9 @@ if TYPE_CHECKING:
     _DjangoModel = AltersData
     _DjangoQuerySet = object
 else:
-    _DjangoMetaclass, _DjangoModel, _DjangoQuerySet = ModelBase, models.Model, models.QuerySet
+    _DjangoMetaclass = ModelBase
+    _DjangoModel = models.Model
+    _DjangoQuerySet = models.QuerySet
 
 EXCLUDES_LISTED_NONE: Final = django.VERSION >= (6, 1)
 """Whether ``exclude(field__in=[None, ...])`` leaves out the objects with None."""
@@ -86,14 +88,17 @@ def lookup_name(cls: Any) -> str:
 
 def node_of(item: Any) -> Node:
     """Break an expression down into its parts. Raises QueryError if it has SQL of its own."""
-    if not isinstance(item, sql.Expression) or not _is_builtin(type(item)) or getattr(item, "extra", None):
+    if not isinstance(item, sql.Expression) or not _is_builtin(type(item)):
+        raise unsupported(item)
+    if getattr(item, "extra", None):  # keywords for its SQL, such as function= or template=
         raise unsupported(item)
     field = models.TextField() if type(item) is KeyTextTransform else vars(item).get("output_field")
     return _parts_of(item)._replace(output_field=field)
 
 
 def _parts_of(item: Any) -> Node:
-    cls, sources = type(item), item.get_source_expressions()
+    cls = type(item)
+    sources = item.get_source_expressions()
     if cls is models.Value:
         return Node("value", [item.value])
     if cls is sql.Star:
@@ -167,7 +172,9 @@ class _Refused:
     """Hides an inherited attribute that would need SQL, or replaces it with a substitute."""
 
     def __init__(self, name: str, hidden: type = object, substitute: Any = None) -> None:
-        self.name, self.hidden, self.substitute = name, hidden, substitute
+        self.name = name
+        self.hidden = hidden
+        self.substitute = substitute
 
     def __get__(self, instance: object, owner: type) -> object:
         later = super(self.hidden, owner if instance is None else instance)
@@ -325,7 +332,8 @@ class ModelHooks(_DjangoModel, metaclass=Metaclass):
     def _get_unique_checks(
         self: Any, exclude: Collection[str] | None = None, include_meta_constraints: bool = False
     ) -> tuple[list[tuple[type, tuple[str, ...]]], list[Any]]:
-        cls, excluded = type(self), set(exclude or ())
+        cls = type(self)
+        excluded = set(exclude or ())
         periods = [
             (cls, period, field.name, other)
             for field in self._meta.fields
@@ -374,10 +382,11 @@ def own_receivers(signal: Any, sender: type) -> list[Callable[..., object]]:
     """Return the receivers that were connected for exactly this sender. Those for all senders expect a table."""
     if not signal.receivers or not signal.has_listeners(sender):
         return []
-    (own, own_async), (general, general_async) = signal._live_receivers(sender), signal._live_receivers(_NO_SENDER)
-    return [each for each in own if each not in general] + [
-        async_to_sync(each) for each in own_async if each not in general_async
-    ]
+    own, own_async = signal._live_receivers(sender)
+    general, general_async = signal._live_receivers(_NO_SENDER)
+    receivers = [each for each in own if each not in general]
+    receivers += [async_to_sync(each) for each in own_async if each not in general_async]
+    return receivers
 
 
 def send_to_own_receivers(signal: Signal, sender: type, **named: object) -> None:

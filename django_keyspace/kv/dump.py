@@ -32,7 +32,9 @@ from django_keyspace.store.clock import wall_ms
 if TYPE_CHECKING:
     from django_keyspace.kv.model import Model
 
-LOADED, EXPIRED, KEPT = "loaded", "expired", "there already"
+LOADED = "loaded"
+EXPIRED = "expired"
+KEPT = "there already"
 """The outcomes of loading a line."""
 
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
@@ -60,7 +62,8 @@ def dumped(storage: Storage) -> Iterator[list[str]]:
     heading: dict[str, int | str] = {"format": DUMP_FORMAT, **origin_of(storage)}
     if storage.meta.auto_field is not None:
         heading["last_id"] = storage._run(storage.raise_sequence(0))
-    (_, state), prefix = storage._run(storage.schema.read()), storage.meta.record_prefix
+    _, state = storage._run(storage.schema.read())
+    prefix = storage.meta.record_prefix
     for page in storage.pages(prefix):
         if state.has_key and state.unfilled:
             page = storage._run(storage.filled([(key.removeprefix(prefix), record) for key, record in page]))
@@ -202,7 +205,9 @@ def _parts_of(line: bytes | dict[str, Any]) -> dict[str, Any]:
         )
     if strange := sorted(set(parts) - _PARTS):
         raise InvalidArgument(f"a line has no {shown(strange[0], 80)}; it has {', '.join(sorted(_PARTS))}.")
-    if not isinstance(parts.get("model"), str) or not isinstance(parts.get("fields"), dict):
+    has_model = isinstance(parts.get("model"), str)
+    has_fields = isinstance(parts.get("fields"), dict)
+    if not (has_model and has_fields):
         raise InvalidArgument('it needs "model" with a label such as "shop.visitor", and "fields" with a map.')
     return parts
 

@@ -89,7 +89,8 @@ class MalformedValue(InvalidValue, ValidationError):  # type: ignore[misc]
 
     def __init__(self, message: str, field: str = "") -> None:
         ValidationError.__init__(self, message, InvalidValue.code)
-        self.args, self.field = (message,), field
+        self.args = (message,)
+        self.field = field
 
     def __str__(self) -> str:
         return str(self.args[0])
@@ -131,9 +132,11 @@ class AliasWarning(RuntimeWarning):
 
 def warn(message: str, category: type[Warning]) -> None:
     """Issue a warning for the first caller outside of this package."""
-    level, frame = 1, sys._getframe()
+    level = 1
+    frame = sys._getframe()
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
-        level, frame = level + 1, frame.f_back
+        level += 1
+        frame = frame.f_back
     warnings.warn(message, category, stacklevel=level)
 
 

@@ -42,7 +42,8 @@ class _Connection(dummy.DatabaseWrapper):
     """The ``connection`` that hooks get: a database that has a column type for each of Python's types, and runs no SQL."""
 
     vendor = display_name = "keyspace"
-    ops_class, features_class = _Operations, _Features
+    ops_class = _Operations
+    features_class = _Features
     Database = SimpleNamespace(Binary=bytes)
 
     def cursor(self) -> NoReturn:

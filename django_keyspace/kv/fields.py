@@ -91,7 +91,10 @@ def _is_json(value: Any) -> bool:
         return True
     if kind is list:
         return all(map(_is_json, value))
-    return kind is dict and set(map(type, value)) <= {str} and all(map(_is_json, value.values()))
+    if kind is not dict:
+        return False
+    key_types = set(map(type, value))
+    return key_types <= {str} and all(map(_is_json, value.values()))
 
 
 def _load_time(text: str) -> datetime.time:
@@ -173,7 +176,9 @@ def _kind_of(cls: type) -> _Kind:
 
 
 def _is_custom(field: models.Field[Any, Any]) -> bool:
-    return _kind_of(type(field)).python is object or overrides(field, *PYTHON_HOOKS, *DATABASE_HOOKS)
+    """Return True if a field derives from none of Django's concrete fields, or converts values in its own way."""
+    has_unknown_kind = _kind_of(type(field)).python is object
+    return has_unknown_kind or overrides(field, *PYTHON_HOOKS, *DATABASE_HOOKS)
 
 
 def column_kind(field: models.Field[Any, Any]) -> type:
@@ -220,7 +225,9 @@ class FieldPlan:
 
     def __init__(self, field: models.Field[Any, Any]) -> None:
         self.kind, self._dump, self._load, self.is_ordered = _kind_of(type(field))
-        self.field, self.name, self.attname = field, field.name, field.get_attname()
+        self.field = field
+        self.name = field.name
+        self.attname = field.get_attname()
         self.plain = None if self._load else self.kind
         self._exact = None if isinstance(field, models.GenericIPAddressField | models.DecimalField) else self.kind
         automatic = self.is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
@@ -288,7 +295,9 @@ class FieldPlan:
                 return old != new and not old.is_nan()
         elif self.kind is REAL.date:
             return REAL.datetime.fromisoformat(stored).time() != datetime.time()
-        return isinstance(stored, dict | list) or (self.kind is datetime.time and "T" in stored[1:])
+        if isinstance(stored, dict | list):  # the field was a JSONField
+            return True
+        return self.kind is datetime.time and "T" in stored[1:]  # a date stands before the "T"
 
     def lacks_conversion(self, stored: Any) -> bool:
         """Return True if saving would change a value of a release before 0.3.0, and :meth:`restored` does not.
@@ -303,7 +312,11 @@ class FieldPlan:
             return self.field.get_prep_value(value)
         if type(value) is not self._exact and value is not None:
             value = self._convert(value, is_lookup=True)
-        return value if value is None or self._refine is None or self.kind in (int, Decimal) else self._refine(value)
+        if value is None or self._refine is None:
+            return value
+        if self.kind in (int, Decimal):  # a column's range and precision do not limit what it is compared with
+            return value
+        return self._refine(value)
 
     def other_forms(self, value: Any) -> list[Any]:
         """Return the column values that also count as equal: what only ``get_db_prep_save`` makes, if loading undoes that."""
@@ -347,7 +360,8 @@ class FieldPlan:
                 if Decimal(stored) % 1:
                     raise ValueError("it has a fraction")
                 return int(Decimal(stored))
-            if self.kind in (str, bytes) and isinstance(stored, str | bytes | dict | list | bool):
+            is_text_column = self.kind in (str, bytes)
+            if is_text_column and isinstance(stored, str | bytes | dict | list | bool):  # it held text, bytes or JSON
                 text = stored.decode() if isinstance(stored, bytes) else text_of(stored)
                 return text if self.kind is str else text.encode()
             if self.kind is bool and type(stored) is int:
@@ -402,9 +416,10 @@ class FieldPlan:
     ) -> InvalidValue:
         """Return the error for a value that the field does not accept."""
         quoted = shown(value, 80)
-        if isinstance(value, str) and (len(value) > 80 or not value.isprintable()):
-            # Django's messages contain the value in full.
-            reason = reason.replace(value, quoted)
+        if isinstance(value, str):
+            is_fit_to_show = len(value) <= 80 and value.isprintable()
+            if not is_fit_to_show:  # Django's messages contain the value in full
+                reason = reason.replace(value, quoted)
         if is_lookup:
             return error(f"{self.label} cannot be compared with {quoted}: {reason.rstrip('.')}.", self.name)
         return error(f"{self.label} cannot store {quoted}: {reason.rstrip('.')}. Nothing was changed.", self.name)
@@ -454,13 +469,19 @@ class CustomFieldPlan(FieldPlan):
 
     def __init__(self, field: models.Field[Any, Any]) -> None:
         super().__init__(field)
-        self._hooks, self._declared, self.plain = self._hooks_class(field), column_kind(field), None
-        self._encoding, self._base_kind = super().encoding, self.kind
+        self._hooks = self._hooks_class(field)
+        self._declared = column_kind(field)
+        self.plain = None
+        self._encoding = super().encoding
+        self._base_kind = self.kind
         self._prepares = overrides(field, "get_prep_value")
         if self.kind is object or overrides(field, *PYTHON_HOOKS):
-            self._encoding, self.is_ordered = f"{self.kind.__name__} of {type(field).__name__}", True
+            self._encoding = f"{self.kind.__name__} of {type(field).__name__}"
+            self.is_ordered = True
         # A key has the type that get_prep_value() returns: objects are stored under it.
-        self._is_key = field in getattr(getattr(getattr(field, "model", None), "_meta", None), "key_fields", ())
+        model = getattr(field, "model", None)  # an output_field has none
+        meta = getattr(model, "_meta", None)
+        self._is_key = field in getattr(meta, "key_fields", ())
         self._is_untyped = self._declared is object or (self._is_key and (self.kind is object or self._prepares))
         if not self._is_untyped:
             self.kind = self._declared
@@ -523,14 +544,20 @@ class CustomFieldPlan(FieldPlan):
     def _limited(self, stored: Any) -> Any:
         """Apply the column's range and precision to a stored value."""
         kind = self._declared
-        if kind in (int, Decimal, REAL.datetime) and type(value := self.column(stored)) is kind:
-            value = self._refiners[kind](value)
-            if kind is int or (limited := plain_form(value)) == stored:
-                return stored
-            # The field may store times without an offset, in a zone that only it knows.
-            is_shifted = kind is REAL.datetime and self._prepares and self.loaded(limited) != self.loaded(stored)
-            return stored if is_shifted else limited
-        return stored
+        if kind not in (int, Decimal, REAL.datetime):
+            return stored
+        value = self.column(stored)
+        if type(value) is not kind:  # a column keeps what it cannot convert
+            return stored
+        value = self._refiners[kind](value)  # raises if the value is out of range
+        if kind is int:  # an integer is only checked, and never changed
+            return stored
+        limited = plain_form(value)
+        if limited == stored:
+            return stored
+        # The field may store times without an offset, in a zone that only it knows.
+        is_shifted = kind is REAL.datetime and self._prepares and self.loaded(limited) != self.loaded(stored)
+        return stored if is_shifted else limited
 
     def restored(self, stored: Any) -> Any:
         self.loaded(stored)
@@ -598,7 +625,8 @@ class OrmFieldPlan(CustomFieldPlan):
     def __init__(self, field: models.Field[Any, Any]) -> None:
         super().__init__(field)
         if self._declared is not object:  # a key has its column's type, too
-            self.kind, self._is_untyped = self._declared, False
+            self.kind = self._declared
+            self._is_untyped = False
 
     def __reduce__(self) -> tuple[type, tuple[object]]:
         return OrmFieldPlan, (self.field,)
@@ -634,9 +662,13 @@ def plain_form(value: Any) -> Any:
 def typed(kind: type, stored: Any) -> Any:
     """Return a stored value as a column of some type would. Like SQLite, a column keeps what it cannot convert."""
     kind = real_class(kind)
-    if kind in (object, bytes, type(stored)) or kind not in STOCK_PLANS or isinstance(stored, bytes | dict | list):
+    if kind in (object, bytes, type(stored)) or kind not in STOCK_PLANS:  # there is nothing to convert it to
         return stored
-    if (kind is bool and stored not in (0, 1)) or (kind is datetime.timedelta and type(stored) is float):
+    if isinstance(stored, bytes | dict | list):  # only text and numbers are converted
+        return stored
+    if kind is bool and stored not in (0, 1):  # a boolean would lose the value
+        return stored
+    if kind is datetime.timedelta and type(stored) is float:  # a stored duration is a whole number of microseconds
         return stored
     try:
         value = STOCK_PLANS[kind].loaded(stored)

@@ -58,7 +58,8 @@ class BaseManager(_Base[T]):
 
     def contribute_to_class(self, model: type[Model], name: str) -> None:
         """Attach the manager to a model."""
-        self.model, self.name = model, name
+        self.model = model
+        self.name = name
         own = type(self)
         # Fast path: a get by key needs no query set, unless a subclass changes how objects are found.
         self._is_plain = (
@@ -128,7 +129,9 @@ class BaseManager(_Base[T]):
         return self.get_queryset().db
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, BaseManager) and type(self) is type(other) and self.__dict__ == other.__dict__
+        if type(self) is not type(other):
+            return False
+        return self.__dict__ == other.__dict__
 
     __hash__ = object.__hash__
 
@@ -216,7 +219,9 @@ class Manager(_FromQuerySet[T]):
             return None
         meta = self.model._meta
         ((name, value),) = keywords.items()
-        if len(meta.key_names) != 1 or (name != "pk" and name != meta.key_names[0]):
+        if len(meta.key_names) != 1:
+            return None
+        if name != "pk" and name != meta.key_names[0]:
             return None
         storage = storage_of(self.model, self._db)
         if not storage.schema.known.has_key or meta.key_plans[0].kind is Decimal:  # storing a decimal would round it

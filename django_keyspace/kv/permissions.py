@@ -16,7 +16,8 @@ def create_permissions(
 ) -> None:
     """Receive ``post_migrate``. Apps without a models module get no signal, so that of ``auth`` stands in for all."""
     try:
-        content_types, permissions = apps.get_model("contenttypes.ContentType"), apps.get_model("auth.Permission")
+        content_types = apps.get_model("contenttypes.ContentType")
+        permissions = apps.get_model("auth.Permission")
     except LookupError:
         return
     if not router.allow_migrate_model(using, permissions):

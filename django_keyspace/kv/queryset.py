@@ -256,10 +256,12 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Example:
             Visit.objects.only("city").get(pk="ada").get_deferred_fields()  # -> {'pages'}
         """
-        query, fields = self._objects()._query, self.__field_names(names)
-        return self._with(
-            query.replace(deferred=fields if query.loads_only else fields - query.deferred, loads_only=True)
-        )
+        query = self._objects()._query
+        fields = self.__field_names(names)
+        if not query.loads_only:
+            fields -= query.deferred  # what defer() has named stays deferred
+        # With loads_only, ``deferred`` names the fields to load.
+        return self._with(query.replace(deferred=fields, loads_only=True))
 
     def defer(self, *names: Any) -> Self:
         """Read these fields only when they are used. ``defer(None)`` loads all fields again.
@@ -272,10 +274,13 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         if names == (None,):
             return self._with(query.replace(deferred=frozenset(), loads_only=False))
         fields = self.__field_names(names)
-        if query.loads_only and query.deferred - fields:
-            return self._with(query.replace(deferred=query.deferred - fields))
-        deferred = fields - query.deferred if query.loads_only else fields | query.deferred
-        return self._with(query.replace(deferred=deferred, loads_only=False))
+        if not query.loads_only:
+            return self._with(query.replace(deferred=fields | query.deferred, loads_only=False))
+        loaded = query.deferred  # after only(), it names the fields to load
+        if still_loaded := loaded - fields:
+            return self._with(query.replace(deferred=still_loaded))
+        # Nothing is left of only(). As in the ORM, the other names now count as a plain defer().
+        return self._with(query.replace(deferred=fields - loaded, loads_only=False))
 
     def __field_names(self, names: Iterable[str]) -> frozenset[str]:
         return frozenset(self.model._meta.get_field(name).name for name in names)
@@ -307,16 +312,29 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         if flat and (named or len(names) > 1):
             raise TypeError("values_list(flat=True) takes one field, and cannot be combined with named=True.")
-        query, labels, number = self._query, [], 0
-        for item in names:
-            label = item
-            if not isinstance(item, str):
-                while label is item or label in names or label in query.annotations or label in self.model._meta.plans:
-                    number += 1
-                    label = f"{_default_alias(item) or type(item).__name__.lower()}{number}"
-                query = query.annotated({label: item})
+        query, labels = self.__with_labels(names)
+        if flat:
+            return self._with(query.shaped("flat", labels))
+        return self._with(query.shaped("named" if named else "tuple", labels))
+
+    def __with_labels(self, items: tuple[Any, ...]) -> tuple[Query, list[str]]:
+        """Return the query and a label for each item. An expression is annotated under a free name, such as ``lower1``."""
+        query = self._query
+        labels = []
+        number = 0
+        for item in items:
+            if isinstance(item, str):
+                labels.append(item)
+                continue
+            stem = _default_alias(item) or type(item).__name__.lower()
+            taken = [*items, *query.annotations, *self.model._meta.plans]
+            number += 1
+            while f"{stem}{number}" in taken:
+                number += 1
+            label = f"{stem}{number}"
+            query = query.annotated({label: item})
             labels.append(label)
-        return self._with(query.shaped("flat" if flat else "named" if named else "tuple", labels))
+        return query, labels
 
     def dates(self, field_name: str, kind: str, order: str = "ASC") -> QuerySet[datetime.date]:
         """Return the distinct years, months, weeks or days of a field, as dates.
@@ -362,13 +380,13 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         return self.__combined(other, "^")
 
     def __combined(self, other: QuerySet[T], sign: str) -> Self:
+        """Join the conditions of two query sets with ``&``, ``|`` or ``^``. The order of the right one wins."""
         if not isinstance(other, QuerySet) or other.model is not self.model or other.db != self.db:
             raise TypeError(f"{sign} combines query sets of the same model and alias.")
-        if sign != "&" and NOTHING in (self._query.where, other._query.where):
+        if sign != "&" and NOTHING in (self._query.where, other._query.where):  # none() leaves the other side as it is
             return self._with(other._query if self._query.where is NOTHING else self._query)
         left, right = self.__unsliced("combine"), other.__unsliced("combine")
-        forms = [(each.distinct, dict(each.columns or ()).keys()) for each in (left, right)]
-        if forms[0] != forms[1] or left.group_by is not None or right.group_by is not None:
+        if not _can_combine(left, right):
             raise TypeError(
                 f"{sign} combines query sets with the same values() and distinct(), and without aggregates."
             )
@@ -412,7 +430,8 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
 
     async def aiterator(self, chunk_size: int | None = None) -> AsyncIterator[T]:
         """Like :meth:`iterator`, for ``async for``."""
-        size, results = _chunk_size(chunk_size), await self._arun(self.__stream())
+        size = _chunk_size(chunk_size)
+        results = await self._arun(self.__stream())
         while chunk := await self._arun(results.next_chunk(size)):
             for result in chunk:
                 yield result
@@ -466,11 +485,16 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
         if "_query" not in state:  # pickled by 0.1.0
-            order, (shape, columns) = state["_named_order"], state["_shape"]
-            same = {name: state[f"_{name}"] for name in ("where", "is_reversed", "low", "high")}
-            self._query = Query(self.model).replace(**same, order_by=order or (), default_ordering=order is None)
-            if shape not in ("object", "only"):
-                self._query = self._query.shaped(shape, [name for name, _ in columns])
+            self.__restore_query(state)
+
+    def __restore_query(self, state: dict[str, Any]) -> None:
+        """Build the query from the separate attributes in which 0.1.0 kept it."""
+        order = state["_named_order"]
+        shape, columns = state["_shape"]
+        unchanged = {name: state[f"_{name}"] for name in ("where", "is_reversed", "low", "high")}
+        self._query = Query(self.model).replace(**unchanged, order_by=order or (), default_ordering=order is None)
+        if shape not in ("object", "only"):
+            self._query = self._query.shaped(shape, [name for name, _ in columns])
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
         return self._with(self._query)
@@ -483,8 +507,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Example:
             Visit.objects.get(pk="ada").city  # -> 'London'
         """
-        query = (self.filter(*trees, **keywords) if trees or keywords else self)._query
-        found = yield from self._all(query.unordered().sliced(0, 2))
+        matching = self.filter(*trees, **keywords) if trees or keywords else self
+        query = matching._query
+        found = yield from self._all(query.unordered().sliced(0, 2))  # a second result proves that there are several
         if len(found) == 1:
             return found[0]
         condition = str(query.where).removeprefix("(").removesuffix(")").replace("__exact=", "=") or "the query"
@@ -502,7 +527,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         if self.ordered and self._answers is not None:
             return next(iter(self._answers), None)
-        return next(iter((yield from self._all(self.__in_order("first")._query.sliced(0, 1)))), None)
+        query = self.__in_order("first")._query
+        found = yield from self._all(query.sliced(0, 1))
+        return found[0] if found else None
 
     first, afirst = model_twins(_first)
 
@@ -533,7 +560,10 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         order = names or self.model._meta.get_latest_by
         if not order:
             raise QueryError("earliest() and latest() need the name of a field, or Meta.get_latest_by.")
-        return (yield from self.order_by(*([order] if isinstance(order, str) else order))[:1]._get())
+        if isinstance(order, str):
+            order = [order]
+        first = self.order_by(*order)[:1]
+        return (yield from first._get())
 
     earliest, aearliest = model_twins(_earliest)
 
@@ -570,7 +600,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         if self._answers is not None:
             return bool(self._answers)
-        return bool((yield from self._with(self._query.unordered().sliced(0, 1))._count()))
+        at_most_one = self._with(self._query.unordered().sliced(0, 1))
+        number = yield from at_most_one._count()
+        return bool(number)
 
     exists, aexists = model_twins(_exists)
 
@@ -590,7 +622,8 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             raise QueryError("contains() takes an object that has been saved.")
         if self._answers is not None:
             return obj in self._answers
-        return (yield from self.filter(**{name: getattr(obj, name) for name in obj._meta.key_names})._exists())
+        key = {name: getattr(obj, name) for name in obj._meta.key_names}
+        return (yield from self.filter(**key)._exists())
 
     contains, acontains = model_twins(_contains)
 
@@ -620,11 +653,14 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         self.__unsliced("use in_bulk() on")
         self.__refuse_rows("in_bulk")
-        meta, ids = self.model._meta, id_list if ids is None else ids
+        if ids is None:
+            ids = id_list
+        meta = self.model._meta
         if field_name != "pk" and (meta.get_field(field_name).name,) not in meta.unique_groups:
             raise QueryError(f"in_bulk() needs the key or a unique field, and {meta.label}.{field_name} is not unique.")
         wanted = self if ids is None else self.filter(**{f"{field_name}__in": ids})
-        return {getattr(obj, field_name): obj for obj in (yield from wanted._all())}
+        objs = yield from wanted._all()
+        return {getattr(obj, field_name): obj for obj in objs}
 
     in_bulk, ain_bulk = model_twins(_in_bulk)
 
@@ -634,7 +670,9 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Example:
             Visit.objects.filter(city="London").explain()  # -> "range of the index city, pages..."
         """
-        return str((yield from (yield from self.__start(self._query)).cursor.plan()))
+        results = yield from self.__start(self._query)
+        plan = yield from results.cursor.plan()
+        return str(plan)
 
     explain, aexplain = model_twins(_explain)
 
@@ -665,22 +703,32 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         """
         with contextlib.suppress(self.model.DoesNotExist):
             return (yield CallMethod(self._objects(), "get", keywords)), False
-        given = {name.removesuffix("__exact"): value for name, value in keywords.items()}
-        values = {name: value for name, value in given.items() if SEPARATOR not in name} | dict(defaults or {})
-        for name in values:
-            if not getattr(getattr(self.model, name, None), "fset", None):
-                self.model._meta.get_field(name)
-        values = _called(values)
+        values = self.__values_to_create(keywords, defaults)
         try:
             with written_models() as written:
                 return (yield CallMethod(self, "create", values)), True
-        except DuplicateValue:
+        except DuplicateValue:  # another caller may have created the object in the meantime
             if self.model not in written:  # otherwise the object is stored, and the error is a receiver's
                 with contextlib.suppress(self.model.DoesNotExist):
                     return (yield CallMethod(self._objects(), "get", keywords)), False
             raise
 
     get_or_create, aget_or_create = model_twins(_get_or_create, alters_data=True)
+
+    def __values_to_create(self, keywords: Mapping[str, Any], defaults: Mapping[str, Any] | None) -> dict[str, Any]:
+        """Return the values of a new object: the keywords that ask for an exact value, overridden by the defaults."""
+        values = {}
+        for keyword, value in keywords.items():
+            name = keyword.removesuffix("__exact")
+            if SEPARATOR not in name:
+                values[name] = value
+        values.update(defaults or {})
+        for name in values:
+            attribute = getattr(self.model, name, None)
+            has_setter = getattr(attribute, "fset", None)
+            if not has_setter:
+                self.model._meta.get_field(name)  # raises for an unknown name
+        return _called(values)
 
     def _update_or_create(
         self,
@@ -710,6 +758,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
                     yield CallMethod(obj, "save", {"using": self.db})
                 break
             except Conflict as conflict:
+                # Only a refused save of this object is tried again. Any other conflict comes from the site's own code.
                 if conflict.mine is not obj or written:
                     raise
             finally:
@@ -731,7 +780,8 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
             visits = [Visit(user="joe", city="Rome"), Visit(user="kim", city="Rome")]
             len(Visit.objects.bulk_create(visits, timeout=60))  # -> 2
         """
-        checked, size = self.__own(objs), bulk_writes.block_size(batch_size)
+        checked = self.__own(objs)
+        size = bulk_writes.block_size(batch_size)
         yield from bulk_writes.create(self._own_storage(), checked, size, ignore_conflicts, timeout)
         return checked
 
@@ -746,7 +796,8 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
                 visit.pages = 0
             Visit.objects.bulk_update(visits, ["pages"])  # -> 2
         """
-        storage, size = self._own_storage(), bulk_writes.block_size(batch_size)
+        storage = self._own_storage()
+        size = bulk_writes.block_size(batch_size)
         names = [storage.changeable(name).name for name in fields]
         if not names:
             raise QueryError("bulk_update() needs the names of the fields to store.")
@@ -776,7 +827,8 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         Example:
             Visit.objects.filter(city="London").update(pages=F("pages") + 1)  # -> 2
         """
-        storage, query = self._own_storage(), self.__to_write("update")
+        storage = self._own_storage()
+        query = self.__to_write("update")
         readings: Readings = {}
         checked = yield from storage.changes(changes, query.annotations, refuse_parts=True, readings=readings)
         results = yield from self.__start(query, readings)
@@ -806,9 +858,19 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
                         progress.done += yield from storage.delete(storage.instance(record), self)
                 else:
                     progress.done += yield from bulk_writes.delete_found(storage, found, results.where)
-        return progress.done, {self.model._meta.label: progress.done} if progress.done else {}
+        by_model = {self.model._meta.label: progress.done} if progress.done else {}
+        return progress.done, by_model
 
     delete, adelete = model_twins(_delete, alters_data=True)
+
+
+def _can_combine(left: Query, right: Query) -> bool:
+    """Return True if two queries have results of the same form, and neither has groups."""
+    if left.group_by is not None or right.group_by is not None:
+        return False
+    left_names = {name for name, _ in left.columns or ()}
+    right_names = {name for name, _ in right.columns or ()}
+    return left.distinct == right.distinct and left_names == right_names
 
 
 def _called(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -823,8 +885,10 @@ def _default_alias(expression: Any) -> str:
 
 
 def _by_name(method: str, unnamed: Iterable[object], named: Mapping[str, object]) -> dict[str, object]:
+    """Return the expressions of a call by their names. One without a keyword has its default, such as ``pages__max``."""
     found: dict[str, object] = {}
-    for name, expression in [*((_default_alias(each), each) for each in unnamed), *named.items()]:
+    defaulted = [(_default_alias(each), each) for each in unnamed]
+    for name, expression in [*defaulted, *named.items()]:
         if not name:
             raise QueryError(f"{method}() needs a name for {expression!r:.80}. Pass it as a keyword.")
         if name in found:

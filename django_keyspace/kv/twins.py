@@ -51,4 +51,6 @@ def model_twins(
 
 
 def _lacks_async_version(cls: type, name: str) -> bool:
-    return any(name in vars(ancestor) and f"a{name}" not in vars(ancestor) for ancestor in cls.__mro__)
+    """Return True if a class or one of its bases defines a method without its async twin."""
+    namespaces = map(vars, cls.__mro__)
+    return any(name in defined and f"a{name}" not in defined for defined in namespaces)

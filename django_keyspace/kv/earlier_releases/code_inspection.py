@@ -32,7 +32,8 @@ _DYNAMIC_BUILTINS: Final = frozenset({"__import__", "compile", "eval", "exec", "
 
 def only_parses(method: object, owner: object) -> bool:
     """Return True if all the code that a method of ``owner`` names is plain Python, or from a module that runs no input."""
-    pending, seen = [method], {id(owner): owner}
+    pending = [method]
+    seen = {id(owner): owner}
     while pending:
         each = pending.pop()
         if id(each) not in seen:
@@ -52,9 +53,9 @@ def _parts_of(each: Any, owner: object) -> Iterable[object] | None:
         home = getattr(each, "__objclass__", each).__module__
         if home is None:  # a bound method
             return [each.__self__]
-        return (
-            () if _is_parsing_module(home) and not (home == "builtins" and each.__name__ in _DYNAMIC_BUILTINS) else None
-        )
+        if home == "builtins" and each.__name__ in _DYNAMIC_BUILTINS:  # these can reach any code
+            return None
+        return () if _is_parsing_module(home) else None
     if kind is FunctionType:
         return () if _is_parsing_module(each.__globals__.get("__name__", "")) else _named_by(each, owner)
     if issubclass(kind, type):

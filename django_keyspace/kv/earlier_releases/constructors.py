@@ -49,7 +49,8 @@ class Constructor:
     """
 
     def __init__(self, model: Any, names: tuple[str, ...]) -> None:
-        self._model, self._init = model, model.__init__
+        self._model = model
+        self._init = model.__init__
         self._ways = _ways_to_call(self._init, names)
         self._may_need_keywords = len(self._ways) > 1 and any(map(reads_keywords, _overrides_of_init(model)))
 
@@ -58,38 +59,53 @@ class Constructor:
         if not (ways := self._ways):
             return self._bare(stored)
         best = self._attempt(ways[0], stored)
-        is_refused = best.error is not None and STORED in vars(best.obj)  # before Model.__init__ ran
-        if len(ways) > 1 and (is_refused or (self._may_need_keywords and (best.error or best.replaced))):
-            attempts = {ways[0]: best, ways[1]: self._attempt(ways[1], _copied(stored))}
-            by_position, by_keyword = attempts["positions"], attempts["keywords"]
-            if by_position.error or by_keyword.error:  # this object's values may be the cause, so the order stays
-                best = by_position if by_keyword.error and not by_position.error else by_keyword
-            elif self._needs_keywords(by_position.replaced, by_keyword.replaced, stored):
-                best, self._ways = by_keyword, ("keywords", "positions")
-            else:
-                best, self._ways = by_position, ("positions", "keywords")
+        if len(ways) > 1:
+            is_refused = best.error is not None and STORED in vars(best.obj)  # before Model.__init__ ran
+            may_lack_keywords = self._may_need_keywords and (best.error or best.replaced)
+            if is_refused or may_lack_keywords:
+                attempts = {ways[0]: best, ways[1]: self._attempt(ways[1], _copied(stored))}
+                best = self._better(attempts["positions"], attempts["keywords"], stored)
         if best.error is None:
             return best.obj
         if isinstance(best.error, KeyError) and STORED in vars(best.obj):  # it needs a keyword that is not a field
             return self._bare(stored)
         raise best.error
 
+    def _better(self, by_position: _Attempt, by_keyword: _Attempt, stored: Data) -> _Attempt:
+        """Choose between two attempts. If both have succeeded, the next object tries the better way first."""
+        # After an error the order stays, since this object's values may be the cause.
+        if by_position.error:
+            return by_keyword
+        if by_keyword.error:
+            return by_position
+        if self._needs_keywords(by_position.replaced, by_keyword.replaced, stored):
+            self._ways = ("keywords", "positions")
+            return by_keyword
+        self._ways = ("positions", "keywords")
+        return by_position
+
     def _needs_keywords(self, by_position: Data, by_keyword: Data, stored: Data) -> bool:
-        """Return True if a constructor has replaced values for lack of keywords, rather than because of ``args``."""
-        if not by_keyword.keys() <= by_position.keys() or not _differences(by_position, by_keyword):
+        """Return True if a constructor has replaced values for lack of keywords, rather than because of ``args``.
+
+        ``by_position`` and ``by_keyword`` are the values that it has replaced in the two attempts.
+        """
+        if not by_keyword.keys() <= by_position.keys():  # keywords make it replace further fields
             return False
+        if not _differences(by_position, by_keyword):  # keywords change nothing
+            return False
+        # If the lack of keywords is the cause, a call without any arguments replaces those values too.
         by_nothing = self._attempt("nothing", _copied(stored)).replaced
-        if by_keyword.keys() < by_position.keys():
+        if by_keyword.keys() < by_position.keys():  # keywords spare some fields
             return by_position.keys() <= by_nothing.keys()
         return not _differences(by_position, by_nothing)
 
     def _attempt(self, passing: Passing, stored: Data) -> _Attempt:
         obj = self._model.__new__(self._model)
         vars(obj).update({"_state": ModelState(), STORED: stored})
+        args = stored.values() if passing == "positions" else ()
+        kwargs = stored if passing == "keywords" else {}
         try:
-            self._init(
-                obj, *(stored.values() if passing == "positions" else ()), **(stored if passing == "keywords" else {})
-            )
+            self._init(obj, *args, **kwargs)
         except Exception as error:
             reraise_interrupt(error)
             return _Attempt(obj, {}, error)
@@ -104,11 +120,13 @@ class Constructor:
 
 def _differences(old: Data, new: Data) -> Data:
     """Return the new values of the fields in ``old`` that have changed."""
-    return {
-        name: other
-        for name, value in old.items()
-        if (other := new.get(name)) is not value and (other == value) is not True
-    }
+    changed = {}
+    for name, value in old.items():
+        other = new.get(name)
+        is_same = other is value or (other == value) is True  # a custom value's == need not return a bool
+        if not is_same:
+            changed[name] = other
+    return changed
 
 
 def _overrides_of_init(model: type) -> list[object]:

@@ -69,9 +69,10 @@ class LenientHooks(FieldHooks):
             return False
         cleaned = _result_or_none(self._field.to_python, _SAMPLE_TEXT)
         loaded = _result_or_none(lambda text: self.load(self.for_saving_uncleaned(text)), _SAMPLE_TEXT)
-        return any(isinstance(each, str) and each != _SAMPLE_TEXT for each in (cleaned, loaded)) or not isinstance(
-            loaded, str
-        )
+        if isinstance(cleaned, str) and cleaned != _SAMPLE_TEXT:  # to_python() tidies text
+            return True
+        is_stored_as_given = isinstance(loaded, str) and loaded == _SAMPLE_TEXT
+        return not is_stored_as_given
 
 
 def _has_text(value: object) -> bool:
@@ -89,9 +90,11 @@ def _for_none(hook: Callable[[Any], Any]) -> Any:
     Returns None if the hook does not expect it: it fails, or treats it as text.
     """
     result = _result_or_none(hook, None)
-    if result is None or (result == _result_or_none(hook, "None") and result != _result_or_none(hook, "")):
+    if result is None:
         return None
-    return result
+    # Matching the result for "None" proves nothing if empty text gives that result too.
+    treats_as_text = result == _result_or_none(hook, "None") and result != _result_or_none(hook, "")
+    return None if treats_as_text else result
 
 
 def _result_or_none(hook: Callable[[Any], Any], value: str | None) -> Any:

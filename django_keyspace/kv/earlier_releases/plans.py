@@ -37,7 +37,8 @@ class LenientFieldPlan(CustomFieldPlan):
 
     def _python(self, stored: Any) -> Any:
         """Load a value. Earlier releases passed the stored form, so a field that rejects the ORM's form gets that."""
-        first, second = self._as_from_database(stored), stored
+        first = self._as_from_database(stored)
+        second = stored
         if first is stored:
             return super()._python(stored)
         if self._declared is Json and self._hooks.converters and not self._parses_json:
@@ -84,9 +85,11 @@ class LenientFieldPlan(CustomFieldPlan):
         if not self._is_form_of(value, stored):
             return False
         saved = self.stored(value)
-        # Release 0.3.0 may have stored it, and hashing a digest again would lose the key.
-        may_be_digest = isinstance(saved, str | bytes) and type(saved) is type(stored) and len(saved) == len(stored)
-        return not may_be_digest and bool(self.column(saved) != self.column(stored))
+        if isinstance(saved, str | bytes) and type(saved) is type(stored):
+            may_be_digest = len(saved) == len(stored)
+            if may_be_digest:  # release 0.3.0 may have stored it, and hashing a digest again would lose the key
+                return False
+        return bool(self.column(saved) != self.column(stored))
 
     def _adapted(self, stored: Any, may_narrow: bool = False) -> Any:
         """Return the saved form of a value that was stored before 0.3.0, if both forms load as the same value.
@@ -95,19 +98,30 @@ class LenientFieldPlan(CustomFieldPlan):
             may_narrow: also apply one that normalizes values, such as to lower case.
         """
         hooks = self._hooks
-        if hooks.adapts and (self._prepares or not hooks.converters):  # release 0.2.0 refused other fields
-            try:
-                value = self._python(stored)
-                if self._is_form_of(value, stored):
-                    # A key must have one form. Other values stay as they are if lookups find them so.
-                    other = hooks.for_saving if self._is_key else hooks.for_lookup
-                    saved = self._for_column(value, hooks.for_saving)
-                    if saved == self._for_column(value, other) and (new := plain_form(saved)) != stored:
-                        again = self._python(new)
-                        if again == value or (may_narrow and self._for_column(again, hooks.for_saving) == saved):
-                            return new
-            except HOOK_ERRORS as error:
-                reraise_interrupt(error)
+        if not hooks.adapts:
+            return stored
+        if not self._prepares and hooks.converters:  # release 0.2.0 refused such fields
+            return stored
+        try:
+            value = self._python(stored)
+            if not self._is_form_of(value, stored):  # those releases stored the result of get_prep_value()
+                return stored
+            # A key must have one form. Other values stay as they are if lookups find them so.
+            for_finding = hooks.for_saving if self._is_key else hooks.for_lookup
+            saved = self._for_column(value, hooks.for_saving)
+            can_be_found = saved == self._for_column(value, for_finding)
+            if not can_be_found:
+                return stored
+            new = plain_form(saved)
+            if new == stored:
+                return stored
+            reloaded = self._python(new)
+            if reloaded == value:
+                return new
+            if may_narrow and self._for_column(reloaded, hooks.for_saving) == saved:  # a further save changes nothing
+                return new
+        except HOOK_ERRORS as error:
+            reraise_interrupt(error)
         return stored
 
     def _is_form_of(self, value: Any, stored: Any) -> bool:

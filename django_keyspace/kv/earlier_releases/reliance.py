@@ -48,7 +48,8 @@ def hooks_that_lack_to_python(plan: FieldPlan) -> list[str]:
     with warnings.catch_warnings(action="ignore"):
         for sample in _UNTIDY.get(kind, ()):
             tidy = _tried(field.to_python, sample)
-            is_tidied = type(tidy) is (type(sample) if kind is Json else kind) and tidy != sample
+            column_type = type(sample) if kind is Json else kind
+            is_tidied = type(tidy) is column_type and tidy != sample
             if is_tidied and _tried(field.to_python, tidy) == tidy and _needs_tidying(field, sample, tidy):
                 return _hooks_to_change(field, sample, tidy)
     return []

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import compress
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.kv.queries.text_prefilter import candidates
 
@@ -17,15 +17,18 @@ if TYPE_CHECKING:
     from django_keyspace.kv.queries.terms import Row, Term
     from django_keyspace.kv.records import Data, Found
 
-_BATCH_MIN, _PREFILTER_MIN = 4, 16
-"""The minimum numbers of records for which the fast paths pay off."""
+_BATCH_MIN: Final = 4
+"""The minimum number of records for which a batch pays off."""
+_PREFILTER_MIN: Final = 16
+"""The minimum number of records for which the text prefilter pays off."""
 
 
 class Batch:
     """The data of some objects."""
 
     def __init__(self, storage: Storage, datas: list[Data]) -> None:
-        self._storage, self._datas = storage, datas
+        self._storage = storage
+        self._datas = datas
         self._columns: dict[str, list[Any]] = {}
 
     @classmethod

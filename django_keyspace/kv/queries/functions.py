@@ -99,15 +99,23 @@ def common_kind(what: object, kinds: Iterable[type]) -> type:
 
 
 def _divide(left: Any, right: Any) -> object:
+    """Divide as in SQL: integers round towards zero, where Python's ``//`` rounds down."""
     if not right:
         return None
     if type(left) is type(right) is int:
-        return abs(left) // abs(right) * (1 if (left < 0) == (right < 0) else -1)
+        quotient = abs(left) // abs(right)
+        have_same_sign = (left < 0) == (right < 0)
+        return quotient if have_same_sign else -quotient
     return left / right
 
 
 def _remainder(left: Any, right: Any) -> object:
-    return abs(left) % abs(right) * (-1 if left < 0 else 1) if right else None
+    """Return the remainder as in SQL: it has the sign of the left operand, where Python's ``%`` takes the right one's."""
+    if not right:
+        return None
+    remainder = abs(left) % abs(right)
+    sign = -1 if left < 0 else 1
+    return remainder * sign
 
 
 def time_between(end: datetime.time, start: datetime.time) -> datetime.timedelta:
@@ -133,7 +141,8 @@ OPERATORS: Final[dict[str, Callable[[Any, Any], object]]] = {
 
 def operand_kinds(sign: str, left: type, right: type) -> tuple[type, type, type]:
     """Return the kinds to which both operands are converted, and that of the result."""
-    moment, span = REAL.datetime, datetime.timedelta
+    moment = REAL.datetime
+    span = datetime.timedelta
     if left in NUMBERS and right in NUMBERS:
         kind = common_kind(sign, (left, right))
         return kind, kind, kind
@@ -206,7 +215,8 @@ def _first_of(kind: type, zone: ZoneInfo, year: int, month: int, day: int) -> ob
 def truncate(part: str, kind: type, value: Any, zone: datetime.tzinfo) -> object:
     """``Trunc``. A datetime stays in the zone, so that a cast gives its local date."""
     moment = _local(value, zone)
-    if part in ("year", "month", "day") and type(moment) is REAL.datetime and type(moment.tzinfo) is ZoneInfo:
+    is_in_named_zone = type(moment) is REAL.datetime and type(moment.tzinfo) is ZoneInfo
+    if is_in_named_zone and part in ("year", "month", "day"):
         month = 1 if part == "year" else moment.month
         day = moment.day if part == "day" else 1
         return _first_of(kind, moment.tzinfo, moment.year, month, day)
@@ -256,8 +266,11 @@ def _right(text: str, length: int) -> str:
 
 
 def _replace(text: str, old: str, new: str) -> str:
-    limits.check_length(len(text) + text.count(old) * (len(new) - len(old)) if old else 0)
-    return text.replace(old, new) if old else text
+    if not old:  # str.replace() would insert the new text between all characters
+        return text
+    growth = text.count(old) * (len(new) - len(old))
+    limits.check_length(len(text) + growth)
+    return text.replace(old, new)
 
 
 def _position(text: str, part: str) -> int:
@@ -287,7 +300,10 @@ def _null_if(value: object, other: object) -> object:
 
 
 def _round(value: float, places: int) -> object:
-    return type(value)(Decimal(str(value)).quantize(Decimal(1).scaleb(-places), ROUND_HALF_UP))
+    """``Round``. Halves round away from zero, where Python's ``round`` takes the even neighbour."""
+    last_place = Decimal(1).scaleb(-places)
+    rounded = Decimal(str(value)).quantize(last_place, ROUND_HALF_UP)
+    return type(value)(rounded)
 
 
 def _ceiling(value: float) -> float:

@@ -40,7 +40,8 @@ def resolved(resolve: Callable[[Any], T], item: object) -> T:
 
 def check_size(root: object) -> None:
     """Raise QueryError if an expression or a term is too deep or too large. A part counts each time it is used."""
-    level, total = [(root, 1)], 0
+    level = [(root, 1)]  # the parts at one depth, each with the number of its uses
+    total = 0
     for _ in range(DEPTH_MAX):
         below: dict[int, tuple[object, int]] = {}
         for item, uses in level:
@@ -57,7 +58,13 @@ def check_size(root: object) -> None:
 
 def _parts(item: Any) -> Sequence[object]:
     if isinstance(item, Q):
-        return [child[-1] if type(child) is tuple and child else child for child in item.children]
+        parts = []
+        for child in item.children:
+            if type(child) is tuple and child:  # a keyword and its value
+                parts.append(child[-1])
+            else:
+                parts.append(child)
+        return parts
     if hasattr(type(item), "get_source_expressions"):
         return item.get_source_expressions()  # type: ignore[no-any-return]
     return item.children if isinstance(item, Tree) else ()

@@ -63,13 +63,18 @@ def _json_equal(value: object, wanted: object) -> bool:
 
 
 def _json_compare(test: Test, value: object, wanted: object) -> bool:
-    comparable = type(value) is type(wanted) is str or (type(value) in NUMBERS and type(wanted) in NUMBERS)
-    return comparable and test(value, wanted)
+    """Order two JSON values. The result is False unless both are text, or both are numbers."""
+    are_texts = type(value) is str and type(wanted) is str
+    are_numbers = type(value) in NUMBERS and type(wanted) in NUMBERS
+    return (are_texts or are_numbers) and test(value, wanted)
 
 
 def _holds(whole: object, part: object) -> bool:
+    """Return True if each member of a JSON object or list has a match in another, at every depth."""
     if isinstance(whole, dict) and isinstance(part, dict):
-        return all(key in whole and _holds(whole[key], item) for key, item in part.items())
+        if not part.keys() <= whole.keys():
+            return False
+        return all(_holds(whole[key], item) for key, item in part.items())
     if isinstance(whole, list) and isinstance(part, list):
         return all(any(_holds(each, item) for each in whole) for item in part)
     return _json_equal(whole, part)
@@ -79,7 +84,9 @@ def _json_contains(whole: object, part: object) -> bool:
     whole = json_value(whole)
     part = json_value(part)
     # As in PostgreSQL, a list also contains its scalars, but only at the top level.
-    return _holds(whole, [part] if isinstance(whole, list) and not isinstance(part, list | dict) else part)
+    if isinstance(whole, list) and not isinstance(part, list | dict):
+        part = [part]
+    return _holds(whole, part)
 
 
 def _json_contained_by(part: object, whole: object) -> bool:
@@ -157,12 +164,17 @@ class Condition(Term):
         return Term.evaluate_many(self, batch)
 
     def _test_many(self, values: list[Any]) -> Iterator[bool]:
+        """Apply the lookup to each value."""
         test = LOOKUPS[self.lookup]
-        if isinstance(test, partial) and test.func is _on_text and set(map(type, values)) == {str}:
-            (test, folds), wanted = test.args, text_of(self.value)
-            return map(
-                test, map(str.casefold, values) if folds else values, repeat(wanted.casefold() if folds else wanted)
-            )
+        if isinstance(test, partial) and test.func is _on_text:
+            types = set(map(type, values))
+            if types == {str}:
+                # Fast path: do what _on_text() does, without a call of it for each value.
+                text_test, folds = test.args
+                wanted = text_of(self.value)
+                if folds:
+                    return map(text_test, map(str.casefold, values), repeat(wanted.casefold()))
+                return map(text_test, values, repeat(wanted))
         return map(test, values, repeat(self.value))
 
     def fields(self) -> Iterator[str]:
@@ -206,7 +218,8 @@ class Group(Term):
                     results[position] = self.any_of != self.negated
                 if number < len(self.children):
                     undecided = list(map(operator.ne, values, repeat(self.any_of)))
-                    positions, batch = list(compress(positions, undecided)), batch.where(undecided)
+                    positions = list(compress(positions, undecided))
+                    batch = batch.where(undecided)
                     if not positions:
                         break
         return results
@@ -235,4 +248,9 @@ def joined(*conditions: Term, any_of: bool = False) -> Group:
 
 def is_impossible(condition: Term) -> bool:
     """Return True if a condition requires :data:`NOTHING`."""
-    return any(isinstance(part, Group) and not operands(part, any_of=True) for part in operands(condition))
+    for required in operands(condition):
+        if isinstance(required, Group):
+            alternatives = operands(required, any_of=True)
+            if not alternatives:
+                return True
+    return False

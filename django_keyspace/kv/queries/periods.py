@@ -73,9 +73,11 @@ def with_date_ranges(meta: Options, where: Term, is_negated: bool = False) -> Te
         if isinstance(child, Group):
             found[child] = with_date_ranges(meta, child, is_negated)
         elif comparison := _comparison(child):
-            name, siblings = comparison.part.column.name, [] if where.any_of else children
+            name = comparison.part.column.name
+            siblings = [] if where.any_of else children  # the conditions that must hold as well
             # For None, the lookup is unknown and the comparisons are false. Only NOT can tell these apart.
-            if not (is_negated and meta.plans[name].field.null) or any(excludes_none(each, name) for each in siblings):
+            none_matters = is_negated and meta.plans[name].field.null
+            if not none_matters or any(excludes_none(each, name) for each in siblings):
                 found |= _replacements(comparison, siblings)
     if all(new is old for old, new in found.items()):
         return where
@@ -100,9 +102,14 @@ class _Comparison(NamedTuple):
 
 
 def _comparison(term: Term) -> _Comparison | None:
+    """Take apart a term such as ``joined__year__gte=2025``. Returns None for any other term."""
     match term:
         case Function(name=lookup, children=(left, Constant(value=value))) if lookup in ("exact", *COMPARISONS):
-            if (part := _date_part(left)) and type(value) is (REAL.date if part.unit == "date" else int):
+            part = _date_part(left)
+            if part is None:
+                return None
+            expected_type = REAL.date if part.unit == "date" else int
+            if type(value) is expected_type:
                 return _Comparison(term, part, lookup, value)
     return None
 
@@ -110,29 +117,56 @@ def _comparison(term: Term) -> _Comparison | None:
 def _replacements(comparison: _Comparison, siblings: list[Term]) -> dict[Term, Term]:
     """Return the range for a year or a date. An exact year absorbs the month and the day among its siblings."""
     term, period, lookup, value = comparison
-    name, absorbed = period.column.name, list[_Comparison]()
+    absorbed: dict[str, _Comparison] = {}
     if period.unit == "year":
-        exact = {
-            other.part.unit: other
-            for other in filter(None, map(_comparison, siblings if lookup == "exact" else ()))
-            if (other.lookup, other.part.column.name, other.part.zone) == (lookup, name, period.zone)
-        }
-        if "month" in exact:
-            absorbed = [exact[unit] for unit in ("month", "day") if unit in exact]
-            period = absorbed[-1].part
-        month, day, *_ = *(each.value for each in absorbed), 1, 1
+        if lookup == "exact":
+            absorbed = _month_and_day(period, siblings)
+        month = day = 1
+        if "month" in absorbed:
+            month = absorbed["month"].value
+            period = absorbed["month"].part
+        if "day" in absorbed:
+            day = absorbed["day"].value
+            period = absorbed["day"].part
         try:
             value = REAL.date(value, month, day)
         except _NO_SUCH_DAY:
             return {}
-    elif period.unit != "date":
+    elif period.unit != "date":  # a month or a day alone recurs, so it is not one range
         return {}
-    if (bounds := period.bounds(value)) is None:
+    bounds = period.bounds(value)
+    if bounds is None:
         return {}
     start, end = bounds
-    low, high = (
-        Condition(name, "gte", end if lookup == "gt" else start),
-        Condition(name, "lt", start if lookup == "lt" else end),
-    )
-    wanted = Group((low, high)) if lookup == "exact" else low if lookup in ("gt", "gte") else high
-    return {term: wanted, **{each.term: Group() for each in absorbed}}
+    replacements = {term: _compared_with_period(period.column.name, lookup, start, end)}
+    for each in absorbed.values():
+        replacements[each.term] = Group()  # always true
+    return replacements
+
+
+def _month_and_day(year: Period, siblings: list[Term]) -> dict[str, _Comparison]:
+    """Return the siblings that name an exact month and day for the field and the zone of a year, by unit."""
+    exact = {}
+    for sibling in siblings:
+        other = _comparison(sibling)
+        if other is None or other.lookup != "exact":
+            continue
+        if other.part.column.name == year.column.name and other.part.zone == year.zone:
+            exact[other.part.unit] = other
+    if "month" not in exact:  # without its month, a day recurs within the year
+        return {}
+    return {unit: exact[unit] for unit in ("month", "day") if unit in exact}
+
+
+def _compared_with_period(name: str, lookup: str, start: datetime.date, end: datetime.date) -> Term:
+    """Return the condition on a field for a lookup of the period from ``start`` up to, but without, ``end``."""
+    match lookup:
+        case "gt":
+            return Condition(name, "gte", end)
+        case "gte":
+            return Condition(name, "gte", start)
+        case "lt":
+            return Condition(name, "lt", start)
+        case "lte":
+            return Condition(name, "lt", end)
+    return Group((Condition(name, "gte", start), Condition(name, "lt", end)))

@@ -82,7 +82,9 @@ class Range(NamedTuple):
 
     def covers(self, key: bytes) -> bool:
         """Return True if a key lies in the range."""
-        return key.startswith(self.prefix) and self.low <= key and (self.high is None or key < self.high)
+        if not key.startswith(self.prefix) or key < self.low:
+            return False
+        return self.high is None or key < self.high
 
 
 def make_range(beginning: bytes, low: bytes, high: bytes | None) -> Range:

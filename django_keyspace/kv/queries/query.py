@@ -94,7 +94,8 @@ class Query(QueryBase):
         return tuple(sort._replace(descends=not sort.descends) for sort in order) if self.is_reversed else order
 
     def _with_key_fields(self, items: Sequence[Any]) -> list[Any]:
-        names, found = self.model._meta.key_names, []
+        names = self.model._meta.key_names
+        found = []
         for item in items:
             found += [item[:-2] + name for name in names] if item in ("pk", "-pk") else [item]
         return found
@@ -156,7 +157,8 @@ class Query(QueryBase):
 
     def annotated(self, expressions: Mapping[str, object], select: bool = True) -> Self:
         """Return the query with further annotations."""
-        query, terms = self, []
+        query = self
+        terms = []
         taken = self.model._meta.plans if self.columns is None else dict(self.columns)
         for name, expression in expressions.items():
             if not is_expression(expression):

@@ -60,6 +60,8 @@ if TYPE_CHECKING:
 
 _ROUNDING: Final = {"gt": math.floor, "lte": math.floor, "gte": math.ceil, "lt": math.ceil}
 """For a fraction as a bound of integers: ``n > 1.5`` is ``n > 1``, and ``n >= 1.5`` is ``n >= 2``."""
+_HUGE: Final = 2**200
+"""Far beyond the 64 bits of a stored integer."""
 _KEEP_FIELD: Final = frozenset(
     {"Coalesce", "NullIf", "Greatest", "Least"}
     | {"Abs", "Ceil", "Floor", "Round", "Sign"}
@@ -159,8 +161,8 @@ class Resolver:
     def sort(self, item: Any) -> Sort:
         """Resolve an argument of ``order_by``."""
         if isinstance(item, str):
-            term = self.term(db.Random()) if item == "?" else self.reference(item.removeprefix("-").removeprefix("+"))
-            sort = Sort(term, item.startswith("-"))
+            term = self.term(db.Random()) if item == "?" else self.reference(_without_direction(item))
+            sort = Sort(term, descends=item.startswith("-"))
         elif type(item) is models.OrderBy:
             none_is_greatest = item.nulls_first if item.descending else item.nulls_last
             sort = Sort(self.term(item.expression), item.descending, bool(none_is_greatest))
@@ -169,7 +171,7 @@ class Resolver:
         else:
             raise QueryError(f"order_by() takes names of fields and expressions, not {item!r:.80}.")
         if isinstance(sort.term, Column) and not self._plan(sort.term).field.null:
-            return Sort(sort.term, sort.descends)
+            return Sort(sort.term, sort.descends)  # the field has no None whose place could matter
         return sort
 
     def assignment(self, plan: FieldPlan, expression: object) -> Term:
@@ -198,9 +200,7 @@ class Resolver:
             columns = [self.output(self.reference(name)) for name in names]
             return Function(repr(item), partial(_evaluate, item, names), object, *columns, strict=False)
         if not is_expression(item):
-            item = str(item) if isinstance(item, Promise) else item
-            kind = next((base for base in type(item).__mro__ if base in STOCK_PLANS), object)
-            return Constant(STOCK_PLANS[kind].prepared(item), Json if isinstance(item, dict | list) else kind)
+            return _constant(item)
         node = django_internals.node_of(item)
         if node.output_field is None:
             return self._composed(item, node, None)
@@ -227,6 +227,7 @@ class Resolver:
         return plan.prepared(value)
 
     def _composed(self, item: Any, node: django_internals.Node, plan: FieldPlan | None) -> Term:
+        """Resolve one of Django's expressions from its parts. ``plan`` is that of its ``output_field``, if it names one."""
         if node.role == "lookup":
             return self._lookup(item, node.name)
         parts = [self.term(source) for source in node.sources]
@@ -241,9 +242,7 @@ class Resolver:
             case "operator":
                 return _combined(node.name, *parts)
             case "case":
-                kind = _working_kind(item, [*parts[1::2], parts[-1]], declared)
-                parts[1::2] = [_converted(part, kind) for part in parts[1::2]]
-                return Choice(kind, *parts[:-1], _converted(parts[-1], kind))
+                return _case(item, parts, declared)
             case "key" | "key text":
                 member = Function(f"key {node.name}", partial(functions.json_item, node.name), Json, parts[0])
                 return member if node.role == "key" else _without_json_null(member)
@@ -265,6 +264,7 @@ class Resolver:
         return Resolver(self.model, self.annotations)._compared(left, name, item.rhs)
 
     def _aggregate(self, item: Any, name: str, parts: list[Term], plan: FieldPlan | None) -> Term:
+        """Resolve one of Django's aggregates. Its ``filter`` becomes a ``Case``, and its ``default`` a ``Coalesce``."""
         value, condition, default = parts
         if item.filter is not None:
             value = Choice(value.kind, _boolean(condition), value, Constant(None))
@@ -274,7 +274,8 @@ class Resolver:
         if not is_expression(item.default):
             plan = plan or self._plan(total)
             default = Constant(plan.prepared(item.default), plan.kind)
-        if not {total.kind, default.kind} <= {*NUMBERS}:
+        are_numbers = total.kind in NUMBERS and default.kind in NUMBERS
+        if not are_numbers:  # Coalesce finds the common kind of numbers itself
             default = _converted(default, total.kind)
         return _called(db.Coalesce, [total, default])
 
@@ -297,123 +298,211 @@ class Resolver:
         return Group(tuple(children), item.connector == Q.OR, item.negated)
 
     def _keyword(self, keyword: str, value: Any, negated: bool) -> Term:
+        """Resolve ``name__transform__lookup=value``. ``negated`` tells whether an enclosing ``Q`` will negate the result."""
         if keyword in ("pk", "pk__exact", "pk__in") and self.model._meta.is_composite_pk:
-            return joined(*map(self._composite_key, value if keyword == "pk__in" else [value]), any_of=True)
+            keys = value if keyword == "pk__in" else [value]
+            return joined(*map(self._composite_key, keys), any_of=True)
         base, names = self._split(keyword)
+        left, lookup = self._left_and_lookup(base, names)
+        if lookup == "in" and not is_expression(value):
+            value = _listed(left, lookup, value)
+        first_name = keyword.partition(SEPARATOR)[0]
+        if first_name in self.annotations or not isinstance(base, Column):
+            # Without ``filters``, the test is unknown where the annotation is None, and stays so under NOT, as in SQL.
+            return Resolver(self.model, self.annotations)._compared(left, lookup, value)
+        test = self._compared(left, lookup, value)
+        asks_for_none = lookup == "isnull" or (value is None and left.kind is not Json)  # for JSON, it may mean null
+        if negated and not asks_for_none:
+            return self._for_negation(test, base, lookup, value)
+        return test
+
+    def _left_and_lookup(self, base: Term, names: list[str]) -> tuple[Term, str]:
+        """Apply the transforms among the names that follow a field. The lookup is the last name, or else ``exact``."""
         left = self._transformed(base, names[:-1])
-        found = self._plan(left).field.get_lookup(names[-1] if names else "exact")
-        if found is None:
-            left, lookup = self._transformed(left, names[-1:]), "exact"
-        else:
-            lookup = django_internals.lookup_name(found)
-        if lookup == "in":
-            value = value if is_expression(value) else _listed(left, lookup, value)
-        is_field = keyword.partition(SEPARATOR)[0] not in self.annotations and isinstance(base, Column)
-        test = (self if is_field else Resolver(self.model, self.annotations))._compared(left, lookup, value)
-        if not negated or not is_field or lookup == "isnull" or (value is None and left.kind is not Json):
-            return test
+        last_name = names[-1] if names else "exact"
+        lookup_class = self._plan(left).field.get_lookup(last_name)
+        if lookup_class is None:  # the last name is a transform too, as in joined__year=2025
+            return self._transformed(left, names[-1:]), "exact"
+        return left, django_internals.lookup_name(lookup_class)
+
+    def _for_negation(self, test: Term, column: Column, lookup: str, value: Any) -> Term:
+        """Extend a test of a field, so that its negation treats None as the ORM's ``exclude()`` does."""
         if lookup == "in" and django_internals.EXCLUDES_LISTED_NONE and isinstance(value, list) and None in value:
-            return joined(test, Condition(str(base), "isnull", True), any_of=True)
-        if isinstance(test, Condition):
+            return joined(test, Condition(str(column), "isnull", True), any_of=True)
+        if isinstance(test, Condition):  # it is false for None already, and never unknown
             return test
         # As in the ORM, exclude() keeps the objects in which a compared field is None.
-        columns = [base, self.term(value)] if type(value) is models.F else [base]
-        nullable = [each.name for each in columns if isinstance(each, Column) and self._plan(each).field.null]
+        compared = [column, self.term(value)] if type(value) is models.F else [column]
+        nullable = [each.name for each in compared if isinstance(each, Column) and self._plan(each).field.null]
         return joined(test, *(Condition(name, "isnull", False) for name in nullable))
 
-    def _composite_key(self, values: object) -> Term:
+    def _composite_key(self, values: Any) -> Term:
+        """Resolve ``pk=values`` for a key of several fields."""
         meta = self.model._meta
-        if not isinstance(values, tuple | list) or len(values) != len(meta.key_names):
-            raise QueryError(
-                f"The key of {meta.label} consists of ({', '.join(meta.key_names)}), but got {values!r:.80}."
-            )
-        return self.condition(Q(*zip(meta.key_names, values, strict=True)))
+        names = meta.key_names
+        has_all_parts = isinstance(values, tuple | list) and len(values) == len(names)
+        if not has_all_parts:
+            raise QueryError(f"The key of {meta.label} consists of ({', '.join(names)}), but got {values!r:.80}.")
+        return self.condition(Q(*zip(names, values, strict=True)))
 
     def _compared(self, left: Term, lookup: str, value: Any) -> Term:
+        """Resolve a lookup on a term. The value is as the caller gave it: a plain value, an expression or a subquery."""
         tests = JSON_LOOKUPS if left.kind is Json else LOOKUPS
-        if lookup not in tests or (left.kind is Json and isinstance(left, Column) and lookup in COMPARISONS):
+        is_whole_document = left.kind is Json and isinstance(left, Column)  # only the values of its keys have an order
+        if lookup not in tests or (is_whole_document and lookup in COMPARISONS):
             raise QueryError(f"{self.model._meta.label}.{left} has no lookup {lookup!r}.")
         if isinstance(value, models.QuerySet):
             read = django_internals.subquery_reader(value, single=lookup != "in")
             return Subquery(read, partial(self._with_results, left, lookup), (left,))
         if lookup == "exact" and self._other_forms(left, value):
-            lookup, value = "in", [value]
+            return self._compared_with_list(left, [value])  # which looks for every form
         reads_text = lookup in TEXT_LOOKUPS and lookup != "contains"  # JSON has a contains of its own
         if reads_text and _is_key(left) and value is not None:
             left = _without_json_null(left)  # null has no text
         if lookup == "isnull":
             if type(value) is not bool:
                 raise _wrong_value(left, lookup, value, "True or False")
-        elif lookup == "range":
-            pair = _listed(left, lookup, value)
-            if len(pair) != 2:
-                raise _wrong_value(left, lookup, value, "a pair of values")
-            low, high = (Constant(None) if each is None else each for each in pair)
-            return joined(self._compared(left, "gte", low), self._compared(left, "lte", high))
-        elif lookup == "in":
-            items = [item for item in _listed(left, lookup, value) if item is not None]
-            if any(map(is_expression, items)):
-                return joined(*(self._compared(left, "exact", item) for item in items), any_of=True)
-            forms = [self._prepared(left, lookup, item) for item in items]
-            forms += [each for item in items for each in self._other_forms(left, item)]
-            value = ValueSet(each for each in forms if each is not None)
-            if not value:
-                return NOTHING
-        elif is_expression(value):
+            return self._test(left, lookup, value)
+        if lookup == "range":
+            return self._compared_with_range(left, value)
+        if lookup == "in":
+            return self._compared_with_list(left, value)
+        if is_expression(value):
             return self._compared_with_term(left, lookup, self.term(value))
-        elif (value := self._prepared(left, lookup, value)) is None:
+        return self._compared_with_value(left, lookup, value)
+
+    def _compared_with_range(self, left: Term, value: Any) -> Term:
+        """Resolve ``range`` as ``gte`` and ``lte``."""
+        pair = _listed(left, "range", value)
+        if len(pair) != 2:
+            raise _wrong_value(left, "range", value, "a pair of values")
+        # These two lookups refuse a plain None. As a term, it makes the comparison unknown.
+        low, high = (Constant(None) if each is None else each for each in pair)
+        return joined(self._compared(left, "gte", low), self._compared(left, "lte", high))
+
+    def _compared_with_list(self, left: Term, value: Any) -> Term:
+        """Resolve ``in``. None in the list matches nothing."""
+        items = [item for item in _listed(left, "in", value) if item is not None]
+        if any(map(is_expression, items)):
+            return joined(*(self._compared(left, "exact", item) for item in items), any_of=True)
+        forms = [self._prepared(left, "in", item) for item in items]
+        for item in items:
+            forms += self._other_forms(left, item)
+        wanted = ValueSet(each for each in forms if each is not None)
+        return self._test(left, "in", wanted) if wanted else NOTHING
+
+    def _compared_with_value(self, left: Term, lookup: str, value: Any) -> Term:
+        """Resolve a lookup that takes one plain value."""
+        wanted = self._prepared(left, lookup, value)
+        if wanted is None:
             if lookup not in ("exact", "iexact"):
-                raise _wrong_value(left, lookup, value, "a value (use isnull to find None)")
-            lookup, value = "isnull", True
-        elif left.kind is uuid.UUID and lookup in TEXT_LOOKUPS and "regex" not in lookup:
-            left, value = Function("hex", operator.attrgetter("hex"), str, left), value.replace("-", "")
-        if isinstance(left, Column) and (lookup == "isnull" or (self.filters and left.kind is not Json)):
-            return Condition(left.name, lookup, value)
-        return Function(lookup, tests[lookup], bool, left, Constant(value), strict=lookup != "isnull")
+                raise _wrong_value(left, lookup, None, "a value (use isnull to find None)")
+            return self._test(left, "isnull", True)
+        if left.kind is uuid.UUID and lookup in TEXT_LOOKUPS and "regex" not in lookup:
+            # The text finds a UUID with or without its hyphens.
+            digits = Function("hex", operator.attrgetter("hex"), str, left)
+            return self._test(digits, lookup, wanted.replace("-", ""))
+        return self._test(left, lookup, wanted)
+
+    def _test(self, left: Term, lookup: str, wanted: Any) -> Term:
+        """Return the term that applies a lookup with a prepared value: if possible a Condition, which the planner can use."""
+        # A Condition lacks JSON's lookups, and is false where SQL says unknown, which only ``filters`` allows.
+        # Neither matters to isnull.
+        suits_condition = lookup == "isnull" or (self.filters and left.kind is not Json)
+        if suits_condition and isinstance(left, Column):
+            return Condition(left.name, lookup, wanted)
+        tests = JSON_LOOKUPS if left.kind is Json else LOOKUPS
+        return Function(lookup, tests[lookup], bool, left, Constant(wanted), strict=lookup != "isnull")
 
     def _compared_with_term(self, left: Term, lookup: str, right: Term) -> Term:
-        test = (JSON_LOOKUPS if left.kind is Json else LOOKUPS)[lookup]
+        """Resolve a lookup whose value is an expression."""
+        tests = JSON_LOOKUPS if left.kind is Json else LOOKUPS
+        test = tests[lookup]
         if lookup == "exact" and isinstance(left, Column) and _is_json_null(right):
             return self._compared(left, "isnull", True)  # a whole document that is null is stored as None
         if lookup in TEXT_LOOKUPS or Json in (left.kind, right.kind):
             return Function(lookup, test, bool, left, right)
         if isinstance(right, Constant) and right.kind is str and left.kind is not str:
-            return self._compared(left, lookup, right.value)
+            return self._compared(left, lookup, right.value)  # the field parses the text, as that of a date
         kind = common_kind(f"{left}{SEPARATOR}{lookup}={right}", (left.kind, right.kind))
         left, right = _on_one_clock(left, right)
         return Function(lookup, test, bool, _converted(left, kind), _converted(right, kind))
 
     def _with_results(self, left: Term, lookup: str, values: list[Any]) -> Term:
         """Build the condition for the results of a subquery. None among them makes a miss unknown, as in SQL."""
-        if lookup != "in":
-            return Constant(None) if not values or values[0] is None else self._compared(left, lookup, values[0])
-        test = self._compared(left, lookup, values)
-        return joined(test, Constant(None), any_of=True) if None in values else test
+        if lookup == "in":
+            test = self._compared(left, lookup, values)
+            return joined(test, Constant(None), any_of=True) if None in values else test
+        result = values[0] if values else None
+        if result is None:
+            return Constant(None)
+        return self._compared(left, lookup, result)
 
     def _other_forms(self, left: Term, value: Any) -> list[Any]:
+        """Return the further column values under which a custom field may have stored a plain value."""
         plan = self._plan(left)
-        return plan.other_forms(value) if plan.is_custom and value is not None and not is_expression(value) else []
+        if not plan.is_custom or value is None or is_expression(value):
+            return []
+        return plan.other_forms(value)
 
     def _prepared(self, left: Term, lookup: str, value: Any) -> Any:
+        """Convert the plain value of a lookup to what the values of ``left`` are compared with."""
         if value is None:
-            if isinstance(left, Column):
-                return self._plan(left).prepared(None) if lookup == "exact" else None
-            return Json.NULL if left.kind is Json and lookup == "exact" else None
+            return self._prepared_none(left) if lookup == "exact" else None
         if lookup in ("has_keys", "has_any_keys"):
             return _listed(left, lookup, value)
-        if lookup in TEXT_LOOKUPS and (left.kind, lookup) != (Json, "contains"):
-            return _pattern(left, lookup, str(value)) if "regex" in lookup else str(value)
+        if lookup in TEXT_LOOKUPS and (left.kind, lookup) != (Json, "contains"):  # JSON's contains takes a document
+            text = str(value)
+            return _pattern(left, lookup, text) if "regex" in lookup else text
         plan = self._plan(left)
-        if lookup == "in" and left.kind is str and isinstance(value, dict | tuple) and not plan.is_custom:
-            raise _wrong_value(left, lookup, value, "single values, such as values_list(flat=True) returns")
-        if plan.kind is int and isinstance(value, float | Decimal) and not plan.is_custom and value == value:
-            value = max(-(2**200), min(value, 2**200))  # an infinite or huge bound has no integer
-            value = _ROUNDING.get(lookup, math.trunc)(value)
-        elif isinstance(plan.field, models.IntegerField) and isinstance(value, float) and lookup in ("gte", "lt"):
-            value = (
-                math.ceil(value) if math.isfinite(value) else value
-            )  # the ORM does this before a custom field's hooks
+        if not plan.is_custom:
+            # A text field would take the row of values() or values_list() by its repr, and silently match nothing.
+            is_row = lookup == "in" and isinstance(value, dict | tuple)
+            if is_row and left.kind is str:
+                raise _wrong_value(left, lookup, value, "single values, such as values_list(flat=True) returns")
+            if plan.kind is int and isinstance(value, float | Decimal):
+                return plan.prepared(_integer_bound(lookup, value))
+        elif isinstance(plan.field, models.IntegerField) and isinstance(value, float):
+            if lookup in ("gte", "lt") and math.isfinite(value):
+                value = math.ceil(value)  # the ORM does this before a custom field's hooks
         return plan.prepared(value)
+
+    def _prepared_none(self, left: Term) -> Any:
+        """Return what ``exact=None`` looks for: None, what a custom field makes of it, or a null inside a document."""
+        if isinstance(left, Column):
+            return self._plan(left).prepared(None)
+        return Json.NULL if left.kind is Json else None
+
+
+def _integer_bound(lookup: str, number: float | Decimal) -> float | Decimal:
+    """Return the integer that stands for a number in a lookup on integers."""
+    if number != number:  # NaN, which the field refuses
+        return number
+    limited = max(-_HUGE, min(number, _HUGE))  # an infinite or huge bound has no integer
+    rounding = _ROUNDING.get(lookup, math.trunc)
+    return rounding(limited)
+
+
+def _without_direction(name: str) -> str:
+    return name.removeprefix("-").removeprefix("+")
+
+
+def _constant(value: object) -> Constant:
+    """Return the term for a plain value. Its kind is the nearest of its classes that a field can hold."""
+    if isinstance(value, Promise):
+        value = str(value)
+    kind = next((base for base in type(value).__mro__ if base in STOCK_PLANS), object)
+    prepared = STOCK_PLANS[kind].prepared(value)
+    return Constant(prepared, Json if isinstance(value, dict | list) else kind)
+
+
+def _case(item: object, parts: list[Term], declared: type | None) -> Term:
+    """Build a ``Case`` whose results have one kind. The parts are pairs of a condition and a result, then the default."""
+    *branches, default = parts
+    results = branches[1::2]
+    kind = _working_kind(item, [*results, default], declared)
+    branches[1::2] = [_converted(result, kind) for result in results]
+    return Choice(kind, *branches, _converted(default, kind))
 
 
 def _has_own_conversion(plan: FieldPlan) -> bool:
@@ -540,35 +629,49 @@ def _combined(sign: str, left: Term, right: Term) -> Term:
 
 
 def _called(function: type, parts: list[Term], declared: type | None = None) -> Term:
+    """Return the term that calls one of Django's database functions, with its arguments converted to the kinds it takes."""
     compute, kinds, result, strict = functions.FUNCTIONS[function]
     if function is db.Length and parts[0].kind is bytes:
-        kinds = (bytes,)
-    kinds = kinds or (_working_kind(function.__name__, parts, declared),) * len(parts)
+        kinds = (bytes,)  # it counts the bytes, and not the characters of their text
+    if not kinds:  # the function takes any kind, but all arguments must have the same
+        kinds = (_working_kind(function.__name__, parts, declared),) * len(parts)
     arguments = [_converted(part, kind) for part, kind in zip(parts, kinds, strict=False)]
     term = Function(function.__name__, compute, result or arguments[0].kind, *arguments, strict=strict)
     if function is db.Mod and term.kind is int:
         term.output_kind = float  # the ORM gives it a FloatField
-    return _converted(term, Decimal) if term.kind is float and any(part.kind is Decimal for part in parts) else term
+    if term.kind is float and any(part.kind is Decimal for part in parts):
+        return _converted(term, Decimal)  # it computes with floats, but a decimal argument asks for a decimal result
+    return term
 
 
 def _working_kind(what: object, parts: list[Term], declared: type | None) -> type:
     """Return the kind to which the arguments of a function, or the results of ``Case``, are converted."""
     kinds = {part.kind for part in parts} - {object}
-    return common_kind(what, kinds) if declared is None or (kinds and kinds <= set(NUMBERS)) else declared
+    are_numbers = bool(kinds) and kinds <= set(NUMBERS)
+    if declared is None or are_numbers:  # a number is converted to its output_field only once it is a result
+        return common_kind(what, kinds)
+    return declared
 
 
 def _output_kind(term: Term) -> type:
     """Return the kind of a result: a number inherits the ``output_field`` of its operands."""
+    if term.output_kind:
+        return term.output_kind
     numbers = [child for child in term.children if child.kind in NUMBERS]
-    if term.output_kind or not numbers or term.kind is not common_kind(term, (child.kind for child in numbers)):
-        return term.output_kind or term.kind
-    is_fixed = isinstance(term, Reduction) and isinstance(term.aggregate, aggregates.Avg | aggregates.Count)
-    return term.kind if is_fixed else common_kind(term, map(_output_kind, numbers))
+    if not numbers:
+        return term.kind
+    operand_kind = common_kind(term, (child.kind for child in numbers))
+    if term.kind is not operand_kind:  # it converts its operands, as Cast does
+        return term.kind
+    if isinstance(term, Reduction) and isinstance(term.aggregate, aggregates.Avg | aggregates.Count):
+        return term.kind  # these have a field of their own
+    return common_kind(term, map(_output_kind, numbers))
 
 
 def _date_function(
     node: django_internals.Node, value: Term, zone: datetime.tzinfo | None, declared: type | None
 ) -> Term:
+    """Return the term for an ``Extract`` or a ``Trunc``, in the given time zone or else the current one."""
     has_time = node.name in functions.TIME_PARTS and value.kind in (REAL.datetime, datetime.time)
     if not has_time and not (node.name in functions.DATE_PARTS and value.kind in DATES):
         raise QueryError(f"{value} ({value.kind.__name__}) has no part {node.name!r}.")
@@ -595,8 +698,11 @@ def _from_column(model: type[Model], name: str, value: object) -> object:
 
 
 def _assigned(plan: FieldPlan, value: Any) -> object:
-    if plan.kind is int and type(value) in NUMBERS and value != int(limits.convertible(value)):
-        raise plan.refusal(value, "it is not an integer; use Round() or Cast()")
+    """Convert the result of an expression to an argument for ``plan.stored``."""
+    if plan.kind is int and type(value) in NUMBERS:
+        whole = int(limits.convertible(value))
+        if value != whole:
+            raise plan.refusal(value, "it is not an integer; use Round() or Cast()")
     if value is Json.NULL:
         return None
     if plan.kind in (str, *DATES) and not (plan.is_custom and isinstance(value, bytes)):

@@ -115,7 +115,8 @@ class Results:
     def next_page(self) -> Steps[list[Any] | None]:
         """Return the next results, which may be none; None at the end."""
         if not self._selected and not self._query.merges_rows:
-            page, deferred = (yield from self.cursor.next_page()), self._query.deferred_fields()
+            page = yield from self.cursor.next_page()
+            deferred = self._query.deferred_fields()
             return None if page is None else [self._storage.instance(record, deferred) for _, record in page]
         rows = yield from self._next_rows(self._selected)
         return None if rows is None else self._shaped(rows)
@@ -123,7 +124,10 @@ class Results:
     def next_chunk(self, size: float) -> Steps[list[Any]]:
         """Return at least ``size`` results, or all that remain."""
         found: list[Any] = []
-        while len(found) < size and (page := (yield from self.next_page())) is not None:
+        while len(found) < size:
+            page = yield from self.next_page()
+            if page is None:
+                break
             found += page
         return found
 
@@ -146,7 +150,8 @@ class Results:
         return objs
 
     def _read(self, terms: Sequence[Term]) -> Steps[Rows | None]:
-        page, read = (yield from self.cursor.next_page()), self._storage.row_reader(terms)
+        page = yield from self.cursor.next_page()
+        read = self._storage.row_reader(terms)
         return None if page is None else [(read(self._storage.current_data(found[1])), found) for found in page]
 
     def _next_rows(self, terms: Sequence[Term]) -> Steps[Rows | None]:
@@ -163,7 +168,7 @@ class Results:
         order = self._order if query.group_by is None else (*self._order, *map(Sort, keys))
         rows.sort(key=lambda each: [sort.key(each[0]) for sort in order])
         if query.distinct and query.group_by is not None and query.columns is not None:
-            rows = list({identity([term.evaluate(each[0]) for term in visible]): each for each in rows}.values())
+            rows = _distinct(rows, visible)  # groups may differ only in terms that are not shown
         return rows[query.low : query.high]
 
     def _groups(self, keys: list[Term], terms: list[Term]) -> Steps[Rows]:
@@ -280,7 +285,8 @@ class Results:
         return {*meta.key_names, *(name for index in meta.indexes.values() for name in index.field_names)}
 
     def _extreme(self, reduction: Reduction) -> Steps[object]:
-        storage, (column,) = self._storage, reduction.children
+        storage = self._storage
+        (column,) = reduction.children
         where = joined(self.where, Condition(str(column), "isnull", False))
         found = yield from Cursor(storage, where, (Sort(column, isinstance(reduction.aggregate, Max)),), 0, 1).all()
         if not found:
@@ -324,9 +330,20 @@ class _Groups:
         return [(group.first_row | group.totals.results(), group.first_record) for group in self._groups.values()]
 
 
+def _distinct(rows: Rows, visible: Sequence[Term]) -> Rows:
+    """Return one row for each combination of the visible values, in the order in which these first occur."""
+    by_values = {}
+    for row, found in rows:
+        values = [term.evaluate(row) for term in visible]
+        by_values[identity(values)] = row, found
+    return list(by_values.values())
+
+
 def _identities(values: list[Any]) -> Iterable[Hashable]:
-    is_hashable = not any(issubclass(kind, dict | list | tuple | bool) for kind in set(map(type, values)))
-    return values if is_hashable else map(identity, values)
+    """Return a key of a dict for each value. Collections may be unhashable, and True would count as 1."""
+    types = set(map(type, values))
+    needs_identity = any(issubclass(kind, dict | list | tuple | bool) for kind in types)
+    return map(identity, values) if needs_identity else values
 
 
 @functools.lru_cache

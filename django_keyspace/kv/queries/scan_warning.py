@@ -18,12 +18,14 @@ class ScanWarning(RuntimeWarning):
 
 def warn_of_scan(storage: Storage, how: object, names: list[str]) -> None:
     """Issue the :class:`ScanWarning` for a query that selects or groups by some fields."""
-    meta, ready = storage.meta, storage.schema.known.ready
-    indexes = {name: index.field_names[0] for name, index in meta.indexes.items() if index.field_names[0] in names}
+    meta = storage.meta
+    leading_fields = {name: index.field_names[0] for name, index in meta.indexes.items()}
+    indexes = {name: field for name, field in leading_fields.items() if field in names}
     indexed = {meta.key_names[0], *indexes.values()}
-    if unbuilt := sorted(indexes.keys() - ready):
+    unindexed = [name for name in names if name not in indexed]
+    if unbuilt := sorted(indexes.keys() - storage.schema.known.ready):
         advice = f"Run keyspace_reindex to build the index on {' and '.join(unbuilt)}"
-    elif lacking := [name for name in names if name not in indexed and meta.plans[name].is_ordered]:
+    elif lacking := [name for name in unindexed if meta.plans[name].is_ordered]:
         advice = f"Add {' or '.join(lacking)} to Meta.indexes and run keyspace_reindex"
     else:
         advice = "Its indexes cannot serve this query. Narrow it with a value or a range of an indexed field"

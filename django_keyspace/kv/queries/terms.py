@@ -110,7 +110,8 @@ class Column(Term):
     """The value of a field."""
 
     def __init__(self, name: str, kind: type) -> None:
-        self.name, self.kind = name, kind
+        self.name = name
+        self.kind = kind
 
     def evaluate(self, row: Row) -> Any:
         return row[self.name]
@@ -129,7 +130,8 @@ class Constant(Term):
     """The same value for every row."""
 
     def __init__(self, value: Any, kind: type = object) -> None:
-        self.value, self.kind = value, kind
+        self.value = value
+        self.kind = kind
 
     def evaluate(self, row: Row) -> Any:
         return self.value
@@ -167,10 +169,12 @@ class Function(Term):
 
     def evaluate_many(self, batch: Batch) -> list[Any]:
         if self.children:
-            columns, compute = [child.evaluate_many(batch) for child in self.children], self.compute
+            columns = [child.evaluate_many(batch) for child in self.children]
+            compute = self.compute
             try:
                 if self.strict and any(map(has_none, columns)):
-                    return [None if None in values else compute(*values) for values in zip(*columns, strict=True)]
+                    arguments = zip(*columns, strict=True)
+                    return [None if None in values else compute(*values) for values in arguments]
                 return list(map(compute, *columns))
             except COMPUTE_ERRORS as error:
                 reraise_interrupt(error)
@@ -184,7 +188,8 @@ class Choice(Term):
     """``Case``. The children are pairs of a condition and its result, followed by the default."""
 
     def __init__(self, kind: type, *children: Term) -> None:
-        self.kind, self.children = kind, children
+        self.kind = kind
+        self.children = children
 
     def evaluate(self, row: Row) -> Any:
         for at in range(0, len(self.children) - 1, 2):
@@ -200,7 +205,8 @@ class Current(Term):
     """A value that is read each time the query runs, such as the time."""
 
     def __init__(self, read: Callable[[], Any], kind: type = object) -> None:
-        self.read, self.kind = read, kind
+        self.read = read
+        self.kind = kind
 
     def evaluate(self, row: Row) -> Any:
         # Terms that are evaluated for the same row get the same value.

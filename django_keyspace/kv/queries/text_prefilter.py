@@ -52,8 +52,10 @@ def _is_search(storage: Storage, condition: Condition) -> bool:
 
 
 def _containing(searches: list[Condition], found: list[Found]) -> list[Found]:
+    """Return the records whose bytes may contain a wanted text; all of them after more hits than half their number."""
     records = list(map(itemgetter(1), found))
-    page, most = b"".join(records), len(found) // 2
+    page = b"".join(records)
+    most = len(found) // 2
     positions = list(islice(_positions(searches, page), most + 1))
     if len(positions) > most:
         return found
@@ -76,13 +78,19 @@ def _positions(searches: list[Condition], page: bytes) -> Iterator[int]:
 @functools.lru_cache
 def _folding_into(part: str) -> list[bytes]:
     """Return the characters outside ASCII whose case folding can overlap some ASCII text, as that of "ß" does "sa"."""
-    return [
-        character.encode()
-        for character, folded in zip(FOLD_TO_ASCII, map(str.casefold, FOLD_TO_ASCII), strict=True)
-        if folded in part
-        or part in folded
-        or any(part.startswith(folded[cut:]) or part.endswith(folded[:cut]) for cut in range(1, len(folded)))
-    ]
+    return [character.encode() for character in FOLD_TO_ASCII if _can_overlap(character.casefold(), part)]
+
+
+def _can_overlap(folded: str, part: str) -> bool:
+    """Return True if one text contains the other, or if one ends as the other begins."""
+    if folded in part or part in folded:
+        return True
+    for cut in range(1, len(folded)):
+        head = folded[:cut]
+        tail = folded[cut:]
+        if part.startswith(tail) or part.endswith(head):
+            return True
+    return False
 
 
 def _occurrences(page: bytes, part: bytes) -> Iterator[int]:
