@@ -165,7 +165,14 @@ def unknown_field(label: str, name: str, known: Iterable[str]) -> UnknownField:
         known: names of the fields.
     """
     known = list(known)
-    remedy = " To let an object expire, call save(timeout=...), or set Meta.timeout." if name == "timeout" else ""
+    remedy = ""
+    if name == "timeout":
+        remedy = " To let an object expire, call save(timeout=...), or set Meta.timeout."
+    elif name in ("expires", "expiry", "expires_at", "ttl"):
+        remedy = (
+            " An object's expiry cannot be queried. To filter or sort by it, add an indexed 'expires' field, "
+            "and set it whenever you set the timeout."
+        )
     return UnknownField(
         f"{label} has no field {shown(name, 80)}.{nearest(name, known)} Choices are: {', '.join(known)}.{remedy}"
     )

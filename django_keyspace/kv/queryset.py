@@ -801,7 +801,7 @@ class QuerySet(QuerySetBase, WriteMethods, Generic[T]):
         names = [storage.changeable(name).name for name in fields]
         if not names:
             raise QueryError("bulk_update() needs the names of the fields to store.")
-        where = yield from self.__to_write("update").where.bound()
+        where = self.__to_write("update").where
         return (yield from bulk_writes.update_objects(storage, self.__own(objs), names, where, size))
 
     bulk_update, abulk_update = model_twins(_bulk_update, alters_data=True)

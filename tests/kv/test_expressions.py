@@ -12,14 +12,15 @@ from typing import Any
 import pytest
 from django.core.paginator import Paginator
 from django.db import connection, models
-from django.db.models import Count, F, Max, Sum, Value
+from django.db.models import Count, F, Max, Q, Sum, Value
 from django.db.models.fields.json import KT
 from django.db.models.functions import Cast, Coalesce, Now, Trunc, TruncDay
 from django.db.models.lookups import Exact
 
 from django_keyspace import kv
 from tests.kv import chains
-from tests.kv.chain_models import Lenient, Table, TagField, outcome
+from tests.kv.chain_models import Lenient, Strict, Table, TagField, outcome
+from tests.kv.conftest import Define
 
 pytestmark = pytest.mark.usefixtures("embedded_alias")
 BY_TEXT = "M.objects.values('s')"
@@ -41,6 +42,7 @@ STATEMENTS = {
         "M.objects.values(g=F('n') / 5).annotate(x=Min('n'), y=Least('x', F('g') * 5 + 1)).values_list('y')",
         f"{BY_TEXT}.annotate(x=Count('pk')).filter(Q(x__gt=3) | Q(on=True))",
         f"{BY_TEXT}.annotate(x=Count('pk')).exclude(Q(x__gt=3) | Q(n=7))",
+        f"{BY_TEXT}.annotate(x=Count('pk')).exclude(Q(x__gt=9) | Q(day__month=1))",
         f"{BY_TEXT}.annotate(x=Count('pk')).filter(~(Q(x__gt=9) | Q(n=7)))",
         "M.objects.values(g=TruncYear('at')).annotate(x=Count('pk')).filter(Q(x__gt=1) | Q(g__isnull=True))",
         f"[{BY_TEXT}.annotate(x=Count('pk')).aggregate(Sum('n'), Max('x'))]",
@@ -91,10 +93,15 @@ def test_a_paginator_loses_no_group(objects: None) -> None:
     assert [row for page in pages for row in page] == list(groups(Table))
 
 
-def test_now_has_one_value_in_a_statement(objects: None, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def racing_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each reading of the time is a day later than the one before."""
     start = datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC)
     days = itertools.count()
     monkeypatch.setattr("django.utils.timezone.now", lambda: start + datetime.timedelta(days=next(days)))
+
+
+def test_now_has_one_value_in_a_statement(objects: None, racing_clock: None) -> None:
     rows = Lenient.objects.all()
 
     assert rows.annotate(x=Now()).filter(x=Now()).values_list(Now() - F("x")).distinct().get() == (
@@ -110,6 +117,85 @@ def test_now_has_one_value_in_a_statement(objects: None, monkeypatch: pytest.Mon
         obj.day = Cast(Now(), models.DateField())
         obj.save()
     assert rows.filter(day=Cast("at", models.DateField())).count() == 25
+
+
+def test_now_has_one_value_in_a_bulk_write(define: Define, racing_clock: None) -> None:
+    model = define(at=models.DateTimeField(), created=models.DateTimeField(db_default=Now()))
+    things = model.objects.bulk_create([model(at=Now()) for _ in range(3)])
+    at, created = model.objects.values_list("at", "created").distinct().get()
+    assert at == created
+
+    for thing in things:
+        thing.at = Now()
+    assert model.objects.bulk_update(things, ["at"]) == 3
+    assert model.objects.values_list("at", flat=True).distinct().get() > at
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_an_update_and_its_filter_share_now(define: Define, racing_clock: None, is_bulk: bool) -> None:
+    model = define(at=models.DateTimeField())
+    thing = model.objects.create(at=Now())
+    next_reading = thing.at + datetime.timedelta(days=1)
+    due = model.objects.alias(now=Now()).filter(now=next_reading)
+    thing.at = Now()
+
+    updated = due.bulk_update([thing], ["at"]) if is_bulk else due.update(at=Now())
+
+    assert updated == 1
+    assert model.objects.get().at == next_reading
+
+
+def test_exclude_keeps_objects_that_lack_an_added_field(define: Define) -> None:
+    define(n=models.IntegerField()).objects.create(n=1)
+    model = define(n=models.IntegerField(), added=models.IntegerField(), day=models.DateField())
+    for condition in (Q(added=1), Q(added=F("n")), Q(n__lt=F("added")), Q(day__month=1), Q(day__year=2024)):
+        assert model.objects.exclude(condition).count() == 1, condition
+        groups = model.objects.values("n").annotate(x=Count("pk"))
+        assert groups.exclude(condition | Q(x__gt=1)).count() == 1, condition
+
+
+def test_excluding_a_null_key_drops_objects_without_a_document(define: Define) -> None:
+    model = define(data=models.JSONField(null=True))
+    for data in (None, {}, {"color": None}, {"color": "red"}):
+        model.objects.create(data=data)
+    assert [thing.data for thing in model.objects.exclude(data__color=None)] == [{"color": "red"}]
+    assert [thing.data for thing in model.objects.exclude(data__color="red")] == [None, {"color": None}]
+
+
+@pytest.mark.parametrize("model", [Lenient, Strict])
+def test_a_bound_that_the_encoder_turns_from_a_number_into_text_is_refused(objects: None, model: Any) -> None:
+    for lookup, bound in (("gte", Decimal(3)), ("lt", Decimal(3)), ("range", (1, Decimal(3)))):
+        with pytest.raises(kv.QueryError, match=r"encoder turns Decimal\('3'\) into text.*Pass an int or a float"):
+            model.objects.filter(**{f"data__amount__{lookup}": bound})
+
+
+def test_other_operands_pass_through_the_encoder(objects: None) -> None:
+    Lenient.objects.update(data={"cost": Decimal("9.99"), "due": datetime.date(2024, 3, 5)})
+    assert Lenient.objects.filter(data__cost=Decimal("9.99"), data__due__gt=datetime.date(2024, 3, 4)).count() == 24
+
+
+def test_a_derived_address_is_compared_in_its_normal_form(define: Define) -> None:
+    model = define(ip=models.GenericIPAddressField())
+    model.objects.create(ip="2001:db8::1")
+    assert model.objects.annotate(x=Coalesce("ip", "ip")).filter(x="2001:DB8:0::1").count() == 1
+
+
+def test_a_time_from_before_use_tz_is_found_in_a_repeated_hour(define: Define, settings: Any) -> None:
+    settings.TIME_ZONE = "Europe/Berlin"
+    settings.USE_TZ = False
+    model = define(at=models.DateTimeField())
+    model.objects.create(at="2025-10-26T02:30")
+    settings.USE_TZ = True
+    assert model.objects.filter(at="2025-10-26T00:30Z").count() == 1
+
+
+@pytest.mark.parametrize("name", ["expires", "expiry", "expires_at", "ttl"])
+def test_a_query_by_expiry_names_the_remedy(name: str) -> None:
+    message = "expiry cannot be queried.*add an indexed 'expires' field"
+    with pytest.raises(kv.UnknownField, match=message):
+        Lenient.objects.filter(**{f"{name}__lt": 5})
+    with pytest.raises(kv.UnknownField, match=message):
+        Lenient.objects.order_by(f"-{name}")
 
 
 def test_a_period_meets_a_date_at_local_midnight(objects: None, settings: Any) -> None:

@@ -21,7 +21,7 @@ from django_keyspace.kv.persistence.indexed_writes import (
     note_write,
     partial_write,
 )
-from django_keyspace.kv.queries.terms import Term
+from django_keyspace.kv.queries.terms import Readings, Term
 from django_keyspace.kv.records import Data, Found
 from django_keyspace.operations import Call
 from django_keyspace.operations.steps import Steps
@@ -40,7 +40,8 @@ def block_size(batch_size: int | None) -> int:
 
 def create(storage: Storage, objs: Sequence[Model], size: int, ignore_conflicts: bool, timeout: object) -> Steps[None]:
     """Store new objects. See ``QuerySet.bulk_create``."""
-    rows = [(obj, storage.new_data(obj)) for obj in objs]
+    readings: Readings = {}
+    rows = [(obj, storage.new_data(obj, readings=readings)) for obj in objs]
     yield from storage.give_ids([data for _, data in rows], check_highest=True)
     if not ignore_conflicts:
         return (yield from storage.insert(rows, timeout, size))
@@ -69,11 +70,13 @@ def _without_conflicts(storage: Storage, rows: list[tuple[Model, Data]]) -> Step
 
 def update_objects(storage: Storage, objs: Sequence[Model], names: Sequence[str], where: Term, size: int) -> Steps[int]:
     """Store some fields of those objects that meet a condition. See ``QuerySet.bulk_update``."""
+    readings: Readings = {}
+    where = yield from where.bound(readings)
     rows: dict[bytes, tuple[Model, Data]] = {}
     for obj in objs:
         if not obj._is_pk_set():
             raise InvalidArgument(f"{obj!r} was never stored, so bulk_update() has nothing to update.")
-        changes = yield from storage.changes({name: getattr(obj, name) for name in names})
+        changes = yield from storage.changes({name: getattr(obj, name) for name in names}, readings=readings)
         rows.setdefault(obj.key_bytes(), (obj, changes))
     passes = storage.evaluator(where)
 

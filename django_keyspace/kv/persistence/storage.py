@@ -258,14 +258,15 @@ class Storage(EffectRunner):
 
     # ------------------------------------------------------------------------------------------- to records
 
-    def new_data(self, obj: Model, raw: bool = False) -> Data:
+    def new_data(self, obj: Model, raw: bool = False, readings: Readings | None = None) -> Data:
         """Return the data of an object that has no record. An automatic id may still be None.
 
         Arguments:
             raw: skip what fields do at each save, such as ``auto_now``.
+            readings: shared by the objects of one call, so that ``Now()`` has one value in all of them.
         """
         data: Data = {} if self.meta.version == 1 else {VERSION_NAME: self.meta.version}
-        readings: Readings = {}
+        readings = {} if readings is None else readings
         for name, plan in self.meta.plans.items():
             value = self._value(obj, plan, raw, adding=True)
             if value is None and name in self.meta.key_names:
@@ -291,7 +292,7 @@ class Storage(EffectRunner):
         term = Resolver(self.model).assignment(plan, value)
         if fields_of([term]):
             raise plan.refusal(value, "a new object has no stored values to compute it from")
-        return plan.stored(term.evaluate(readings))
+        return plan.stored(term.with_readings(readings).evaluate({}))
 
     def changeable(self, name: str) -> FieldPlan:
         """Return the plan of a field that an update may set."""
@@ -313,7 +314,7 @@ class Storage(EffectRunner):
 
         Arguments:
             refuse_parts: refuse a value of which a part belongs in a field that is not named.
-            readings: those of the update's condition, so that ``Now()`` has one value in both.
+            readings: shared with the update's condition and its other objects, so that ``Now()`` has one value.
         """
         readings = {} if readings is None else readings
         changes = {}

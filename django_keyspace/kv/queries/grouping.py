@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from django_keyspace.kv.aggregates import Reduction, reductions_of
-from django_keyspace.kv.queries.lookups import JSON_LOOKUPS, Condition, Group, operands
-from django_keyspace.kv.queries.resolver import Declared
+from django_keyspace.kv.queries.lookups import JSON_LOOKUPS, Condition, Group, NoneGuard, operands
+from django_keyspace.kv.queries.resolver import Wrapper
 from django_keyspace.kv.queries.terms import Column, Constant, Current, Function, Subquery, Term
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ def keys_of(meta: Options, term: Term) -> list[Term]:
     These are its largest parts without an aggregate: ``Max("a") + F("b") / 10`` needs ``F("b") / 10``. A condition
     needs what it compares, so ``Q(b__gt=1)`` needs ``b``.
     """
-    if isinstance(term, Reduction) or _never_groups(term):
+    if isinstance(term, Reduction | NoneGuard) or _never_groups(term):
         return []
     if isinstance(term, Condition):
         return [Column(term.field, meta.plans[term.field].kind)]
@@ -77,6 +77,6 @@ def _never_groups(term: Term) -> bool:
     """Return True for ``Value``, ``Random`` and the time zone."""
     if isinstance(term, Current):
         return term.kind is object
-    if isinstance(term, Declared):
+    if isinstance(term, Wrapper):
         return _never_groups(term.children[0])
     return isinstance(term, Constant) or (isinstance(term, Function) and not term.children)

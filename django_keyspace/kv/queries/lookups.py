@@ -184,6 +184,13 @@ class Condition(Term):
         return f"{self.field}{SEPARATOR}{self.lookup}={self.value!r:.60}"
 
 
+class NoneGuard(Condition):
+    """The ``isnull=False`` that ``exclude()`` adds for a field without ``null=True``.
+
+    A table has no None there, so the ORM adds no such test. Therefore this one must not divide groups.
+    """
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Group(Term):
     """Conditions joined by AND or, with ``any_of``, by OR."""

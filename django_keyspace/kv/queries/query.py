@@ -131,15 +131,20 @@ class Query(QueryBase):
         return self.replace(group_by=tuple(grouping.keys_of_columns(meta, (term for _, term in self.columns))))
 
     def group_keys(self, order: Order) -> list[Term]:
-        """Return the terms in which the objects of one result agree. As in SQL, the order takes part."""
-        meta = self.model._meta
+        """Return the terms in which objects must agree to become one result.
+
+        As in SQL, ``values("city").annotate(Count("pk")).order_by("day")`` has a group for each city and day.
+        """
         visible = self.visible(order)
-        if self.group_by is None:
+        if self.group_by is None:  # without an aggregate, only distinct() merges objects
             return grouping.without_repeats(visible)
+
+        # Later columns, the order and the condition on groups each need one value per group, so they divide the groups.
+        further_terms = [term for term in visible if term not in self.group_by]
+        further_terms.append(self.having)
         keys = list(self.group_by)
-        for term in (*visible, self.having):
-            if term not in self.group_by:
-                keys += grouping.keys_of(meta, term)
+        for term in further_terms:
+            keys += grouping.keys_of(self.model._meta, term)
         return grouping.without_repeats(keys)
 
     def visible(self, order: Order) -> list[Term]:

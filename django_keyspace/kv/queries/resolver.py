@@ -39,6 +39,7 @@ from django_keyspace.kv.queries.lookups import (
     TEXT_LOOKUPS,
     Condition,
     Group,
+    NoneGuard,
     ValueSet,
     joined,
 )
@@ -72,11 +73,18 @@ _FIELDS_WITH_OPTIONS: Final = (models.DecimalField, models.JSONField, models.Gen
 """Django's fields that convert an operand in their own way, such as by ``max_digits`` or an ``encoder``."""
 
 
-class Declared(Function):
-    """An expression whose ``output_field`` converts values in its own way, or (without a plan) replaces such a field."""
+class Wrapper(Function):
+    """Has the values of another term, but not its ``output_field``. Operands and results get no special conversion."""
 
-    def __init__(self, plan: FieldPlan | None, term: Term) -> None:
+    def __init__(self, term: Term) -> None:
         super().__init__("output", partial(functions.cast, object), term.kind, term)
+
+
+class Declared(Wrapper):
+    """An expression that names an ``output_field`` which converts values in its own way. ``plan`` is that field's."""
+
+    def __init__(self, plan: FieldPlan, term: Term) -> None:
+        super().__init__(term)
         self.plan = plan
 
 
@@ -147,16 +155,17 @@ class Resolver:
         return _converted(term, _output_kind(term))
 
     def _output_plan(self, term: Term) -> FieldPlan | None:
-        """Return the plan of the ORM's ``output_field`` for a term, if that field converts values in its own way."""
+        """Return the plan of the ORM's ``output_field`` for a term; None if that field has no conversion of its own.
+
+        For example, ``Max(Coalesce("fee", "price"))`` inherits the field ``fee``, with its ``max_digits``.
+        """
         if isinstance(term, Declared):
             return term.plan
         if isinstance(term, Column):
             plan = self._plan(term)
             return plan if _has_own_conversion(plan) else None
-        for source in _field_sources(term):
-            if not isinstance(source, Constant) or source.value is not None:  # a plain None has no field
-                return self._output_plan(source)
-        return None
+        source = _field_source(term)
+        return None if source is None else self._output_plan(source)
 
     def sort(self, item: Any) -> Sort:
         """Resolve an argument of ``order_by``."""
@@ -207,16 +216,23 @@ class Resolver:
         return self._with_output_field(item, node, make_plan(node.output_field, self.model._meta.orm_hooks))
 
     def _with_output_field(self, item: Any, node: django_internals.Node, plan: FieldPlan) -> Term:
-        """Resolve an expression that names its ``output_field``."""
-        if node.role == "value" and not is_expression(item.value):
-            term: Term = Constant(self._column_value(plan, item.value), plan.kind)
-        elif node.role == "cast":
-            term = _cast(self._composed(item, node, plan), plan)
-        else:
-            term = _with_output_kind(self._composed(item, node, plan), plan.kind)
+        """Resolve an expression that names its ``output_field``. That field replaces the one which it would inherit."""
+        term = self._in_kind_of(plan, item, node)
         if _has_own_conversion(plan):
             return Declared(plan, term)
-        return term if self._output_plan(term) is None else Declared(None, term)
+        inherits_a_conversion = self._output_plan(term) is not None
+        if inherits_a_conversion:  # such as Max("cents", output_field=IntegerField()), which asks for the plain number
+            return Wrapper(term)
+        return term
+
+    def _in_kind_of(self, plan: FieldPlan, item: Any, node: django_internals.Node) -> Term:
+        """Resolve an expression to a term whose results have the kind of a field."""
+        if node.role == "value" and not is_expression(item.value):
+            return Constant(self._column_value(plan, item.value), plan.kind)
+        term = self._composed(item, node, plan)
+        if node.role == "cast":
+            return _cast(term, plan)
+        return _with_output_kind(term, plan.kind)
 
     def _column_value(self, plan: FieldPlan, value: object) -> object:
         """Convert the argument of ``Value`` by its field."""
@@ -234,7 +250,7 @@ class Resolver:
         declared = None if plan is None else plan.kind
         match node.role:
             case "wrapper" if isinstance(node.sources[0], Q):
-                return Declared(None, parts[0])  # a query groups by its result, and not by the fields in it
+                return _as_value(parts[0])
             case "value" | "wrapper" | "cast":
                 return parts[0]
             case "not":
@@ -260,7 +276,7 @@ class Resolver:
         """Resolve a lookup that is used as an expression, such as ``GreaterThan``."""
         left = self.term(item.lhs)
         if not is_expression(item.rhs) and self._plan(left).is_custom:
-            left = Declared(None, left)  # its constructor has already passed the value to get_prep_value()
+            left = Wrapper(left)  # its constructor has already passed the value to get_prep_value()
         return Resolver(self.model, self.annotations)._compared(left, name, item.rhs)
 
     def _aggregate(self, item: Any, name: str, parts: list[Term], plan: FieldPlan | None) -> Term:
@@ -311,7 +327,7 @@ class Resolver:
             # Without ``filters``, the test is unknown where the annotation is None, and stays so under NOT, as in SQL.
             return Resolver(self.model, self.annotations)._compared(left, lookup, value)
         test = self._compared(left, lookup, value)
-        asks_for_none = lookup == "isnull" or (value is None and left.kind is not Json)  # for JSON, it may mean null
+        asks_for_none = lookup == "isnull" or value is None
         if negated and not asks_for_none:
             return self._for_negation(test, base, lookup, value)
         return test
@@ -333,8 +349,13 @@ class Resolver:
             return test
         # As in the ORM, exclude() keeps the objects in which a compared field is None.
         compared = [column, self.term(value)] if type(value) is models.F else [column]
-        nullable = [each.name for each in compared if isinstance(each, Column) and self._plan(each).field.null]
-        return joined(test, *(Condition(name, "isnull", False) for name in nullable))
+        return joined(test, *(self._has_value(each) for each in compared if isinstance(each, Column)))
+
+    def _has_value(self, column: Column) -> Condition:
+        """Return ``isnull=False``. Even a field without ``null=True`` is None in objects that are older than the field."""
+        if self._plan(column).field.null:
+            return Condition(column.name, "isnull", False)
+        return NoneGuard(column.name, "isnull", False)
 
     def _composite_key(self, values: Any) -> Term:
         """Resolve ``pk=values`` for a key of several fields."""
@@ -398,6 +419,8 @@ class Resolver:
             if lookup not in ("exact", "iexact"):
                 raise _wrong_value(left, lookup, None, "a value (use isnull to find None)")
             return self._test(left, "isnull", True)
+        if left.kind is Json and lookup in COMPARISONS:
+            _check_json_bound(left, lookup, value, wanted)
         if left.kind is uuid.UUID and lookup in TEXT_LOOKUPS and "regex" not in lookup:
             # The text finds a UUID with or without its hyphens.
             digits = Function("hex", operator.attrgetter("hex"), str, left)
@@ -483,6 +506,20 @@ def _integer_bound(lookup: str, number: float | Decimal) -> float | Decimal:
     return rounding(limited)
 
 
+def _check_json_bound(left: Term, lookup: str, given: object, encoded: object) -> None:
+    """Refuse a number that has become text. It would match no number, and put "10" before "9"."""
+    if isinstance(given, NUMBERS) and isinstance(encoded, str):
+        raise QueryError(
+            f"{left}{SEPARATOR}{lookup}: the field's encoder turns {given!r:.80} into text, which does not compare as a "
+            "number. Pass an int or a float. If the key holds its numbers as text, compare Cast(KT(...), DecimalField(...))."
+        )
+
+
+def _as_value(condition: Term) -> Term:
+    """Turn a condition into a boolean value. A query groups by that value, and not by the fields in the condition."""
+    return Wrapper(condition)
+
+
 def _without_direction(name: str) -> str:
     return name.removeprefix("-").removeprefix("+")
 
@@ -512,18 +549,34 @@ def _has_own_conversion(plan: FieldPlan) -> bool:
     return isinstance(plan.field, _FIELDS_WITH_OPTIONS)
 
 
-def _field_sources(term: Term) -> Sequence[Term]:
-    """Return the parts of a term from which it inherits its ``output_field``. The first that has one counts."""
+def _field_source(term: Term) -> Term | None:
+    """Return the part of a term from which it inherits its ``output_field``; None if it inherits none."""
     if isinstance(term, Choice):
-        return (*term.children[1::2], term.children[-1])
+        *branches, default = term.children
+        results = branches[1::2]
+        return _first_with_field([*results, default])
     if isinstance(term, Reduction):
-        if isinstance(term.aggregate, aggregates.Avg) and term.children[0].kind in (int, Decimal):
-            return ()  # the ORM makes a new FloatField or DecimalField
-        return () if isinstance(term.aggregate, aggregates.Count) else term.children
+        (value,) = term.children
+        if isinstance(term.aggregate, aggregates.Count):
+            return None
+        if isinstance(term.aggregate, aggregates.Avg) and value.kind in (int, Decimal):
+            return None  # the ORM makes a new FloatField or DecimalField
+        return value
     if _is_key(term) or is_truncation(term):
-        source = term.children[0]
-        return (source,) if source.kind is term.kind else ()
-    return term.children if isinstance(term, Function) and term.name in _KEEP_FIELD else ()
+        whole = term.children[0]
+        return whole if whole.kind is term.kind else None  # TruncDate of a datetime has a new DateField
+    if isinstance(term, Function) and term.name in _KEEP_FIELD:
+        return _first_with_field(term.children)
+    return None
+
+
+def _first_with_field(terms: Iterable[Term]) -> Term | None:
+    """Return the first term that has a field. Only a plain None has none."""
+    for term in terms:
+        is_plain_none = isinstance(term, Constant) and term.value is None
+        if not is_plain_none:
+            return term
+    return None
 
 
 def _computes(term: Term, function: object) -> bool:
@@ -540,7 +593,7 @@ def _is_key(term: Term) -> bool:
 
 
 def _is_json_null(term: Term) -> bool:
-    value = term.children[0] if isinstance(term, Declared) else term
+    value = term.children[0] if isinstance(term, Wrapper) else term
     return isinstance(value, Constant) and value.value is Json.NULL
 
 

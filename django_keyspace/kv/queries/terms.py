@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 Row = dict[Hashable, Any]
 """Column values by field name. The row of a group also has the results of its aggregates."""
-Readings = dict[Hashable, Any]
+Readings = dict[Callable[[], Any], Any]
 """The time and the time zone of one statement, by the function that reads them. Each is read once."""
 NUMBERS: Final = (int, float, Decimal)
 COMPUTE_ERRORS: Final = (TypeError, ValueError, ArithmeticError, AttributeError)
@@ -78,6 +78,11 @@ class Term(Tree):
         for child in self.children:
             children.append((yield from child.bound(readings)))
         return self if tuple(children) == self.children else self._with(tuple(children))
+
+    def with_readings(self, readings: Readings) -> Term:
+        """Return the term with the time and the time zone filled in. Unlike :meth:`bound`, this runs no subquery."""
+        children = tuple([child.with_readings(readings) for child in self.children])
+        return self if children == self.children else self._with(children)
 
     def __getstate__(self) -> dict[str, Any]:
         # Under freezegun, pickle cannot find the real classes of dates by their names.
@@ -209,14 +214,16 @@ class Current(Term):
         self.kind = kind
 
     def evaluate(self, row: Row) -> Any:
-        # Terms that are evaluated for the same row get the same value.
-        if self.read not in row:
-            row[self.read] = self.read()
-        return row[self.read]
+        return self.read()
+
+    def with_readings(self, readings: Readings) -> Term:
+        if self.read not in readings:
+            readings[self.read] = self.read()
+        return Constant(readings[self.read], self.kind)
 
     def bound(self, readings: Readings | None = None) -> Steps[Term]:
         yield from ()
-        return Constant(self.evaluate({} if readings is None else readings), self.kind)
+        return self.with_readings({} if readings is None else readings)
 
     def __str__(self) -> str:
         return self.read.__name__
