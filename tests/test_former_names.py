@@ -41,19 +41,22 @@ def test_both_names_give_the_same_module(name: str) -> None:
     [
         "borrowed_names.BorrowedNames",
         "bulk_commands.BulkMethods",
+        "collections.methods.CollectionMethods",
         "commands.ExtraMethods",
         "dirty_reads.DirtyMethods",
         "django_redis_names.RedisNames",
+        "former_bases.FormerBases",
         "key_search.SearchMethods",
         "keys.KeyMethods",
         "mixin_base.Methods",
         "scans.ListingMethods",
         "scripts.ScriptMethods",
         "single_flight.FlightMethods",
+        "twin_signatures.TwinSignatures",
     ],
 )
 def test_a_former_base_of_the_cache_is_found_where_it_was(path: str) -> None:
-    module, name = path.split(".")
+    module, name = path.rsplit(".", 1)
     assert issubclass(KeyspaceCache, getattr(import_module(f"django_keyspace.backend.{module}"), name))
 
 

@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Final, cast
 if TYPE_CHECKING:
     from importlib.abc import Loader
 
-PACKAGES: Final = frozenset({"backend.cluster", "backend.keyspace", "backend.kyoto", "backend.models"})
+PACKAGES: Final = frozenset(
+    {"backend.cluster", "backend.collections", "backend.keyspace", "backend.kyoto", "backend.models"}
+)
 """Folders that are gone."""
 MODULES: Final = {
     "addresses": "protocol.addresses",
@@ -33,6 +35,7 @@ MODULES: Final = {
     "backend.cluster.route": "client.retries",
     "backend.codec": "backend.values.codec",
     "backend.codec_errors": "backend.values.codec_errors",
+    "backend.collections.methods": "backend.methods.collections",
     "backend.commands": "backend.methods.former_bases",
     "backend.compression_when_full": "backend.values.compression_when_full",
     "backend.degrade": "backend.outages.fallbacks",
@@ -45,6 +48,7 @@ MODULES: Final = {
     "backend.extras": "backend.methods.former_bases",
     "backend.fallbacks": "backend.outages.fallbacks",
     "backend.flight": "backend.single_flight",
+    "backend.former_bases": "backend.methods.former_bases",
     "backend.key_search": "backend.methods.former_bases",
     "backend.keys": "backend.arguments.keys",
     "backend.keyspace.commands": "keyspace.commands",
@@ -108,6 +112,7 @@ MODULES: Final = {
     "backend.sessions": "client.deduplication",
     "backend.slow_streaks": "backend.outages.slow_streaks",
     "backend.transport": "client.remote",
+    "backend.twin_signatures": "backend.sync_async.twin_signatures",
     "backend.waiting": "backend.locks",
     "check_settings": "checks.settings",
     "checksum": "_utils.checksum",

@@ -117,12 +117,14 @@ def statuses_of_error(error: exceptions.KeyspaceError) -> Statuses:
         return Statuses(command)
     if command is Status.API_ERROR:
         return Statuses(command, Status.FAILURE, None, None)
-    # The statuses of an unknown outcome are those of its cause.
-    cause = error.__cause__ if isinstance(error, exceptions.UnknownOutcome) else error
+    cause: BaseException = error
+    if isinstance(error, exceptions.UnknownOutcome) and error.__cause__ is not None:
+        cause = error.__cause__  # this tells why the outcome is unknown
     reached = getattr(cause, "reached", False)
-    rows = [row for row in _OUTAGES if isinstance(cause or error, row.error_class)]
+    rows = [row for row in _OUTAGES if isinstance(cause, row.error_class)]
     outage = next(row for row in rows if reached or not row.only_if_reached)
     timeout = outage.timeout
+    # If the search for a leader took all the call's time, Keyspace reports the call's own timeout.
     if timeout is Status.MASTER_TIMEOUT and getattr(cause, "took_all", False):
         timeout = Status.GLOBAL_TIMEOUT
     return Statuses(command, outage.transport, outage.connectivity, timeout)
