@@ -76,8 +76,12 @@ class Queue:
             last, condition = self._counter(record)
             pairs = [(self._prefix + b"%012d" % number, value) for number, value in enumerate(encoded, last + 1)]
             new = last + len(pairs)
-            counter = ("set", self._database, self._key, (_INTEGER, 0, b"%d" % new), None, "always")
-            if self._do([condition], [counter, ("set_many", self._database, pairs, None)]):
+            flags = 0
+            expire = None
+            value = (_INTEGER, flags, b"%d" % new)
+            set_counter = ("set", self._database, self._key, value, expire, "always")
+            set_items = ("set_many", self._database, pairs, expire)
+            if self._do([condition], [set_counter, set_items]):
                 return new
 
     def _counter(self, record: bytes | None) -> tuple[int, tuple[Any, ...]]:
@@ -161,8 +165,9 @@ class Queue:
         return self._remove(data, n, forward=False)
 
     def _remove(self, data: Any, n: int | None, forward: bool) -> int:
-        """Delete up to ``n`` items that equal ``data``; all if ``n`` is None or negative. Returns how many were deleted."""
-        limit = None if n is None or checked_integer("n", n, -1) < 0 else n
+        """Delete up to ``n`` items that equal ``data``; all if ``n`` is None or -1. Returns how many were deleted."""
+        removes_all = n is None or checked_integer("n", n, least=-1) == -1
+        limit = None if removes_all else n
         removed = 0
         scan = RangeScan(self._database, self._prefix, forward=forward, with_values=True, page_rows=_SEARCH_ROWS)
         for call in scan:

@@ -37,6 +37,10 @@ RANGE_DIGEST_BYTES: Final = 16
 SCRIPT_LIBRARIES: Final = ("kyoto", "tokyo", "redis")
 SCRIPT_TIME_MS_MAX: Final = 60_000
 SCRIPT_SOURCE_CHARACTERS_MAX: Final = 1_000_000
+SCRIPT_NAME_CHARACTERS_MAX: Final = 100
+"""The longest name of a Lua source. The name appears in error messages."""
+SCRIPT_FUNCTION_CHARACTERS_MAX: Final = 200
+"""The longest name of a Lua function that can be called."""
 SCRIPT_ARGUMENTS_BYTES_MAX: Final = 8 * 1024 * 1024
 REPORTED_READS_MAX: Final = 2**40
 SESSION_ID_BYTES: Final = 24
@@ -423,8 +427,10 @@ def check_sources(name: str, sources: Any, limits: Limits) -> None:
         if not _has_length(source, 2) or not all(type(part) is str for part in source):
             raise _fail(name, source, "a list of (name, Lua source)")
         source_name, text = source
-        if not 0 < len(source_name) <= 100 or not source_name.isprintable():
-            raise _fail(name, source_name, "sources with names of 1 to 100 printable characters")
+        if not 0 < len(source_name) <= SCRIPT_NAME_CHARACTERS_MAX or not source_name.isprintable():
+            raise _fail(
+                name, source_name, f"sources with names of 1 to {SCRIPT_NAME_CHARACTERS_MAX} printable characters"
+            )
         characters += len(text)
     if characters > SCRIPT_SOURCE_CHARACTERS_MAX:
         raise InvalidArgument(
@@ -439,7 +445,7 @@ def check_library(name: str, library: Any, limits: Limits) -> None:
 
 
 def check_function(name: str, function: Any, limits: Limits) -> None:
-    if type(function) is not str or len(function) > 200:
+    if type(function) is not str or len(function) > SCRIPT_FUNCTION_CHARACTERS_MAX:
         raise _fail(name, function, "the name of a Lua function")
 
 

@@ -168,7 +168,8 @@ class _Slicer:
         first_run = _run_prefix(rows[0], level.prefix_bytes, level.columns)
         last_run = _run_prefix(rows[-1], level.prefix_bytes, level.columns)
 
-        # The last run may continue after the slice. Replace its objects with as many that come first in the later levels.
+        # The last run may continue after the slice. Replace its objects with as many that come first in the later levels,
+        # or with the whole run, which the client sorts and cuts.
         if last_run != first_run:
             wanted = sum(row.startswith(last_run) for row in rows)
             ending = self._window_of_run(levels, probes, rows[-1], 0, wanted)

@@ -448,6 +448,7 @@ def connection_error(message: Any) -> KeyspaceError | None:
     if not isinstance(message, tuple) or len(message) != 3:
         return None
     request_id, code, sentence = message
+    # The type is tested too, because False and 0.0 also equal the id.
     if type(request_id) is not int or request_id != CONNECTION_ID:
         return None
     if isinstance(code, str) and isinstance(sentence, str):

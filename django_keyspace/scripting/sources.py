@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from django_keyspace._utils.textfiles import read_text
+from django_keyspace.operations.arguments import SCRIPT_NAME_CHARACTERS_MAX
 
 Source = tuple[str, str]
 """A name for messages, and the text."""
@@ -29,7 +30,9 @@ def read_sources(paths: Iterable[Any]) -> list[Source]:
             names = sorted(name for name in os.listdir(path) if _is_script(name))
             sources += read_sources([os.path.join(path, name) for name in names])
         else:
-            sources.append((os.path.basename(path)[:100], read_text(path, "The script", FILE_BYTES_MAX)))
+            source_name = os.path.basename(path)[:SCRIPT_NAME_CHARACTERS_MAX]
+            text = read_text(path, "The script", FILE_BYTES_MAX)
+            sources.append((source_name, text))
     return sources
 
 

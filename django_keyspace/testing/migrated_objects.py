@@ -26,7 +26,8 @@ _COUNTERS: Final = (b"s", b"t")
 _SCHEMA: Final = b"m"
 _OBJECT: Final = b"r"
 _INDEX_ENTRIES: Final = (b"i", b"u")
-_MARK: Final = {"": {b"format": b"2"}}
+_MARK_ALIAS: Final = ""
+_MARK: Final = {_MARK_ALIAS: {b"format": b"2"}}
 """A table without this row is from release 0.3.0. It includes the objects of fixtures, so it replaces them, as it did then."""
 
 Dump = dict[str, Records]
@@ -50,14 +51,15 @@ def _saving(connection: Any) -> Iterator[None]:
         if TABLE in connection.introspection.table_names():
             for row in _model().objects.using(connection.alias):
                 saved.setdefault(row.alias, {})[bytes(row.key)] = bytes(row.record)
-            load_objects(_merged(saved, earlier) if "" in saved else saved)
+            has_mark = _MARK_ALIAS in saved
+            load_objects(_merged(saved, earlier) if has_mark else saved)
 
     pre_migrate.connect(load)
     try:
         yield
     finally:
         pre_migrate.disconnect(load)
-    if saved and "" not in saved:  # the table lacks _MARK
+    if saved and _MARK_ALIAS not in saved:  # a table of release 0.3.0 keeps its format
         _save(connection, dump_objects())
         return
     made = {
@@ -70,19 +72,22 @@ def _saving(connection: Any) -> Iterator[None]:
 
 def _made_by_migrations(records: Records, earlier: Records, saved: Records) -> Records:
     """Leave out the earlier objects and their index entries, even if a migration has changed them."""
-    others = {key for key in earlier.keys() - saved.keys() if key.startswith(_OBJECT)}
+    fixture_keys = {key for key in earlier.keys() - saved.keys() if key.startswith(_OBJECT)}
 
     def is_made(key: bytes, record: bytes) -> bool:
         if key.startswith(_COUNTERS):
+            # Keep a counter only if it was saved before, or if a migration has moved it.
             return key in saved or record != earlier.get(key)
         if key.startswith(_INDEX_ENTRIES):
             # An entry goes with its object, whose key values are the entry's payload.
             model_prefix = key[1 : key.index(b"\0") + 1]
             key = _OBJECT + model_prefix + payload_of(record)
-        return key not in others
+        return key not in fixture_keys
 
     made = {key: record for key, record in records.items() if is_made(key, record)}
-    return {} if all(key.startswith(_SCHEMA) for key in made) else made
+    if all(key.startswith(_SCHEMA) for key in made):  # schema records alone must not create the table
+        return {}
+    return made
 
 
 def _merged(migrated: Dump, earlier: Dump) -> Dump:

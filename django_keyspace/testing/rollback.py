@@ -178,11 +178,14 @@ def _list_records(config: Config) -> Records:
     from django_keyspace.operations import AFTER, MODELS_BASE, PAGE_ROWS_MAX
 
     database = MODELS_BASE + config.database
+    prefix = b""
+    forward = True
+    with_values = True
     records: Records = {}
     more = True
     while more:
         last_key = next(reversed(records), b"")
-        rows, more = _call(config, "list", database, b"", last_key, AFTER, True, PAGE_ROWS_MAX, True)
+        rows, more = _call(config, "list", database, prefix, last_key, AFTER, forward, PAGE_ROWS_MAX, with_values)
         records.update(rows)
     return records
 
@@ -195,9 +198,9 @@ def _write(config: Config, wanted: Records) -> None:
     if present is wanted:
         return
     database = MODELS_BASE + config.database
-    added = sorted(present.keys() - wanted)
-    for start in range(0, len(added), _BLOCK_RECORDS):
-        _call(config, "delete_many", database, added[start : start + _BLOCK_RECORDS])
+    keys_to_delete = sorted(present.keys() - wanted)
+    for start in range(0, len(keys_to_delete), _BLOCK_RECORDS):
+        _call(config, "delete_many", database, keys_to_delete[start : start + _BLOCK_RECORDS])
     for block in _blocks(_records_to_restore(present, wanted)):
         calls: list[Call] = [("set", database, key, *_content(record), "always") for key, record in block.items()]
         _call(config, "atomic", [], calls)

@@ -150,7 +150,9 @@ class KeyWalk(Matches):
     def _list_next(self, rows: int) -> Steps[list[Found]]:
         forward = self._plan.forward
         wanted = self._ranges_left.pop()
-        listed, has_more = yield "list", self._storage.database, *wanted.walk(forward), rows, True
+        prefix, start_key, skip, _ = wanted.walk(forward)
+        with_values = True
+        listed, has_more = yield "list", self._storage.database, prefix, start_key, skip, forward, rows, with_values
         if not listed:
             return []
         last_row, _ = listed[-1]
@@ -170,7 +172,10 @@ class KeyWalk(Matches):
 
 
 class Listing(Matches):
-    """Loads the objects that a scan has named. The record decides: each is tested against the whole condition.
+    """Loads the objects that a scan has named, and tests their records, which may have changed since.
+
+    A record is tested against the whole condition, unless it belongs to a union and is unchanged. Then it is tested against
+    the branches that have listed it. A branch of merged lookups has no condition left, so all its unchanged records pass.
 
     Arguments:
         records: those of the keys, if the scan has returned them.

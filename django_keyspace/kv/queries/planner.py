@@ -153,7 +153,7 @@ class QueryPlan(NamedTuple):
 
     Attributes:
         source: the source to scan or look up in.
-        keys: keys in the source to look up, in order; None if ranges are walked.
+        keys: keys in the source to look up; None if ranges are walked. They are in order, except in a merged branch.
         ranges: the ranges to scan, in order. With neither keys nor ranges, nothing can match.
         forward: direction of the walk.
         used: the conditions that the keys and ranges already enforce.
@@ -357,7 +357,11 @@ def _with_probes(
 
 
 def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
-    """Merge the branches that only look up keys in one source, which saves a call for each."""
+    """Merge the branches that only look up keys in one source. The merged keys have no order.
+
+    This saves the paged reader a call for each branch. A scan sends all branches in one question, and fewer parts keep
+    that question within its limit.
+    """
     lookups: dict[bytes, list[QueryPlan]] = {}
     others = []
     for plan in branches:
@@ -367,6 +371,7 @@ def _merged(branches: Iterable[QueryPlan]) -> tuple[QueryPlan, ...]:
             lookups.setdefault(plan.source.prefix, []).append(plan)
     for same in lookups.values():
         keys = {key for plan in same for key in plan.keys or ()}
+        # `used` must be empty, or Listing._note_branches would test every key against the condition of the first branch.
         others.append(same[0]._replace(keys=tuple(keys), used=()))
     return tuple(others)
 

@@ -688,6 +688,7 @@ def _called(function: type, parts: list[Term], declared: type | None = None) -> 
         kinds = (bytes,)  # it counts the bytes, and not the characters of their text
     if not kinds:  # the function takes any kind, but all arguments must have the same
         kinds = (_working_kind(function.__name__, parts, declared),) * len(parts)
+    # There may be fewer parts than kinds, since the last argument of Substr and of Round is optional.
     arguments = [_converted(part, kind) for part, kind in zip(parts, kinds, strict=False)]
     term = Function(function.__name__, compute, result or arguments[0].kind, *arguments, strict=strict)
     if function is db.Mod and term.kind is int:
@@ -725,17 +726,19 @@ def _date_function(
     node: django_internals.Node, value: Term, zone: datetime.tzinfo | None, declared: type | None
 ) -> Term:
     """Return the term for an ``Extract`` or a ``Trunc``, in the given time zone or else the current one."""
-    has_time = node.name in functions.TIME_PARTS and value.kind in (REAL.datetime, datetime.time)
-    if not has_time and not (node.name in functions.DATE_PARTS and value.kind in DATES):
+    is_time_part = node.name in functions.TIME_PARTS and value.kind in (REAL.datetime, datetime.time)
+    is_date_part = node.name in functions.DATE_PARTS and value.kind in DATES
+    if not (is_time_part or is_date_part):
         raise QueryError(f"{value} ({value.kind.__name__}) has no part {node.name!r}.")
-    where = Current(timezone.get_current_timezone) if zone is None else Constant(zone)
+    zone_term = Current(timezone.get_current_timezone) if zone is None else Constant(zone)
     if node.role == "extract":
-        return Function(node.name, partial(functions.extract, node.name), int, value, where)
+        return Function(node.name, partial(functions.extract, node.name), int, value, zone_term)
     kind = {"date": REAL.date, "time": datetime.time}.get(node.name, declared or value.kind)
-    has_date = kind in DATES and value.kind in DATES
-    if not has_date and (kind is not datetime.time or value.kind is REAL.date):
+    gives_date = kind in DATES and value.kind in DATES
+    gives_time = kind is datetime.time and value.kind is not REAL.date
+    if not (gives_date or gives_time):
         raise QueryError(f"{value} ({value.kind.__name__}) cannot be truncated to {kind.__name__}. Use Cast().")
-    return Function(node.name, partial(functions.truncate, node.name, kind), kind, value, where)
+    return Function(node.name, partial(functions.truncate, node.name, kind), kind, value, zone_term)
 
 
 def _evaluate(expression: expressions.Expression, names: list[str], *values: object) -> object:

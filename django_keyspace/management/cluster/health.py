@@ -64,7 +64,8 @@ def health_of_nodes(answers: Answers) -> Verdict:
         answers: the nodes' replies.
     """
     health, sentence = _availability(answers)
-    if health > Health.WARNING or answers.freshest is None:
+    is_lone_node = answers.freshest is None  # only the nodes of a cluster have a member list
+    if health > Health.WARNING or is_lone_node:
         return Verdict(health, sentence)
     files = about_files_of_nodes(answers)
     if not files:
@@ -100,7 +101,7 @@ def about_file(figures: dict[str, Any]) -> list[str]:
 def _availability(answers: Answers) -> Verdict:
     if not answers.statuses:
         return Verdict(Health.UNKNOWN, " ".join(why_no_leader(answers)))
-    if answers.freshest is None:
+    if answers.freshest is None:  # a lone node has no member list
         return _alone(answers.statuses[0])
     leader = answers.leader
     if leader is None:

@@ -166,7 +166,10 @@ def _read(scope: Scope, members: Collection, span: Span, backward: bool, with_sc
 
 
 def _limited(span: Span, offset: int, count: int, backward: bool) -> Span:
-    """Apply ``LIMIT`` to a span. As in Redis, a negative offset selects nothing, and a negative count all the rest."""
+    """Apply ``LIMIT`` to a span. As in Redis, a negative offset selects nothing, and a negative count all the rest.
+
+    An offset past the end gives an inverted span, whose start is above its stop. Reads treat such a span as empty.
+    """
     start, stop = span
     size = stop - start - offset
     if offset < 0:

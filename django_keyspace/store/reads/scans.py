@@ -125,6 +125,7 @@ class _Snapshot:
     def _page_of_records(self, bounds: Bounds, forward: bool, most: int) -> Page:
         """Records may be large, so no list holds them. A second walk reads their deadlines."""
         rows = self._rows(bounds, forward, most)
+        # Find the rest before expired rows are dropped, or a short page would end the range.
         rest = beyond(bounds, rows[-1], forward) if len(rows) == most else None
         if not self._are_all_live:
             now_ms = self._now_ms
@@ -141,6 +142,7 @@ class _Snapshot:
         is_inside = (high,).__gt__ if forward else (low,).__le__
         walked = islice(self._walk(bounds, forward, keys=True, values=True), most)
         entries: list[Any] = list(takewhile(is_inside, walked))
+        # Find the rest before expired rows are dropped, or a short page would end the range.
         rest = None
         if len(entries) == most:
             last_row, _ = entries[-1]

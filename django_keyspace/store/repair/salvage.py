@@ -48,6 +48,9 @@ _GUESS: Final = (
 )
 _COMMIT_BYTES: Final = 16 * 2**20
 _SKIPPED_BLOCKS: Final = 1000
+"""Each model skips this many blocks of automatic ids, so that ids which lost writes have issued are not reused."""
+_MAP_FACTOR: Final = 3
+"""The map of the new store is at least this many times as large as the old data file."""
 
 Found = tuple[int, bytes, bytes]
 """Database, key and record."""
@@ -103,9 +106,9 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
         with contextlib.suppress(DamagedStore):  # the state file is unreadable
             if old.refresh().clean:
                 is_synced = not old.lacks_state() and not old.has_failed_sync()
-            checkpoint = old.trusted_checkpoint(math.inf)
+            checkpoint = old.trusted_checkpoint(limit_s=math.inf)
         with DamagedFile(old.file(DATA_FILE), checkpoint.roots if checkpoint else None) as file:
-            map_bytes = 3 * os.path.getsize(old.file(DATA_FILE))
+            map_bytes = _MAP_FACTOR * os.path.getsize(old.file(DATA_FILE))
             salvager = _Salvage(file, is_synced or checkpoint is not None, guesses_databases)
             if old.lacks_state() and file.transaction <= 1:  # a compact copy, in which no page was ever reused
                 file.may_be_stale = False
@@ -121,7 +124,7 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
         _move_store(new, target)
     except lmdb.Error as error:
         raise explain(error, new.path) from error
-    except StorageError:
+    except StorageError:  # LockTimeout is also an OSError, and must not be wrapped below
         raise
     except OSError as error:
         raise StorageError(f"{source} could not be salvaged into {target}: {error}. {advice(error.errno)}") from error
