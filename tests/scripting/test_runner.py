@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import subprocess
 import sys
 import threading
@@ -279,6 +280,19 @@ def test_files_of_scripts(tmp_path: Path) -> None:
     for bad in ("none.lua", "c.lua", "d.lua"):
         with pytest.raises(ConfigurationError, match=bad):
             read_sources([tmp_path / bad])
+
+
+def test_an_unreadable_folder_of_scripts_is_a_configuration_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(path: str) -> list[str]:
+        raise PermissionError(errno.EACCES, "Permission denied", path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", refuse)  # file modes do not stop root
+        with pytest.raises(ConfigurationError) as caught:
+            read_sources([tmp_path])
+    assert str(caught.value) == f"The folder of scripts {tmp_path} cannot be read: Permission denied."
 
 
 COUNTER = """
