@@ -102,7 +102,7 @@ def socket_errors(
     """Translate what sockets raise in the block; see :func:`socket_error`."""
     try:
         yield
-    except KeyspaceError:
+    except KeyspaceError:  # some of these are also OSErrors, and must not be translated again
         raise
     except (OSError, UnicodeError) as error:
         reraise_interrupt(error)

@@ -218,7 +218,9 @@ class RemoteEngine(Steppable):
 
 def check_timeout_ms(name: str, timeout_ms: Any) -> None:
     """Raise :class:`ConfigurationError` unless this is a valid timeout for a call."""
-    checked_integer(f"The {name} in milliseconds", timeout_ms, 1, TIMEOUT_MS_MOST, error=ConfigurationError, then=".")
+    checked_integer(
+        f"The {name} in milliseconds", timeout_ms, least=1, most=TIMEOUT_MS_MOST, error=ConfigurationError, then="."
+    )
 
 
 def meet_node(endpoint: Endpoint, *, timeout_ms: int, security: Security | None = None) -> NodeHello:

@@ -42,6 +42,8 @@ RECEIVE_BYTES: Final = 64 * 1024
 SMALL_FRAME_BYTES: Final = 64 * 1024
 SEND_BYTES: Final = 8 * 1024 * 1024
 PATIENCE_S_MOST: Final = 1.0
+_TIMEOUT_S_LEAST: Final = 0.001
+"""The timeout once a deadline has passed. A socket refuses a negative one, and zero would make it non-blocking."""
 _REPORT_BYTES: Final = 4096
 
 _Result = TypeVar("_Result")
@@ -55,7 +57,7 @@ def patience_s(timeout_ms: int) -> float:
     Arguments:
         timeout_ms: the call's total timeout, which must cover two such waits and a reconnect.
     """
-    return min(timeout_ms / 4000, PATIENCE_S_MOST)
+    return min(timeout_ms / 4000, PATIENCE_S_MOST)  # a quarter of the timeout, in seconds
 
 
 def prepare_socket(connected: socket.socket) -> None:
@@ -130,9 +132,9 @@ class BlockingConnection:
             tls = security.context()
         with socket_errors(endpoint, self.timeout_ms, is_connected=False, security=security):
             if endpoint.path:
-                return _connect_path(endpoint.path, max(deadline_at_s - steady_s(), 0.001))
+                return _connect_path(endpoint.path, max(deadline_at_s - steady_s(), _TIMEOUT_S_LEAST))
             plain = connect_socket(endpoint.host, endpoint.port, deadline_at_s)
-            plain.settimeout(max(deadline_at_s - steady_s(), 0.001))
+            plain.settimeout(max(deadline_at_s - steady_s(), _TIMEOUT_S_LEAST))
             prepare_socket(plain)
             if tls is None:
                 return plain
@@ -158,7 +160,7 @@ class BlockingConnection:
             proof = self.link.proof()
             if proof is not None:
                 self._socket.sendall(proof)
-        except KeyspaceError:
+        except KeyspaceError:  # NoConnection is also a ConnectionError, and must not be wrapped below
             raise
         except ConnectionError as error:
             uses_tls = isinstance(self._socket, ssl.SSLSocket)
@@ -219,7 +221,7 @@ class BlockingConnection:
         if left_s >= self._patience_s:
             return self.exchange(name, arguments, deadline_at_s, extra)
         self.is_hurried = True
-        self._socket.settimeout(max(left_s, 0.001))
+        self._socket.settimeout(max(left_s, _TIMEOUT_S_LEAST))
         answer = self.exchange(name, arguments, deadline_at_s, extra)
         self._wait_as_ever()
         return answer
@@ -243,7 +245,7 @@ class BlockingConnection:
                 return self._socket.recv(_REPORT_BYTES, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 pass
-        self._socket.settimeout(max(until_s - steady_s(), 0.001))
+        self._socket.settimeout(max(until_s - steady_s(), _TIMEOUT_S_LEAST))
         data = self._socket.recv(_REPORT_BYTES)
         self._wait_as_ever()
         return data
@@ -360,7 +362,7 @@ class BlockingConnection:
 
 def _handshake_step(connected: socket.socket, step: Callable[[], _Result], deadline_at_s: float) -> _Result:
     """Run a call that waits for the node. A background thread waits outside OpenSSL, so that a fork need not wait with it."""
-    timeout_s = max(deadline_at_s - steady_s(), 0.001)
+    timeout_s = max(deadline_at_s - steady_s(), _TIMEOUT_S_LEAST)
     if not (isinstance(connected, ssl.SSLSocket) and is_background_thread()):
         connected.settimeout(timeout_s)
         return step()

@@ -50,6 +50,7 @@ class Witness:
 
     def helped(self, delay_s: float, now_s: float, leader_took_s: float) -> None:
         """Record a useful reply. A follower that keeps doubling the time of reads is no faster than the leader's round."""
+        # A moving average, in which the new sample weighs a quarter.
         self._delay_s = (3 * self.delay_s(now_s) + delay_s) / 4
         self._measured_s = now_s
         self._slow_replies = self._slow_replies + 1 if delay_s > leader_took_s + _JITTER_S else 0

@@ -191,7 +191,7 @@ class StoreViews:
             user_id=request.user.pk,
             content_type_id=ContentType.objects.get_for_model(self._admin.model, for_concrete_model=False).pk,
             object_id=alias,
-            object_repr=f"{alias}: {name}"[:200],
+            object_repr=f"{alias}: {name}"[:200],  # the length of that column
             action_flag=DELETION,
             change_message=message,
         )

@@ -140,7 +140,7 @@ def read_object(line: bytes | dict[str, Any], *, using: str | None = None, ignor
     unknown = _unknown_of(storage, parts["fields"], ignore_unknown)
     values = _values_of(storage, parts, unknown)
     timeout = _left_of(parts["expires"]) if "expires" in parts else storage.meta.timeout
-    last_id = checked_integer("last_id", parts.get("last_id", 0), 0, INT64_MAX)
+    last_id = checked_integer("last_id", parts.get("last_id", 0), least=0, most=INT64_MAX)
     return Dumped(storage, storage.model(**values), timeout, unknown, last_id)
 
 

@@ -415,9 +415,10 @@ class FieldPlan:
         self, value: Any, reason: str, error: type[InvalidValue] = InvalidValue, is_lookup: bool = False
     ) -> InvalidValue:
         """Return the error for a value that the field does not accept."""
-        quoted = shown(value, 80)
+        characters_max = 80
+        quoted = shown(value, characters_max)
         if isinstance(value, str):
-            is_fit_to_show = len(value) <= 80 and value.isprintable()
+            is_fit_to_show = len(value) <= characters_max and value.isprintable()
             if not is_fit_to_show:  # Django's messages contain the value in full
                 reason = reason.replace(value, quoted)
         if is_lookup:

@@ -435,7 +435,7 @@ class Options(OptionsBase):
 
     def _version(self, version: Any) -> int:
         name = f"{self.object_name}.Meta.version"
-        return checked_integer(name, version, 1, 2**31 - 1, error=ConfigurationError, then=".")
+        return checked_integer(name, version, least=1, most=2**31 - 1, error=ConfigurationError, then=".")
 
     def _flag(self, given: Mapping[str, object], name: str) -> bool:
         value = given.get(name, False)

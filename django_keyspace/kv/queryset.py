@@ -898,4 +898,6 @@ def _by_name(method: str, unnamed: Iterable[object], named: Mapping[str, object]
 
 
 def _chunk_size(chunk_size: int | None) -> int:
-    return 2_000 if chunk_size is None else checked_integer("chunk_size", chunk_size, 1, then=".")
+    if chunk_size is None:
+        return 2_000  # the ORM's default
+    return checked_integer("chunk_size", chunk_size, least=1, then=".")

@@ -101,7 +101,7 @@ def _node(host: Any, port: Any, timeout_ms: int, options: dict[str, Any]) -> Tar
     if is_remote(host):
         location = host
     else:
-        checked_integer("port", port, 1, 65_535, error=ConfigurationError, then=".")
+        checked_integer("port", port, least=1, most=65_535, error=ConfigurationError, then=".")
         address = f"[{host}]" if ":" in host and not host.startswith("[") else host
         location = f"keyspace://{address}:{port}/0"
     security = make_security(uses_tls=parse_location(location).uses_tls, **options) if options else None

@@ -14,7 +14,7 @@ from django_keyspace.kv.meta_options import Options
 from django_keyspace.kv.registry import get_models
 from django_keyspace.management.output.tables import counted
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.operations.range_scans import RangeCount
+from django_keyspace.operations.range_scans import RangeCount, first_key_call
 from django_keyspace.store.files.folder import STATE_FILE
 
 
@@ -69,7 +69,7 @@ def _place(config: Config) -> tuple[str, int]:
 def _stored_prefixes(execute: Callable[..., Any], database: int, site: str) -> Iterator[str]:
     start = records = f"r{site}".encode()
     while True:
-        keys, _ = execute("list", database, records, start, False, True, 1, False)
+        keys, _ = execute(*first_key_call(database, records, start))
         if not keys:
             return
         prefix, _, _ = keys[0].removeprefix(records).partition(b"\0")

@@ -35,6 +35,7 @@ def pack_digests(digests: array[int]) -> bytes:
     is_repetitive = False
     if len(digests) > _SAMPLE:
         distinct = len(set(digests[-_SAMPLE:]))
+        # Remove repeats if they make up more than a quarter of the latest digests.
         is_repetitive = distinct < _SAMPLE * 3 // 4
     packed = array("I", set(digests) if is_repetitive else digests)
     if sys.byteorder == "big":

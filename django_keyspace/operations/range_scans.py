@@ -23,7 +23,18 @@ from django_keyspace.operations.steps import Steps
 
 SLICE_KEYS: Final = 1000
 """Deleting this many keys takes a few milliseconds, during which other writers wait."""
+_SLICE_DIVISOR: Final = 40
+"""After a full disk has refused a slice, the next one is this many times shorter."""
 _FIRST_PAGE_ROWS: Final = 64
+
+
+def first_key_call(database: int, prefix: bytes, start_key: bytes = b"") -> Call:
+    """Return the call that lists only the first key under a prefix, from ``start_key`` on."""
+    skip = False
+    forward = True
+    rows = 1
+    with_values = False
+    return "list", database, prefix, start_key, skip, forward, rows, with_values
 
 
 def shorter_slice(keys: int, error: NoSpace) -> int:
@@ -33,7 +44,7 @@ def shorter_slice(keys: int, error: NoSpace) -> int:
     """
     if keys == 1:
         raise error
-    return max(keys // 40, 1)
+    return max(keys // _SLICE_DIVISOR, 1)
 
 
 class RangeScan:
@@ -134,8 +145,17 @@ class RecordScan:
         for call in self._pages:
             yield call
             while self._unread:
-                yield "list", self._database, self._prefix, self._unread[0], False, True, len(self._unread), True
+                yield self._call_for_unread()
             self._pages.double_pages()
+
+    def _call_for_unread(self) -> Call:
+        """Return the call that lists the unread keys again, with their records."""
+        start_key = self._unread[0]
+        skip = False
+        forward = True
+        rows = len(self._unread)
+        with_values = True
+        return "list", self._database, self._prefix, start_key, skip, forward, rows, with_values
 
     def take(self, answer: tuple[list[Any], bool]) -> list[tuple[bytes, bytes]]:
         """Return the rows of an answer, which may be none, and advance the scan."""

@@ -273,6 +273,7 @@ class Environment:
                 return lmdb.open(
                     self.folder.path,
                     map_size=map_bytes,
+                    # Each database has a second one for its models. The store's own tables fit into the rest.
                     max_dbs=2 * self.options.databases + 16,
                     max_readers=READERS_MAX,
                     sync=self.options.durability == "commit",
@@ -283,7 +284,7 @@ class Environment:
                     lib_version=LMDB_ENGINE if is_new else _AS_THE_FILE_IS,
                 )
             except lmdb.MemoryError:
-                if map_bytes <= MAP_BYTES_LEAST * 256:
+                if map_bytes <= MAP_BYTES_LEAST * 256:  # stop halving the map at this size
                     raise
                 map_bytes //= 2
                 logger.warning(
@@ -653,7 +654,7 @@ class Environment:
             "records_by_database": records,
             "kept_records_by_database": [self.kept_records(txn, number) for number in numbers],
             "model_records_by_database": [self.kept_records(txn, MODELS_BASE + number) for number in numbers],
-            "expiries": int(txn.stat(self.overlay)["entries"]) // 2,
+            "expiries": int(txn.stat(self.overlay)["entries"]) // 2,  # each key has two entries
             "used_bytes": self.used_bytes(txn),
             "max_bytes": self.options.max_bytes,
             "file_bytes": self.file_size(),
@@ -672,6 +673,7 @@ class Environment:
                 apply every log entry, so only the disk limits it.
         """
         current = self.lmdb.info()["map_size"]
+        # Besides its data, the map must have room for two values of the largest size.
         enough = current * SOFT_LIMIT_SHARE >= self.options.max_bytes + 2 * self.options.value_bytes_max
         if FILE_SPANS_MAP and current < self.options.map_bytes:
             enough = False

@@ -142,6 +142,7 @@ class Maintenance(BaseMaintenance):
             if seen is None:
                 store.read_ahead()
             self._progress = store.recover_slice()
+            # Pause for at least half as long as the slice took. Other writers can take the lock meanwhile.
             if self.sleep(max((monotonic() - began_s) / 2, _SLICE_PAUSE_S)):
                 break  # a checkpoint is due, which the tick takes without the writer lock
         self._is_behind = True

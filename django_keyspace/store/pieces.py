@@ -145,7 +145,7 @@ def split(context: WriteContext, database: int, key: bytes, value: Value) -> Val
             break
     write_rows(cursor, pages.PAGES + address, payload)
     context.written_bytes += len(payload)
-    context.touched += 2
+    context.touched += 2  # the row of the owner, and the rows of the payload
     stub = _PAYLOAD.pack(pieces_id, FORMAT, len(payload), value_type, flags & ~_OVERLAID, crc32(payload), payload)
     return TAGGED, _EVICTABLE | _PAGED | flags & _OVERLAID, stub
 

@@ -291,7 +291,7 @@ class ReplicatedStore(WritableStore):
     @property
     def window_bytes(self) -> int:
         """How many bytes of writes may be in the log before they are applied. :meth:`plan` cannot evict for those."""
-        return self.limit_bytes >> 3
+        return self.limit_bytes // 8
 
     def capacity_bytes(self) -> int:
         """Return the size above which :meth:`plan` refuses writes."""
@@ -306,7 +306,8 @@ class ReplicatedStore(WritableStore):
         """
         most = self.options.max_bytes
         limit_bytes = max(min(size_bytes, most), MAP_BYTES_LEAST // 2)
-        if abs(limit_bytes - self.limit_bytes) > (limit_bytes >> 4 if limit_bytes < most else 0):
+        ignored_bytes = limit_bytes // 16 if limit_bytes < most else 0  # max_bytes itself is restored exactly
+        if abs(limit_bytes - self.limit_bytes) > ignored_bytes:
             self.limit_bytes = limit_bytes
             self._admission.limit_to(limit_bytes)
         self._refuse_bytes = max(min(refuse_bytes, most), self.limit_bytes)
@@ -370,7 +371,8 @@ class ReplicatedStore(WritableStore):
     def copy_bytes(self) -> int:
         """Estimate the size of a copy of the store, in bytes. Thread-safe."""
         used: int = self.read_transaction("measure", lambda txn, environment: environment.used_bytes(txn))
-        return used + used // 64 + _COPY_BYTES_LEAST
+        margin_bytes = used // 64 + _COPY_BYTES_LEAST
+        return used + margin_bytes
 
     def digest(self) -> bytes:
         """A digest of all content: see ``store/reads/digest.py``."""

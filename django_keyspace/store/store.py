@@ -680,7 +680,7 @@ class Store(WritableStore):
         except NoSpace:
             if records_max == 1:
                 raise
-        return self.recover_slice(max(records_max // 10, 1))
+        return self.recover_slice(max(records_max // 10, 1))  # deletes need pages too, so a shorter slice may fit
 
     def prepare_copy(self) -> None:
         """Finish a recovery, because a copy must not hold dropped records."""

@@ -147,7 +147,7 @@ class KeyspaceMethods(CacheMethods):
             cache.set_many({"n:1": 1, "n:2": 2, "other": 3})
             cache.count("n:")  # -> 2
         """
-        checked_integer("count", count, 0, then=". Use 0 for no limit.")
+        checked_integer("count", count, least=0, then=". Use 0 for no limit.")
         stored_prefix = self._prefix_key(prefix, version)
         start = self._start_key(start_key, version)
         total = RangeCount(self._database, stored_prefix, start, skip, forward=forward, limit=count or None)
@@ -161,7 +161,7 @@ class KeyspaceMethods(CacheMethods):
         self, prefix: str, start_key: str, count: int, skip: bool, forward: bool, with_values: bool, version: Any
     ) -> Steps[list[Any]]:
         """Return the stored keys of a listing, or its ``(key, record)`` pairs."""
-        checked_integer("count", count, 0, then=". Use 0 for no limit.")
+        checked_integer("count", count, least=0, then=". Use 0 for no limit.")
         stored_prefix = self._prefix_key(prefix, version)
         start = self._start_key(start_key, version)
         scan = RangeScan(

@@ -290,7 +290,7 @@ class KyotoMethods(CacheMethods):
         word = search_word("origin", origin)
         edits = _DISTANCE_DEFAULT
         if distance is not None:
-            edits = checked_integer("distance", distance, 0, KEY_BYTES_MAX, then=". Nothing was searched.")
+            edits = checked_integer("distance", distance, least=0, most=KEY_BYTES_MAX, then=". Nothing was searched.")
         limit = checked_limit(max_keys)
         nearest = yield from searches.match_similar(self._database, prefix, word, edits, limit)
         reverse = self._key_reverser(version)

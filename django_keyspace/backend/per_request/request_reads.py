@@ -402,6 +402,7 @@ class RequestEngine:
                 copy.written_ns = boot_ns()
             if source != "dirty" and sent_ns > copy.confirmed_ns:
                 _, _, log_ms, _, _ = answer
+                # Times are rounded down to milliseconds. The added 2 keeps the estimate from falling behind the log time.
                 copy.log_offset_ms = log_ms + 2 - sent_ns // _MS
                 copy.confirmed_ns = sent_ns
             return True

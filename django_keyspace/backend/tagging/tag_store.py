@@ -38,6 +38,7 @@ from django_keyspace.store.records.tag_records import (
 )
 
 _ENTRIES_KEPT: Final = 256
+"""The log is trimmed to this many entries once it has grown to about twice as many."""
 _KEYS_PER_WRITE: Final = 2_000
 
 
@@ -50,6 +51,7 @@ def read_start(database: int, consistency: str) -> Steps[bytes]:
     (log,) = yield from _read(database, [LOG_KEY], level)
     if log is None or len(log) <= ENTRIES_FROM:
         with contextlib.suppress(NoSpace):
+            # Two entries: the first identifies the log, and the second serves as its last entry.
             yield from ops.append(database, LOG_KEY, _bytes(os.urandom(2 * ENTRY_BYTES)), None)
         (log,) = yield from _read(database, [LOG_KEY], level)
     return log or UNKNOWN_START

@@ -133,6 +133,7 @@ class ReadCache:
         size_bytes = own_bytes + new_bytes
         if self.used_bytes + size_bytes > self._max_bytes:
             self._refused += 1
+            # A full cache admits only one entry in each interval, and none that would take more than half of it.
             if self._refused % _ADMISSION_INTERVAL or 2 * size_bytes > self._max_bytes:
                 return
             self.shrink(self._max_bytes - size_bytes)

@@ -12,6 +12,7 @@ from django_keyspace.dialects.redis.protocol import NULL_ARRAY, ErrorReply, flat
 from django_keyspace.dialects.redis.table import COMMANDS, Context, command, syntax_error
 from django_keyspace.operations import ops
 from django_keyspace.operations.long_keys import stored_key
+from django_keyspace.operations.range_scans import first_key_call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import is_float
 from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT
@@ -69,7 +70,7 @@ class Waiter:
     def _has_key(self) -> Steps[bool]:
         """Return whether one of the keys exists. A listing, unlike other reads, does not count as a cache miss."""
         for key in self._stored_keys:
-            rows, _ = yield ("list", self._session.database, key, key, False, True, 1, False)
+            rows, _ = yield first_key_call(self._session.database, prefix=key, start_key=key)
             if key in rows:
                 return True
         return False

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
 
 def block_size(batch_size: int | None) -> int:
     """Return the number of objects in a block for the ``batch_size`` argument."""
-    return BLOCK_OBJECTS if batch_size is None else min(checked_integer("batch_size", batch_size, 1), BLOCK_OBJECTS_MAX)
+    if batch_size is None:
+        return BLOCK_OBJECTS
+    wanted = checked_integer("batch_size", batch_size, least=1)
+    return min(wanted, BLOCK_OBJECTS_MAX)
 
 
 def create(storage: Storage, objs: Sequence[Model], size: int, ignore_conflicts: bool, timeout: object) -> Steps[None]:

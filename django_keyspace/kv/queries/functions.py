@@ -170,7 +170,7 @@ def operand_kinds(sign: str, left: type, right: type) -> tuple[type, type, type]
 
 def in_utc(moment: datetime.datetime) -> datetime.datetime:
     """Return an aware datetime in UTC. In the first and the last year, that might overflow."""
-    return moment.astimezone(datetime.UTC) if 1 < moment.year < 9999 else moment
+    return moment.astimezone(datetime.UTC) if datetime.MINYEAR < moment.year < datetime.MAXYEAR else moment
 
 
 def clock_as_utc(moment: datetime.datetime) -> datetime.datetime:

@@ -166,7 +166,7 @@ class Function(Term):
             return None
         try:
             return self.compute(*values)
-        except KeyspaceError:
+        except KeyspaceError:  # some of these are also COMPUTE_ERRORS, and must not be wrapped below
             raise
         except COMPUTE_ERRORS as error:
             reraise_interrupt(error)

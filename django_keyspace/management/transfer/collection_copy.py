@@ -104,6 +104,7 @@ class CollectionWriter:
 
         if second is None:
             self._waiting.append((key, ("atomic", conditions, [("delete", database, key), add(key, first), touch])))
+            # Count each word with 100 bytes of overhead.
             self._waiting_bytes += sum(map(len, first)) + 100 * len(first)
             if self._waiting_bytes >= BATCH_BYTES_MAX:
                 self.flush()

@@ -19,7 +19,7 @@ from django_keyspace.management.output.tables import counted
 from django_keyspace.management.transfer.record_pages import BATCH_BYTES_MAX, Database, call_for, fingerprint
 from django_keyspace.operations import Call
 from django_keyspace.operations.ordered_encoding import read_ordered
-from django_keyspace.operations.range_scans import RangeCount
+from django_keyspace.operations.range_scans import RangeCount, first_key_call
 from django_keyspace.store.records.record import ValueType, payload_of, revision_of, unchanged
 
 OBJECT = b"r"
@@ -41,7 +41,7 @@ def find_models(database: Database) -> tuple[list[bytes], list[bytes]]:
     prefixes = set()
     others = []
     start = b""
-    while keys := database.execute("list", database.number, b"", start, False, True, 1, False)[0]:
+    while keys := database.execute(*first_key_call(database.number, prefix=b"", start_key=start))[0]:
         head, separator, _ = keys[0].partition(b"\0")
         if separator and head[:1] in (OBJECT, INDEX, UNIQUE, SEQUENCE, SCHEMA):
             prefixes.add(head[1:] + separator)

@@ -49,6 +49,7 @@ from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotStore
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.operations import BLOCKS, Call, created_keys, unwrap_once
+from django_keyspace.operations.range_scans import first_key_call
 from django_keyspace.store import StoreOptions, WritableStore
 from django_keyspace.store.environment import count_databases
 from django_keyspace.store.files.folder import boot_id
@@ -96,7 +97,8 @@ class Findings:
 
 
 def _has_tags(store: WritableStore, database: int) -> bool:
-    return bool(store.read("list", database, RESERVED_PREFIX, b"", False, True, 1, False)[0])
+    keys, _ = store.read(*first_key_call(database, RESERVED_PREFIX))
+    return bool(keys)
 
 
 def _tag_writes(calls: Iterable[Call]) -> Iterator[int]:

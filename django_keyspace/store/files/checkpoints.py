@@ -79,6 +79,7 @@ class Checkpoints:
         Raises:
             StorageError: the state file cannot be written.
         """
+        # The budget is a sixteenth of the limit, within fixed bounds.
         self._budget_bytes = min(max(limit_bytes >> 4, _BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
         self._pinned = self._try_to_pin(txn, txn_id) if self._has_started else None
         if self._pinned is None and self._is_covered():
@@ -129,6 +130,7 @@ class Checkpoints:
             size_bytes += BUDGET_BYTES_MAX  # if this process is killed first, the next writer takes the checkpoint
         elif context.kept:
             self.is_urgent = ends_without_notice()
+        # Only the commit that crosses the middle of the budget asks for a checkpoint.
         self.is_due = 0 < checkpoint_bytes + self._budget_bytes // 2 - written_bytes <= size_bytes
         context.txn.put(STAMP_KEY, STAMP.pack(txn_id, written_bytes + size_bytes, checkpoint, checkpoint_bytes))
         return True

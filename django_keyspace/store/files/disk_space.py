@@ -95,7 +95,7 @@ class DiskLimit:
         if limit_bytes < self._max_bytes:  # lower it gradually, because eviction needs pages too
             used_bytes = data_bytes()
             limit_bytes = max(limit_bytes, min(used_bytes - _step_bytes(used_bytes), self._max_bytes))
-        if abs(limit_bytes - self._limit_bytes) <= self._limit_bytes >> 6:
+        if abs(limit_bytes - self._limit_bytes) <= self._limit_bytes >> 6:  # ignore changes of up to a 64th
             return None
         self._limit_bytes = limit_bytes
         return limit_bytes
@@ -138,6 +138,7 @@ def _step_bytes(data_bytes: int) -> int:
 
 def _keep_reserve(folder: str, path: str) -> None:
     """Create the reserve file if the disk is small but has space to spare."""
+    # The reserve must take less than a quarter of the free space.
     if 4 * _RESERVE_BYTES < free_disk_bytes(folder) < _SMALL_BYTES and not os.path.exists(path):
         with ignore_os_errors():
             create_with_room(path, _RESERVE_BYTES)

@@ -70,6 +70,7 @@ def count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
     last = cursor.key()
     keys = cursor.iternext(True, False)
     while number < most:
+        # Strides begin short and stay bounded, since the one that passes the end is walked again, key by key.
         stride = min(16 + 4 * number, 256, most - number)
         key = next(islice(keys, stride - 1, None), end)
         if key >= end:

@@ -127,7 +127,8 @@ def copy_data(environment: Environment, path: str) -> bool:
         lmdb.Error, OSError: the copy failed. The partial file is removed.
     """
     data_bytes = environment.committed_bytes()
-    if free_disk_bytes(environment.folder.path) < data_bytes * 5 // 4:
+    needed_bytes = data_bytes * 5 // 4  # the copy, and a margin of a quarter
+    if free_disk_bytes(environment.folder.path) < needed_bytes:
         return False
     with contextlib.suppress(FileNotFoundError):
         os.remove(path)

@@ -104,6 +104,7 @@ class _Attempt:
                 break
         if self._free_bytes() < size_bytes:
             return False
+        # Clear more than this write needs: up to a quarter of the other free space.
         wanted_bytes = size_bytes + min((self._free_bytes() - size_bytes) // 4, _AHEAD_BYTES_MAX)
         owners = self._owners()
         ranges = self._choose(owners, wanted_bytes // page_bytes)

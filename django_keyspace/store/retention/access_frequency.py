@@ -282,6 +282,7 @@ class Usage:
         if median != UNKNOWN:
             tick = present + max(min(median, 0), 1 - _MOMENTS_KEPT)
             idle_ms = max(now_ms - figures[_MOMENTS + tick % _MOMENTS_KEPT], 0)
+            # A moving average, in which the new sample weighs a sixteenth.
             figures[_IDLE_MS] = (15 * (figures[_IDLE_MS] or idle_ms) + idle_ms) // 16
         self._evicted_bytes += freed_bytes
         ticks, self._evicted_bytes = divmod(self._evicted_bytes, max(self._max_bytes // TICKS, 1))

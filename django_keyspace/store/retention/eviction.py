@@ -260,6 +260,7 @@ class Evictor:
                 rows = self._rows_scanned
                 is_barren = yield from self._stretch(context, passed)
                 if is_barren:
+                    # The three kinds of jump take turns.
                     self._jump(context, generator, stretch % 3)
                 is_over = self._has_victim and self._rows_scanned >= self._ends_at_row
                 if is_over or self._rows_scanned - rows >= _STRETCH_ROWS_MAX:

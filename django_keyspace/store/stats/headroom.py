@@ -101,6 +101,7 @@ class _SharedTable:
         """Yield the sizes of a collection's first rows; none once enough has been read."""
         prefix = PAGES + address_of(database, id_of(record))
         cursor = self.txn.cursor(db=self.environment.pages)
+        # Sample an eighth of the collection, but spend at most a 32nd of the budget on it.
         enough = min(self._read_bytes + min(size_of(record) // 8, _SAMPLE_BYTES_MAX // 32), _SAMPLE_BYTES_MAX)
         found = cursor.set_range(prefix)
         while found and self._read_bytes < enough and cursor.key().startswith(prefix):

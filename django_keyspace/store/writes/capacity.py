@@ -47,6 +47,12 @@ _BESIDES_BYTES: Final = 256
 """The approximate overhead of each record in a bulk write: header, key, deadline, and unused space in its page."""
 _STEP_BYTES: Final = 2**17
 """Near the limit, the fill is measured after this many bytes, and eviction goes this far below the limit."""
+_TOLERANCE_PARTS: Final = 32
+"""While eviction is catching up, the fill may exceed the limit by one part in this many."""
+_LARGE_WRITE_PARTS: Final = 64
+"""A write of at least one part in this many of the limit is large: eviction for it commits ahead of it."""
+_STEP_AHEAD_PARTS: Final = 128
+"""Each such commit evicts up to one part in this many of the limit, or :data:`_STEP_BYTES` if that is more."""
 _SHRINK_FACTOR: Final = 2
 """A write leaves a shrinking store smaller by this many times its size."""
 
@@ -106,11 +112,11 @@ class Admission:
     @property
     def _is_shrinking(self) -> bool:
         """Whether the store has exceeded ``max_bytes`` since it was opened, and the disk can wait for gradual eviction."""
-        return self._limit == self._max_bytes and self._lowest_fill > self._limit + (self._limit >> 5)
+        return self._limit == self._max_bytes and self._lowest_fill > self._limit + self._limit // _TOLERANCE_PARTS
 
     def _goals(self, used: int, incoming: int, limit: int) -> tuple[int, int]:
         """Return the fill that eviction aims for, and the fill at which it leaves the rest to later writes."""
-        tolerance = limit >> 5
+        tolerance = limit // _TOLERANCE_PARTS
         step = min(tolerance, _STEP_BYTES)
         if self._is_shrinking:
             enough = max(min(self._lowest_fill, used) - _SHRINK_FACTOR * incoming, limit)
@@ -141,7 +147,7 @@ class Admission:
         incoming = max(incoming, context.environment.page_bytes)
         used = self._measure_fill(context, incoming)
         if (
-            limit >> 6 <= incoming < limit
+            limit // _LARGE_WRITE_PARTS <= incoming < limit
             and not self._is_shrinking
             and self._evict_ahead(context, calls, used, incoming)
         ):
@@ -191,7 +197,7 @@ class Admission:
         if not any(map(expands, calls)):
             return 0
         added_bytes = estimate_of(calls, context, rehearsal_us=0).added_bytes
-        if added_bytes > self._limit >> 5:
+        if added_bytes > self._limit // _TOLERANCE_PARTS:  # too large an upper bound to act on, so rehearse
             added_bytes = estimate_of(calls, context).added_bytes
         return added_bytes * 5 // 4  # LMDB's pages are never full
 
@@ -271,7 +277,7 @@ class Admission:
     def _judge(self, context: WriteContext, used: int, incoming: int, limit: int, has_more: bool) -> NoSpace | None:
         """Admit or refuse growing operations after an eviction. If there is more to evict, the next write continues."""
         self._note_fill(used + incoming)
-        tolerated = (self._lowest_fill if self._is_shrinking else limit) + (limit >> 5)
+        tolerated = (self._lowest_fill if self._is_shrinking else limit) + limit // _TOLERANCE_PARTS
         if used + incoming <= (tolerated if has_more else limit):
             return None
         self._counters.no_space += 1
@@ -328,7 +334,7 @@ class Admission:
         lowest_target = (self._limit - incoming) // 4  # one write must not empty the store
         target = max(_fill_before(room, changed), lowest_target)
         if used > target and self._rounds_ahead < _ROUNDS_AHEAD_MAX:
-            step = min(used - target, max(self._limit >> 7, _STEP_BYTES))
+            step = min(used - target, max(self._limit // _STEP_AHEAD_PARTS, _STEP_BYTES))
             if self.evict_some(context, step, step // _RECORD_BYTES_LEAST):
                 self._rounds_ahead += 1
                 return True

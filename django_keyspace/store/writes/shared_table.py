@@ -34,6 +34,7 @@ def forget_database(context: WriteContext, database: int) -> None:
     own_bytes = 0
     # The dropped pages cannot be reused in this transaction, so the rows may extend the file.
     max_bytes = store.options.max_bytes
+    # They may fill it up to the limit, or take an eighth of the limit, but at most half of the free disk space.
     growth_bytes = max(max_bytes - store.data_bytes(txn), max_bytes // 8)
     room_bytes = min(REWRITE_BYTES_MAX, growth_bytes, _free_bytes(store.folder.path) // 2)
     others = []
