@@ -121,7 +121,8 @@ def _dump_django_json(value: Any) -> bytes:
     return json.dumps(value, cls=DjangoJSONEncoder).encode()
 
 
-def _dump_pickle(value: Any) -> bytes:
+def dump_pickle(value: Any) -> bytes:
+    """Return a value's pickle, without a signature."""
     return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
@@ -141,7 +142,7 @@ def _dump_raw(value: Any) -> bytes:
 
 
 _SERIALIZERS: Final[dict[str, tuple[int, Callable[[Any], bytes], Callable[[bytes], Any]]]] = {
-    "pickle": (ValueType.PICKLE, _dump_pickle, pickle.loads),
+    "pickle": (ValueType.PICKLE, dump_pickle, pickle.loads),
     "json": (ValueType.JSON, _dump_json, json.loads),
     "django-json": (ValueType.JSON, _dump_django_json, json.loads),
     "msgpack": (ValueType.MSGPACK, _dump_msgpack, _load_msgpack),
@@ -430,7 +431,7 @@ class Codec:
         payload = bytes(view)
         value = pickle.loads(payload)
         # A different pickle may call a function, whose result can change from one read to the next.
-        if _is_flat_dict(value) and _dump_pickle(value) == payload:
+        if _is_flat_dict(value) and dump_pickle(value) == payload:
             self._read_cache.replace(address, view, value.copy())
         else:
             self._read_cache.replace(address, view, payload)

@@ -21,7 +21,7 @@ from django_keyspace.backend.alias_state import AliasState
 from django_keyspace.backend.arguments.timeouts import make_expire
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.sync_async.effects import CallMethod, EffectRunner
-from django_keyspace.backend.values.codec import _dump_pickle
+from django_keyspace.backend.values.codec import dump_pickle
 from django_keyspace.exceptions import ConfigurationError, DamagedStore, InvalidArgument, NoSpace
 from django_keyspace.kv import signals
 from django_keyspace.kv.django_internals import support_generic_foreign_keys
@@ -698,7 +698,7 @@ class Storage(EffectRunner):
         plan = self.meta.plans[name]
         if plan.is_custom:
             try:
-                return _dump_pickle(plan.loaded(stored))
+                return dump_pickle(plan.loaded(stored))
             except Exception as error:  # a site's class may refuse in any way; then the stored form has to do
                 reraise_interrupt(error)
         packed: bytes = msgpack.packb(stored)
