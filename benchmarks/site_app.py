@@ -3,6 +3,8 @@
 The small page makes two ``get`` calls, one ``get_many`` and one ``incr``. The shop's page reads a session, six settings, four
 fragments and 20 products, popular ones more often, and counts the visit. One request in 20 saves its session, and one in 100 a
 product. A miss is an error.
+
+The API's view makes the small page's calls, counts a rate limit and saves a result. Three of its six calls are therefore writes.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
 from benchmarks import shop
-from benchmarks.data import ROWS
+from benchmarks.data import ROWS, SESSION
 from benchmarks.django_setup import SECRET_KEY
 
 KEYS = list(ROWS)
@@ -34,6 +36,20 @@ async def async_view(request: HttpRequest) -> HttpResponse:
     return HttpResponse(
         f"{fragment[:]} {session['cart']} {rows[KEYS[-1]]} {await cache.aincr('count')} pid={os.getpid()};"
     )
+
+
+def api_view(request: HttpRequest) -> HttpResponse:
+    cache.incr("rate")
+    response = view(request)
+    cache.set("result", SESSION, None)
+    return response
+
+
+async def async_api_view(request: HttpRequest) -> HttpResponse:
+    await cache.aincr("rate")
+    response = await async_view(request)
+    await cache.aset("result", SESSION, None)
+    return response
 
 
 def shop_view(request: HttpRequest) -> HttpResponse:
@@ -55,6 +71,8 @@ async def async_shop_view(request: HttpRequest) -> HttpResponse:
 urlpatterns = [
     path("gunicorn/small", view),
     path("uvicorn/small", async_view),
+    path("gunicorn/api", api_view),
+    path("uvicorn/api", async_api_view),
     path("gunicorn/shop", shop_view),
     path("uvicorn/shop", async_shop_view),
 ]

@@ -142,7 +142,7 @@ def warm_sites(
             # In portions: across a network, one call with all records can run out of time.
             for keys in data.chunks(list(shop.RECORDS) if plan.page == "shop" else [], 100):
                 caches[name].set_many({key: shop.RECORDS[key] for key in keys}, None)
-            small = {"session": data.SESSION, "fragment": data.html(4_000), "count": 0, **data.ROWS}
+            small = {"session": data.SESSION, "fragment": data.html(4_000), "count": 0, "rate": 0, **data.ROWS}
             caches[name].set_many(small, None)
             # Enough requests that each worker gets some, however few the plan keeps in flight.
             concurrency, give_up_s = max(plan.concurrency, CONCURRENCY), time.monotonic() + TIMEOUT_S
@@ -199,10 +199,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default=BACKENDS, help="these backends (%(default)s)")
     parser.add_argument("--servers", nargs="+", choices=("gunicorn", "uvicorn"), default=["gunicorn", "uvicorn"])
-    parser.add_argument("--page", choices=("shop", "small"), default="shop", help="the view (%(default)s)")
+    parser.add_argument("--page", choices=("shop", "small", "api"), default="shop", help="the view (%(default)s)")
+    parser.add_argument("--concurrency", type=int, default=CONCURRENCY, help="requests in flight (%(default)s)")
     add_arguments(parser, workers=4)
     options = parser.parse_args()
-    plan = Plan(options.page, options.workers, 1, CONCURRENCY, options.warm, options.rounds, options.seconds)
+    plan = Plan(
+        page=options.page,
+        workers=options.workers,
+        threads=1,
+        concurrency=options.concurrency,
+        warm=options.warm,
+        rounds=options.rounds,
+        seconds=options.seconds,
+    )
     found = {}
     with Workspace() as workspace, peers.running(peers.chosen(parser, options.only), workspace) as running:
         configure({name: peer.settings for name, peer in running.items()}, workspace.path / "unused.sqlite3")

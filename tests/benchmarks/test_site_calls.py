@@ -67,6 +67,13 @@ def test_a_whole_site(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
+def test_the_api_view_under_many_connections(tmp_path: Path) -> None:
+    flags = ("--only=folder", "--servers=gunicorn", "--page=api", "--concurrency=300")
+    found = run("whole_site.py", tmp_path, *flags, *SHORT)
+    assert found["gunicorn"]["folder"]["requests"] >= 300
+
+
+@pytest.mark.exhaustive
 def test_a_site_across_a_network(tmp_path: Path) -> None:
     if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "tc", "nsenter", "unshare", "vde_switch", "wirefilter"))):
         pytest.skip("needs root, iproute2, vde-switch and vde-wirefilter")
