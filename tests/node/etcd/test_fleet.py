@@ -5,12 +5,13 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import KeyspaceError, NotLeader
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
 from tests.node.etcd.servers import RealEtcd, needs_etcd
@@ -136,13 +137,22 @@ def test_each_acknowledged_write_is_applied_once(fleet: RunningCluster, etcd: Re
     for name in fleet.nodes:
         for writer in writers:
             keys = [b"%s/%d" % (writer.key, number) for number in range(1, writer.counted + 1)]
-            found = fleet.ask(name, "at", "safe", 0, None, ("get_many", 0, keys))[0]
+            found = await_found(partial(_read_once_caught_up, fleet, name, keys))
+            assert found is not None, f"{name} catches up"
             assert all(found) and writer.counted > 10, "what was acknowledged is on every node"
     assert [fleet.ask(fleet.leader().node_id, "incr", 0, one.key, 0, 0, None, 0) for one in writers] == [
         one.counted for one in writers
     ]
     digests = await_found(lambda: _equal([fleet.ask(name, "node_digest") for name in fleet.nodes]))
     assert digests, "all stores hold the same"
+
+
+def _read_once_caught_up(fleet: RunningCluster, name: str, keys: list[bytes]) -> list[object] | None:
+    """Read at the safe level on one node. Returns None while that node has a backlog, and so redirects to the leader."""
+    try:
+        return fleet.ask(name, "at", "safe", 0, None, ("get_many", 0, keys))[0]
+    except NotLeader:
+        return None
 
 
 def _equal(digests: list[tuple[int, bytes]]) -> bool | None:
