@@ -11,6 +11,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import islice
 from math import inf
@@ -47,6 +48,8 @@ _GROUP_LIFETIMES: Final = 1.1
 _SIZE: Final = ""
 """The field with a chord's size. No task has an empty id."""
 _ending_group: Final[ContextVar[str | None]] = ContextVar("django_keyspace_ending_group", default=None)
+_read_revisions: Final[ContextVar[dict[str, int] | None]] = ContextVar("django_keyspace_read_revisions", default=None)
+"""The revision of each key that was read inside :func:`_watching_reads`, or None outside it."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -86,7 +89,12 @@ class Backend(KeyValueStoreBackend):
         return payload if isinstance(payload, dict) else super().decode(payload)
 
     def get(self, key: str) -> Any:
-        return self._store.get(key)
+        revisions = _read_revisions.get()
+        if revisions is None:
+            return self._store.get(key)
+        value, revision = self._store.get_with_revision(key)
+        revisions.setdefault(key, revision)
+        return value
 
     def mget(self, keys: list[str]) -> dict[str, Any]:
         return self._store.get_many(keys)
@@ -94,10 +102,30 @@ class Backend(KeyValueStoreBackend):
     def set(self, key: str, value: str | bytes) -> None:
         if alias_config(self._alias).evictable:
             _warn_of_eviction(self._alias)
-        guarded(self._alias, lambda: self._store.set(key, value, self.expires or None))
+        timeout_s = self.expires or None
+        revisions = _read_revisions.get() or {}
+        if key in revisions:
+            guarded(self._alias, lambda: self._store.cas(key, None, value, timeout_s, revision=revisions[key]))
+        else:
+            guarded(self._alias, lambda: self._store.set(key, value, timeout_s))
 
     def delete(self, key: str) -> None:
         guarded(self._alias, lambda: self._store.delete(key))
+
+    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        """Store a task's state. RETRY does not replace a result, or a state that has arrived meanwhile.
+
+        Celery sends a task's next attempt before it stores RETRY, so that attempt can finish first. If RETRY replaced
+        its result, ``get()`` would wait forever. Celery's own check covers only SUCCESS, and is not atomic.
+        """
+        if state != states.RETRY:
+            return super()._store_result(task_id, result, state, *args, **kwargs)
+
+        with _watching_reads():
+            stored = self._get_task_meta_for(task_id)
+            if stored["status"] in states.READY_STATES:
+                return result
+            return super()._store_result(task_id, result, state, *args, **kwargs)
 
     def wait_for(
         self,
@@ -193,6 +221,16 @@ class Backend(KeyValueStoreBackend):
             self._store.touch(key, None)
         elif left_s < lifetime_s:
             self._store.touch(key, lifetime_s * _GROUP_LIFETIMES)
+
+
+@contextmanager
+def _watching_reads() -> Iterator[None]:
+    """Make the backend's ``set`` skip a key that has changed since ``get`` first read it in this block."""
+    token = _read_revisions.set({})
+    try:
+        yield
+    finally:
+        _read_revisions.reset(token)
 
 
 def _polls(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -46,6 +48,58 @@ def test_results_are_stored_until_they_expire_or_are_forgotten(app: Any, expires
     assert caches["jobs"].ttl("celery-task-meta-id") == (pytest.approx(expires, rel=0.01) if expires else None)
     app.AsyncResult("id").forget()
     assert caches["jobs"].list_keys() == []
+
+
+@pytest.mark.parametrize("is_tracked", [False, True])
+@pytest.mark.parametrize("reads_before", [0, 1, 2])
+@pytest.mark.parametrize("final", ["SUCCESS", "FAILURE", "REVOKED"])
+def test_a_late_retry_does_not_replace_the_result_of_the_next_attempt(
+    app: Any, monkeypatch: pytest.MonkeyPatch, is_tracked: bool, reads_before: int, final: str
+) -> None:
+    backend = app.backend
+    real_get = backend.get
+    reads = count(1)
+
+    def finish_next_attempt() -> None:
+        with ThreadPoolExecutor(1) as other_worker:
+            other_worker.submit(lambda: app.backend.store_result("id", None, final)).result()
+
+    def get(key: str) -> Any:
+        value = real_get(key)
+        if next(reads) == reads_before:
+            finish_next_attempt()
+        return value
+
+    if is_tracked:
+        backend.mark_as_started("id")
+    if reads_before == 0:
+        finish_next_attempt()
+    monkeypatch.setattr(backend, "get", get)
+    backend.mark_as_retry("id", KeyError())
+    assert app.AsyncResult("id").state == final
+
+
+def test_each_retry_is_stored_with_its_error(app: Any) -> None:
+    for error in ("first", "second"):
+        app.backend.mark_as_retry("id", KeyError(error))
+        result = app.AsyncResult("id")
+        assert (result.state, result.info.args) == ("RETRY", (error,))
+        assert caches["jobs"].ttl("celery-task-meta-id") == pytest.approx(86_400, rel=0.01)
+
+
+def test_a_subclass_stores_each_state_in_its_own_way(app: Any) -> None:
+    class Prefixed(type(app.backend)):
+        def get(self, key: str) -> Any:
+            return super().get(f"site:{key}")
+
+        def set(self, key: str, value: Any) -> None:
+            super().set(f"site:{key}", value)
+
+    backend = Prefixed(app=app)
+    for state in ("STARTED", "RETRY", "SUCCESS"):
+        backend.store_result("id", None, state)
+        assert backend.get_state("id") == state
+    assert caches["jobs"].list_keys() == ["site:celery-task-meta-id"]
 
 
 def test_a_chord_counts_a_redelivered_task_once(app: Any) -> None:
