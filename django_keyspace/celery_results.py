@@ -11,7 +11,7 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import islice
 from math import inf
@@ -26,6 +26,7 @@ from django_keyspace.backend.celery_writes import (
     DirectAtomic,
     guarded,
 )
+from django_keyspace.exceptions import KeyspaceError
 
 try:
     from celery import VERSION, exceptions, states
@@ -49,7 +50,7 @@ _SIZE: Final = ""
 """The field with a chord's size. No task has an empty id."""
 _ending_group: Final[ContextVar[str | None]] = ContextVar("django_keyspace_ending_group", default=None)
 _read_revisions: Final[ContextVar[dict[str, int] | None]] = ContextVar("django_keyspace_read_revisions", default=None)
-"""The revision of each key that was read inside :func:`_watching_reads`, or None outside it."""
+"""The revisions that :func:`_watching` collects, or None outside it."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -104,7 +105,7 @@ class Backend(KeyValueStoreBackend):
             _warn_of_eviction(self._alias)
         timeout_s = self.expires or None
         revisions = _read_revisions.get() or {}
-        if key in revisions:
+        if key in revisions:  # if it has changed, the newer value stays
             guarded(self._alias, lambda: self._store.cas(key, None, value, timeout_s, revision=revisions[key]))
         else:
             guarded(self._alias, lambda: self._store.set(key, value, timeout_s))
@@ -112,20 +113,31 @@ class Backend(KeyValueStoreBackend):
     def delete(self, key: str) -> None:
         guarded(self._alias, lambda: self._store.delete(key))
 
-    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
-        """Store a task's state. RETRY does not replace a result, or a state that has arrived meanwhile.
+    def on_task_call(self, producer: Any, task_id: str) -> Any:
+        """Before a running task sends its next attempt, note the revision of its state for :meth:`_store_result`."""
+        task = self.app.current_worker_task
+        if task is not None and task.request.id == task_id:
+            revisions: dict[str, int] = {}
+            # After an error here, Celery would discard the job instead of retrying it.
+            with suppress(KeyspaceError), _watching(revisions):
+                self.get(self.get_key_for_task(task_id))
+            task.request.keyspace_revisions = revisions
+        return super().on_task_call(producer, task_id)
 
-        Celery sends a task's next attempt before it stores RETRY, so that attempt can finish first. If RETRY replaced
-        its result, ``get()`` would wait forever. Celery's own check covers only SUCCESS, and is not atomic.
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **kwargs: Any
+    ) -> Any:
+        """Store a task's state. RETRY is stored only if the state has not changed since the next attempt was sent.
+
+        Celery sends that attempt first, so it can finish before RETRY is stored. If RETRY replaced its result, ``get()``
+        would wait forever. Celery's own check covers only SUCCESS, and is not atomic.
         """
         if state != states.RETRY:
-            return super()._store_result(task_id, result, state, *args, **kwargs)
+            return super()._store_result(task_id, result, state, traceback, request=request, **kwargs)
 
-        with _watching_reads():
-            stored = self._get_task_meta_for(task_id)
-            if stored["status"] in states.READY_STATES:
-                return result
-            return super()._store_result(task_id, result, state, *args, **kwargs)
+        revisions = getattr(request, "keyspace_revisions", {})
+        with _watching(revisions):
+            return super()._store_result(task_id, result, state, traceback, request=request, **kwargs)
 
     def wait_for(
         self,
@@ -224,9 +236,12 @@ class Backend(KeyValueStoreBackend):
 
 
 @contextmanager
-def _watching_reads() -> Iterator[None]:
-    """Make the backend's ``set`` skip a key that has changed since ``get`` first read it in this block."""
-    token = _read_revisions.set({})
+def _watching(revisions: dict[str, int]) -> Iterator[None]:
+    """Make the backend's ``get`` note a key's first revision, and its ``set`` skip a key that has changed since.
+
+    Celery passes only keys and values to these two methods, and a subclass may override them.
+    """
+    token = _read_revisions.set(revisions)
     try:
         yield
     finally:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +12,7 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.checks import check_aliases
-from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.exceptions import ConfigurationError, TransportError
 from tests.celery_broker.project import jobs_alias, make_app
 
 celery = pytest.importorskip("celery")
@@ -50,41 +49,63 @@ def test_results_are_stored_until_they_expire_or_are_forgotten(app: Any, expires
     assert caches["jobs"].list_keys() == []
 
 
+def run_first_attempt(app: Any) -> None:
+    """Run a task with the id "id" as a worker does. It sends its next attempt, and then stores RETRY."""
+    from celery.app.trace import build_tracer
+
+    trace = build_tracer("attempts", app.tasks["attempts"], app=app)
+    trace("id", (), {}, {"id": "id", "delivery_info": {"routing_key": "celery"}})
+
+
 @pytest.mark.parametrize("is_tracked", [False, True])
-@pytest.mark.parametrize("reads_before", [0, 1, 2])
-@pytest.mark.parametrize("final", ["SUCCESS", "FAILURE", "REVOKED"])
-def test_a_late_retry_does_not_replace_the_result_of_the_next_attempt(
-    app: Any, monkeypatch: pytest.MonkeyPatch, is_tracked: bool, reads_before: int, final: str
+@pytest.mark.parametrize("follows_read", [False, True])
+@pytest.mark.parametrize("newer", ["SUCCESS", "FAILURE", "PROGRESS"])
+def test_a_late_retry_does_not_replace_the_state_of_the_next_attempt(
+    app: Any, monkeypatch: pytest.MonkeyPatch, is_tracked: bool, follows_read: bool, newer: str
 ) -> None:
     backend = app.backend
     real_get = backend.get
-    reads = count(1)
 
-    def finish_next_attempt() -> None:
-        with ThreadPoolExecutor(1) as other_worker:
-            other_worker.submit(lambda: app.backend.store_result("id", None, final)).result()
+    def run_next_attempt_if_sent() -> None:
+        for job in take_jobs(app):
+            with ThreadPoolExecutor(1) as other_worker:
+                other_worker.submit(backend.store_result, job.id, None, newer).result()
 
     def get(key: str) -> Any:
+        if not follows_read:
+            run_next_attempt_if_sent()
         value = real_get(key)
-        if next(reads) == reads_before:
-            finish_next_attempt()
+        run_next_attempt_if_sent()
         return value
 
     if is_tracked:
         backend.mark_as_started("id")
-    if reads_before == 0:
-        finish_next_attempt()
     monkeypatch.setattr(backend, "get", get)
-    backend.mark_as_retry("id", KeyError())
-    assert app.AsyncResult("id").state == final
+    run_first_attempt(app)
+    assert app.AsyncResult("id").state == newer
 
 
-def test_each_retry_is_stored_with_its_error(app: Any) -> None:
-    for error in ("first", "second"):
-        app.backend.mark_as_retry("id", KeyError(error))
-        result = app.AsyncResult("id")
-        assert (result.state, result.info.args) == ("RETRY", (error,))
-        assert caches["jobs"].ttl("celery-task-meta-id") == pytest.approx(86_400, rel=0.01)
+@pytest.mark.parametrize("earlier", [None, "STARTED", "RETRY", "FAILURE"])
+def test_retry_replaces_the_state_of_an_earlier_run(app: Any, earlier: str | None) -> None:
+    if earlier:
+        app.backend.store_result("id", None, earlier)
+        caches["jobs"].touch("celery-task-meta-id", 60)
+    run_first_attempt(app)
+    assert app.AsyncResult("id").state == "RETRY"
+    assert caches["jobs"].ttl("celery-task-meta-id") == pytest.approx(86_400, rel=0.01)
+
+
+def test_a_brief_outage_of_the_results_does_not_stop_a_retry(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_get = app.backend.get
+
+    def get(key: str) -> Any:
+        monkeypatch.setattr(app.backend, "get", real_get)
+        raise TransportError("The node is down.")
+
+    monkeypatch.setattr(app.backend, "get", get)
+    run_first_attempt(app)
+    assert [job.retries for job in take_jobs(app)] == [1]
+    assert app.AsyncResult("id").state == "RETRY"
 
 
 def test_a_subclass_stores_each_state_in_its_own_way(app: Any) -> None:
