@@ -11,8 +11,9 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
+from datetime import UTC, datetime
 from itertools import islice
 from math import inf
 from typing import Any, Final
@@ -26,11 +27,11 @@ from django_keyspace.backend.celery_writes import (
     DirectAtomic,
     guarded,
 )
-from django_keyspace.exceptions import KeyspaceError
 
 try:
     from celery import VERSION, exceptions, states
     from celery.backends.base import KeyValueStoreBackend
+    from celery.utils.time import maybe_iso8601, maybe_make_aware
     from kombu.utils.encoding import bytes_to_str
 except ImportError as error:
     raise ImportError("The result backend needs Celery. Install it: pip install 'django-keyspace[celery]'") from error
@@ -50,7 +51,7 @@ _SIZE: Final = ""
 """The field with a chord's size. No task has an empty id."""
 _ending_group: Final[ContextVar[str | None]] = ContextVar("django_keyspace_ending_group", default=None)
 _read_revisions: Final[ContextVar[dict[str, int] | None]] = ContextVar("django_keyspace_read_revisions", default=None)
-"""The revisions that :func:`_watching` collects, or None outside it."""
+"""The revisions that :func:`_watching_reads` collects, or None outside it."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -114,20 +115,16 @@ class Backend(KeyValueStoreBackend):
         guarded(self._alias, lambda: self._store.delete(key))
 
     def on_task_call(self, producer: Any, task_id: str) -> Any:
-        """Before a running task sends its next attempt, note the revision of its state for :meth:`_store_result`."""
+        """Note when a running task sends its next attempt. Waiting for the store here could cost the job its retry."""
         task = self.app.current_worker_task
         if task is not None and task.request.id == task_id:
-            revisions: dict[str, int] = {}
-            # After an error here, Celery would discard the job instead of retrying it.
-            with suppress(KeyspaceError), _watching(revisions):
-                self.get(self.get_key_for_task(task_id))
-            task.request.keyspace_revisions = revisions
+            task.request.keyspace_retried_at = datetime.now(UTC)
         return super().on_task_call(producer, task_id)
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **kwargs: Any
     ) -> Any:
-        """Store a task's state. RETRY is stored only if the state has not changed since the next attempt was sent.
+        """Store a task's state. RETRY does not replace the result of the next attempt.
 
         Celery sends that attempt first, so it can finish before RETRY is stored. If RETRY replaced its result, ``get()``
         would wait forever. Celery's own check covers only SUCCESS, and is not atomic.
@@ -135,9 +132,19 @@ class Backend(KeyValueStoreBackend):
         if state != states.RETRY:
             return super()._store_result(task_id, result, state, traceback, request=request, **kwargs)
 
-        revisions = getattr(request, "keyspace_revisions", {})
-        with _watching(revisions):
+        retried_at = getattr(request, "keyspace_retried_at", None)
+        with _watching_reads():
+            if retried_at and self._has_finished_since(task_id, retried_at):
+                return result
             return super()._store_result(task_id, result, state, traceback, request=request, **kwargs)
+
+    def _has_finished_since(self, task_id: str, moment: datetime) -> bool:
+        """Return whether a task has a result from after a moment. An older one is of an earlier run with the same id."""
+        meta = self._get_task_meta_for(task_id)
+        done_at = maybe_iso8601(meta.get("date_done"))  # None while the task is unfinished
+        if done_at is None:
+            return False
+        return bool(maybe_make_aware(done_at) >= moment)  # Celery 5.3 stores UTC without a zone
 
     def wait_for(
         self,
@@ -236,12 +243,12 @@ class Backend(KeyValueStoreBackend):
 
 
 @contextmanager
-def _watching(revisions: dict[str, int]) -> Iterator[None]:
+def _watching_reads() -> Iterator[None]:
     """Make the backend's ``get`` note a key's first revision, and its ``set`` skip a key that has changed since.
 
     Celery passes only keys and values to these two methods, and a subclass may override them.
     """
-    token = _read_revisions.set(revisions)
+    token = _read_revisions.set({})
     try:
         yield
     finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -12,8 +13,9 @@ import pytest
 from django.core.cache import caches
 
 from django_keyspace.checks import check_aliases
-from django_keyspace.exceptions import ConfigurationError, TransportError
+from django_keyspace.exceptions import ConfigurationError
 from tests.celery_broker.project import jobs_alias, make_app
+from tests.waiting import await_condition
 
 celery = pytest.importorskip("celery")
 
@@ -59,10 +61,11 @@ def run_first_attempt(app: Any) -> None:
 
 @pytest.mark.parametrize("is_tracked", [False, True])
 @pytest.mark.parametrize("follows_read", [False, True])
-@pytest.mark.parametrize("newer", ["SUCCESS", "FAILURE", "PROGRESS"])
-def test_a_late_retry_does_not_replace_the_state_of_the_next_attempt(
+@pytest.mark.parametrize("newer", ["SUCCESS", "FAILURE"])
+def test_a_late_retry_does_not_replace_the_result_of_the_next_attempt(
     app: Any, monkeypatch: pytest.MonkeyPatch, is_tracked: bool, follows_read: bool, newer: str
 ) -> None:
+    app.conf.timezone = "America/New_York"
     backend = app.backend
     real_get = backend.get
 
@@ -87,25 +90,28 @@ def test_a_late_retry_does_not_replace_the_state_of_the_next_attempt(
 
 @pytest.mark.parametrize("earlier", [None, "STARTED", "RETRY", "FAILURE"])
 def test_retry_replaces_the_state_of_an_earlier_run(app: Any, earlier: str | None) -> None:
+    app.conf.timezone = "Asia/Tokyo"
     if earlier:
         app.backend.store_result("id", None, earlier)
         caches["jobs"].touch("celery-task-meta-id", 60)
+        stored_s = time.time()
+        await_condition(lambda: time.time() > stored_s)  # the clock of Windows is coarse
     run_first_attempt(app)
     assert app.AsyncResult("id").state == "RETRY"
     assert caches["jobs"].ttl("celery-task-meta-id") == pytest.approx(86_400, rel=0.01)
 
 
-def test_a_brief_outage_of_the_results_does_not_stop_a_retry(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_retry_is_sent_before_any_wait_for_the_results(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     real_get = app.backend.get
+    sent_before_each_read = []
 
     def get(key: str) -> Any:
-        monkeypatch.setattr(app.backend, "get", real_get)
-        raise TransportError("The node is down.")
+        sent_before_each_read.append(len(take_jobs(app)))
+        return real_get(key)
 
     monkeypatch.setattr(app.backend, "get", get)
     run_first_attempt(app)
-    assert [job.retries for job in take_jobs(app)] == [1]
-    assert app.AsyncResult("id").state == "RETRY"
+    assert sent_before_each_read[0] == 1
 
 
 def test_a_subclass_stores_each_state_in_its_own_way(app: Any) -> None:
