@@ -27,12 +27,29 @@ SAMPLE = (
     "tests/sim/test_sim.py::test_seeds[0]",
 )
 """Tests of nodes and clusters that run despite their folder or markers. They must pass on a busy machine with only Python."""
+DETERMINISTIC = (
+    "tests/client/test_old_nodes.py",
+    "tests/client/test_retries.py",
+    "tests/client/test_single_node_retries.py",
+    "tests/client/test_witnesses.py",
+    "tests/node/replication/test_applier.py",
+    "tests/node/replication/test_commit_notifier.py",
+    "tests/node/replication/test_driver.py",
+    "tests/node/replication/test_exactly_once.py",
+    "tests/node/replication/test_group_commit.py",
+    "tests/node/replication/test_persistence.py",
+    "tests/node/replication/test_proposals.py",
+    "tests/node/replication/test_provisional.py",
+    "tests/node/replication/test_reads.py",
+    "tests/node/replication/test_staleness.py",
+)
+"""Files that need no socket and no real clock. They run despite their folder, except for tests with an omitted marker."""
 
 
 def omits_path(path: Path) -> bool:
     """Return whether a file or folder has no quick tests, so that pytest need not import it."""
     return _is_in_omitted_folder(path) and not any(
-        (ROOT / name.partition("::")[0]).is_relative_to(path) for name in SAMPLE
+        (ROOT / name.partition("::")[0]).is_relative_to(path) for name in (*SAMPLE, *DETERMINISTIC)
     )
 
 
@@ -40,9 +57,9 @@ def includes(item: pytest.Item) -> bool:
     """Return whether a collected test is one of the quick tests."""
     if item.nodeid.startswith(SAMPLE):
         return True
-    return OMITTED_MARKERS.isdisjoint(marker.name for marker in item.iter_markers()) and not _is_in_omitted_folder(
-        item.path
-    )
+    if any(marker.name in OMITTED_MARKERS for marker in item.iter_markers()):
+        return False
+    return item.nodeid.startswith(DETERMINISTIC) or not _is_in_omitted_folder(item.path)
 
 
 def _is_in_omitted_folder(path: Path) -> bool:

@@ -57,6 +57,15 @@ def test_a_group_is_bounded_in_calls_and_bytes() -> None:
     assert sizes == [[(2, 10), (2, 10)], [(1, 95)], [(1, 10)], [(5, 500)], [(1, 1)]]
 
 
+def test_a_group_that_is_put_back_keeps_its_place_and_its_order() -> None:
+    proposals = Proposals(RuntimeSettings(), lambda: 0)
+    waiting(proposals, (1, 10), (1, 20))
+    group = Group(proposals.take())
+    waiting(proposals, (1, 30))
+    proposals.put_back(group)
+    assert [proposal.size_bytes for proposal in proposals.take()] == [10, 20, 30]
+
+
 @pytest.mark.parametrize("limits", [{"calls_max": 3}, {"bytes_max": 300}])
 def test_more_than_the_limit_is_refused(limits: dict[str, int]) -> None:
     proposals = Proposals(RuntimeSettings(**limits), lambda: 0)

@@ -83,6 +83,14 @@ def test_errors_are_replayed_unchanged() -> None:
     assert type(found) is MissingKey and str(found) == "there is none"
 
 
+def test_the_lowest_outstanding_write_keeps_its_result_after_a_gap_in_the_sequence(store: Store) -> None:
+    session = session_id(store)
+    assert once(store, session, 1) == 1
+    assert once(store, session, 10) == 2
+    assert once(store, session, 11, lowest=10) == 3
+    assert once(store, session, 10, lowest=10, again=True) == 2
+
+
 # --- Restarts, and older stores
 
 
