@@ -20,14 +20,14 @@ from django_keyspace.client import timers
 from django_keyspace.client.errors import closed_before_hello, connection_broke, time_is_over
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.sync_connection import patience_s, prepare_socket
-from django_keyspace.client.work_time import work_s
+from django_keyspace.client.work_time import extended_s, work_s
 from django_keyspace.exceptions import KeyspaceError, NoConnection, Overloaded
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.link import Extra
 from django_keyspace.protocol.name_lookup import alook_up
 
-_Waiting = tuple[asyncio.Future[Answer | Failure], float, str, Sequence[Any]]
-"""A call's future, deadline, name and arguments."""
+_Waiting = tuple[asyncio.Future[Answer | Failure], float, float, object]
+"""A call's future, its deadline, how far its work may extend that deadline, and its name and arguments."""
 
 
 class LoopConnection(asyncio.Protocol):
@@ -134,7 +134,12 @@ class LoopConnection(asyncio.Protocol):
     # Calls
 
     def call(
-        self, name: str, arguments: Sequence[Any], deadline_at_s: float, extra: Extra | None = None
+        self,
+        name: str,
+        arguments: Sequence[Any],
+        deadline_at_s: float,
+        extra: Extra | None = None,
+        latest_s: float = 0.0,
     ) -> asyncio.Future[Answer | Failure]:
         """Make a request.
 
@@ -143,6 +148,7 @@ class LoopConnection(asyncio.Protocol):
             arguments: its arguments.
             deadline_at_s: the call's deadline, on the steady clock.
             extra: a second question for the node.
+            latest_s: how far the call's work may extend the deadline.
         Returns:
             A future with the reply, or with a :class:`Failure`.
         Raises:
@@ -151,7 +157,7 @@ class LoopConnection(asyncio.Protocol):
         link = self.link
         frame = link.request(name, arguments, extra)
         future: asyncio.Future[Answer | Failure] = self.loop.create_future()
-        self._waiting[link.last_id] = (future, deadline_at_s, name, arguments)
+        self._waiting[link.last_id] = (future, deadline_at_s, latest_s, (name, arguments))
         self._output.append(frame)
         if not self._flush_scheduled:
             self.loop.call_soon(self._flush)
@@ -182,9 +188,8 @@ class LoopConnection(asyncio.Protocol):
         """Return True while the node accepts no more requests."""
         return self._writable is not None
 
-    @property
     def calls_in_flight(self) -> int:
-        """How many calls have been sent and await their answer."""
+        """Return how many calls have been sent and await their answer."""
         return len(self._waiting) - len(self._output)
 
     def _flush(self) -> None:
@@ -223,7 +228,7 @@ class LoopConnection(asyncio.Protocol):
 
     def _longest_work_s(self) -> float:
         """Return how long the node may work on the largest call that waits."""
-        return max(work_s((name, arguments)) for _, _, name, arguments in self._waiting.values())
+        return max(work_s(call) for _, _, _, call in self._waiting.values())
 
     def replaced_by(self, other: LoopConnection) -> LoopConnection:
         """Choose between this connection and its replacement, and close the one that is not chosen."""
@@ -249,8 +254,11 @@ class LoopConnection(asyncio.Protocol):
         overdue = [request_id for request_id, (_, due_s, _, _) in self._waiting.items() if due_s <= now_s]
         error = time_is_over(self.link.endpoint, self._timeout_ms)
         for request_id in overdue:
-            future, _, _, _ = self._waiting.pop(request_id)
-            if not future.done():
+            future, due_s, latest_s, call = self._waiting.pop(request_id)
+            due_s = extended_s(due_s, latest_s, call)
+            if due_s > now_s:
+                self._waiting[request_id] = (future, due_s, due_s, call)  # a deadline is extended only once
+            elif not future.done():
                 future.set_result(Failure(error, request_id <= self._sent_id, reached=True))
         self._set_timer(min((due_s for _, due_s, _, _ in self._waiting.values()), default=math.inf))
 

@@ -21,6 +21,7 @@ from django_keyspace.client.errors import cluster_replaced, connection_broke, so
 from django_keyspace.client.retries import Ask, Pause, RetrySteps
 from django_keyspace.client.retry_limits import Answer, Failure, Link
 from django_keyspace.client.topology import Cluster
+from django_keyspace.client.work_time import extended_s
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.link import Extra
@@ -84,44 +85,50 @@ class LoopConnections:
 
         Arguments:
             ask: what to send, and how long that may take.
-            extra: a second question for the node.
+            extra: a second question for the node, which receives its reply.
         Returns:
             The node's reply, or the failure.
         Raises:
             LocalError: the arguments cannot be sent.
         """
-        _, name, arguments, until_s, connect_by_s, is_new, request = ask
+        _, name, arguments, until_s, connect_by_s, latest_s, is_new, request = ask
         if is_new:
             self.close()
         connection = self.current()
         if connection is None or connection.is_paused:
             try:
                 connection = await self._connection(asyncio.get_running_loop(), connect_by_s)
-                await connection.until_writable(until_s)
+                await connection.until_writable(extended_s(until_s, latest_s, (name, arguments)))
             except KeyspaceError as error:
                 return Failure(error, sent=False)
             if not connection.usable:
                 return Failure(connection_broke(connection.link.endpoint, "the node closed it"), sent=False)
         if request is not None:
             name, arguments = request.parts()
-        outcome = await connection.call(name, arguments, until_s, extra)
-        return Failure(cluster_replaced(self._endpoint), sent=True) if self._is_replaced(connection) else outcome
-
-    def _is_replaced(self, connection: LoopConnection) -> bool:
-        return self._cluster is not None and self._cluster.has_replaced(connection.link.node)
+        outcome = await connection.call(name, arguments, until_s, extra, latest_s)
+        if self._cluster is not None and self._cluster.has_replaced(connection.link.node):
+            return Failure(cluster_replaced(self._endpoint), sent=True)
+        if extra is not None:
+            extra.take(outcome)
+        return outcome
 
     def current(self) -> LoopConnection | None:
         """Return the running loop's connection, if it has a usable one."""
-        connection = self._connections.get(asyncio.get_running_loop())
-        if connection is not None and connection.usable and self._is_replaced(connection):
+        loop = asyncio.get_running_loop()
+        connection = self._recent
+        if connection is None or connection.loop is not loop:
+            connection = self._recent = self._connections.get(loop)
+        if connection is None or not connection.usable:
+            return None
+        if self._cluster is not None and self._cluster.has_replaced(connection.link.node):
             connection.close()
-        return connection if connection is not None and connection.usable else None
+            return None
+        return connection
 
-    @property
     def calls_in_flight(self) -> int:
-        """How many calls of the running loop await their answer."""
+        """Return how many calls of the running loop await their answer."""
         connection = self.current()
-        return 0 if connection is None else connection.calls_in_flight
+        return 0 if connection is None else connection.calls_in_flight()
 
     def connect_witness(self, failed: Callable[[float], None]) -> None:
         """Open the running loop's connection in the background, so that no read waits for an unreachable follower."""

@@ -10,8 +10,9 @@ from django_keyspace._platform import steady_s
 from django_keyspace.client import timers
 from django_keyspace.client.async_pool import LoopConnections, acarry_out
 from django_keyspace.client.deduplication import Request, Sessions
-from django_keyspace.client.retries import Ask, Route
+from django_keyspace.client.retries import Ask
 from django_keyspace.client.retry_limits import Answer, Failure, RestartPolicy
+from django_keyspace.client.router import FailedAttempt, Router
 from django_keyspace.client.sync_connection import BlockingConnection
 from django_keyspace.client.sync_pool import BlockingPool, carry_out
 from django_keyspace.client.topology import Cluster
@@ -28,9 +29,6 @@ _BRIEF_LOOP_S: Final = 0.25
 class _Connections(Protocol):
     """The connections to one node."""
 
-    @property
-    def calls_in_flight(self) -> int: ...
-
     def connect_witness(self, failed: Callable[[float], None]) -> None: ...
 
     def close(self) -> int: ...
@@ -39,6 +37,16 @@ class _Connections(Protocol):
 
 
 C = TypeVar("C", bound=_Connections)
+
+
+class _Nodes(dict[Endpoint, C]):
+    """The connections to each node, made at the first lookup."""
+
+    def __init__(self, make: Callable[[Endpoint], C]) -> None:
+        self._make = make
+
+    def __missing__(self, endpoint: Endpoint) -> C:
+        return self.setdefault(endpoint, self._make(endpoint))  # another thread may have been first
 
 
 class _Driver(Generic[C]):
@@ -62,41 +70,17 @@ class _Driver(Generic[C]):
         leader_timeout_ms: int | None,
         restarts: RestartPolicy,
     ) -> None:
-        self._restarts = restarts
         self._cluster = cluster
         self._make = make
         self._sessions = sessions
-        self._timeout_ms = timeout_ms
-        self._leader_timeout_ms = leader_timeout_ms
-        self._nodes: dict[Endpoint, C] = {}
+        self._router = Router(cluster, timeout_ms, leader_timeout_ms, restarts)
+        self._nodes = _Nodes(make)
         self.witnesses = Witnesses(cluster)
-
-    def _node(self, endpoint: Endpoint) -> C:
-        found = self._nodes.get(endpoint)
-        if found is None:
-            found = self._nodes.setdefault(endpoint, self._make(endpoint))
-        return found
-
-    def _witnesses_for(self, ask: Ask) -> Sequence[Witness]:
-        if ask.name != "at":
-            return ()
-        return self.witnesses.choose(ask, steady_s(), self._node(ask.endpoint).calls_in_flight)
 
     def _connect(self, witness: Witness, leader: Endpoint) -> None:
         """Start connecting to a witness, after the leader has answered."""
         self._cluster.answered(leader, steady_s())  # first, so that a node of another cluster there is refused
-        self._node(witness.endpoint).connect_witness(witness.failed)
-
-    def _route(self, request: Request, prefers_leader: bool) -> Route:
-        return Route(
-            self._cluster,
-            request,
-            steady_s(),
-            self._timeout_ms,
-            self._leader_timeout_ms,
-            prefers_leader=prefers_leader,
-            restarts=self._restarts,
-        )
+        self._nodes[witness.endpoint].connect_witness(witness.failed)
 
     def close(self) -> int:
         """Close the idle connections, and return their number."""
@@ -105,8 +89,8 @@ class _Driver(Generic[C]):
     def after_fork(self) -> None:
         """Drop the parent's connections in a forked child."""
         self._cluster.forget()
-        nodes, self._nodes = list(self._nodes.values()), {}
-        for node in nodes:
+        inherited, self._nodes = self._nodes, _Nodes(self._make)
+        for node in inherited.values():
             node.after_fork()
 
 
@@ -116,53 +100,76 @@ class BlockingCluster(_Driver[BlockingPool]):
     def execute(
         self, name: str, arguments: Sequence[Any], extra: Extra | None = None, *, prefers_leader: bool = False
     ) -> Any:
-        """Run an operation. Raises KeyspaceError. See :class:`Route` for the arguments."""
+        """Run an operation. Raises KeyspaceError. See :class:`Route` for the arguments. Only a write takes an extra."""
+        if name in CHANGES:
+            return self._write(name, arguments, extra)
+        router = self._router
+        began_s = steady_s()
+        first = None
+        ask = router.first_read(name, arguments, began_s, prefers_leader)
+        if ask is not None:
+            node = self._nodes[ask.endpoint]
+            witnesses = self.witnesses.choose(ask, began_s, node.calls_in_flight())
+            if witnesses:
+                outcome = self._witnessed(node, ask, witnesses, began_s)
+            else:
+                outcome = node.ask(ask, check_connection=False)
+            if _succeeded(outcome):
+                return router.result(ask.endpoint, name, ask.arguments, outcome, steady_s())
+            first = FailedAttempt(ask, outcome, steady_s())
         request = Request(self._sessions, name, arguments)
-        route = self._route(request, prefers_leader)
+        return carry_out(router.steps(request, began_s, first, prefers_leader), self._ask)
+
+    def _write(self, name: str, arguments: Sequence[Any], extra: Extra | None) -> Any:
+        router = self._router
+        began_s = steady_s()
+        first = None
+        request = Request(self._sessions, name, arguments)
         try:
-            if (ask := route.first()) is not None:
-                if witnesses := self._witnesses_for(ask):
-                    outcome = self._witnessed(ask, witnesses)
-                else:
-                    outcome = self._ask(ask, extra, check_connection=name in CHANGES)
-                if done := route.took(ask, outcome, steady_s()):
-                    (result,) = done
-                    return result
-            return carry_out(route.steps(), self._ask)
+            ask = router.first_write(request, began_s)
+            if ask is not None:
+                outcome = self._nodes[ask.endpoint].ask(ask, extra=extra)
+                if _succeeded(outcome):
+                    return router.result(ask.endpoint, name, arguments, outcome, steady_s())
+                first = FailedAttempt(ask, outcome, steady_s())
+            return carry_out(router.steps(request, began_s, first), self._ask)
         finally:
             request.end()
 
-    def _ask(self, ask: Ask, extra: Extra | None = None, *, check_connection: bool = True) -> Answer | Failure:
-        outcome = self._node(ask.endpoint).ask(ask, check_connection=check_connection, extra=extra)
-        if extra is not None:
-            extra.take(outcome)
-        return outcome
+    def _ask(self, ask: Ask) -> Answer | Failure:
+        return self._nodes[ask.endpoint].ask(ask)
 
-    def _witnessed(self, ask: Ask, witnesses: Sequence[Witness]) -> Answer | Failure:
+    def _witnessed(
+        self, leader: BlockingPool, ask: Ask, witnesses: Sequence[Witness], began_s: float
+    ) -> Answer | Failure:
         """Make a safe read's attempt. It sends on all connections before it receives, so it needs no thread."""
         claim = Extra(CLAIM_EXTRA)
-        began_s = steady_s()
         replies = []
         asked: list[BlockingConnection | None] = []
         try:
             for witness in witnesses:
-                asked.append(self._node(witness.endpoint).ask_term(began_s))
-            outcome = self._ask(ask, claim if all(asked) else None, check_connection=False)
+                asked.append(self._nodes[witness.endpoint].ask_term(began_s))
+            outcome = leader.ask(ask, check_connection=False, extra=claim if all(asked) else None)
             if not _succeeded(outcome):
                 return outcome
             now_s = steady_s()
-            until_s = now_s + wait_s(took_s := now_s - began_s)
+            leader_took_s = now_s - began_s
+            until_s = now_s + wait_s(leader_took_s)
             for witness in witnesses:
-                if (connection := asked.pop(0)) is None:
+                connection = asked.pop(0)
+                if connection is None:
                     self._connect(witness, ask.endpoint)
                     continue
-                report = self._node(witness.endpoint).term_report(connection, until_s)
+                report = self._nodes[witness.endpoint].term_report(connection, until_s)
                 before_s, now_s = now_s, steady_s()
                 replies.append((witness, report, now_s - before_s))
         finally:
-            for connection in filter(None, asked):
-                connection.close()
-        return outcome if self.witnesses.accepts(claim.reply, replies, now_s, took_s) else self._ask(ask)
+            for connection in asked:
+                if connection is not None:
+                    connection.close()
+        if self.witnesses.accepts(claim.reply, replies, now_s, leader_took_s):
+            return outcome
+        return leader.ask(ask)
 
 
 class LoopCluster(_Driver[LoopConnections]):
@@ -171,54 +178,77 @@ class LoopCluster(_Driver[LoopConnections]):
     async def execute(
         self, name: str, arguments: Sequence[Any], extra: Extra | None = None, *, prefers_leader: bool = False
     ) -> Any:
-        """Run an operation. Raises KeyspaceError. See :class:`Route` for the arguments."""
+        """Run an operation. Raises KeyspaceError. See :class:`Route` for the arguments. Only a write takes an extra."""
+        if name in CHANGES:
+            return await self._write(name, arguments, extra)
+        router = self._router
+        began_s = steady_s()
+        first = None
+        ask = router.first_read(name, arguments, began_s, prefers_leader)
+        if ask is not None:
+            node = self._nodes[ask.endpoint]
+            witnesses = self.witnesses.choose(ask, began_s, node.calls_in_flight())
+            if witnesses:
+                outcome = await self._witnessed(node, ask, witnesses, began_s)
+            else:
+                outcome = await node.ask(ask)
+            if _succeeded(outcome):
+                return router.result(ask.endpoint, name, ask.arguments, outcome, steady_s())
+            first = FailedAttempt(ask, outcome, steady_s())
         request = Request(self._sessions, name, arguments)
-        route = self._route(request, prefers_leader)
+        return await acarry_out(router.steps(request, began_s, first, prefers_leader), self._ask)
+
+    async def _write(self, name: str, arguments: Sequence[Any], extra: Extra | None) -> Any:
+        router = self._router
+        began_s = steady_s()
+        first = None
+        request = Request(self._sessions, name, arguments)
         try:
-            if (ask := route.first()) is not None:
-                witnesses = self._witnesses_for(ask)
-                outcome = await (self._witnessed(ask, witnesses) if witnesses else self._ask(ask, extra))
-                if done := route.took(ask, outcome, steady_s()):
-                    (result,) = done
-                    return result
-            return await acarry_out(route.steps(), self._ask)
+            ask = router.first_write(request, began_s)
+            if ask is not None:
+                outcome = await self._nodes[ask.endpoint].ask(ask, extra)
+                if _succeeded(outcome):
+                    return router.result(ask.endpoint, name, arguments, outcome, steady_s())
+                first = FailedAttempt(ask, outcome, steady_s())
+            return await acarry_out(router.steps(request, began_s, first), self._ask)
         finally:
             request.end()
 
-    async def _ask(self, ask: Ask, extra: Extra | None = None) -> Answer | Failure:
-        outcome = await self._node(ask.endpoint).ask(ask, extra)
-        if extra is not None:
-            extra.take(outcome)
-        return outcome
+    async def _ask(self, ask: Ask) -> Answer | Failure:
+        return await self._nodes[ask.endpoint].ask(ask)
 
-    async def _witnessed(self, ask: Ask, witnesses: Sequence[Witness]) -> Answer | Failure:
+    async def _witnessed(
+        self, leader: LoopConnections, ask: Ask, witnesses: Sequence[Witness], began_s: float
+    ) -> Answer | Failure:
         """Make a safe read's attempt."""
         claim = Extra(CLAIM_EXTRA)
-        began_s = steady_s()
         replies = []
         questions = [self._ask_term(witness, ask.until_s) for witness in witnesses]
-        outcome = await self._ask(ask, claim if all(questions) else None)
+        outcome = await leader.ask(ask, claim if all(questions) else None)
         if not _succeeded(outcome):
             return outcome
         now_s = steady_s()
-        until_s = now_s + wait_s(took_s := now_s - began_s)
+        leader_took_s = now_s - began_s
+        until_s = now_s + wait_s(leader_took_s)
         for witness, question in zip(witnesses, questions, strict=True):
             if question is None:
-                to_leader = self._node(ask.endpoint).current()
+                to_leader = leader.current()
                 if to_leader and now_s - to_leader.opened_s > _BRIEF_LOOP_S and witness.aside_until_s <= now_s:
                     self._connect(witness, ask.endpoint)
                 continue
             if not question.done():
                 await timers.wait(question, until_s - now_s)
             answer = question.result() if question.done() else None
-            if answer is None and (connection := self._node(witness.endpoint).current()):
+            if answer is None and (connection := self._nodes[witness.endpoint].current()):
                 connection.is_late = True
             before_s, now_s = now_s, steady_s()
             replies.append((witness, answer[2] if _succeeded(answer) else None, now_s - before_s))
-        return outcome if self.witnesses.accepts(claim.reply, replies, now_s, took_s) else await self._ask(ask)
+        if self.witnesses.accepts(claim.reply, replies, now_s, leader_took_s):
+            return outcome
+        return await leader.ask(ask)
 
     def _ask_term(self, witness: Witness, until_s: float) -> asyncio.Future[Answer | Failure] | None:
-        connection = self._node(witness.endpoint).current()
+        connection = self._nodes[witness.endpoint].current()
         if connection is None:
             return None
         if connection.is_late or not connection.link.knows(CLAIM_EXTRA):

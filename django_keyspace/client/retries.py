@@ -2,7 +2,7 @@
 
 The decisions are generators of intents (:class:`Ask`, :class:`Pause`) that a driver carries out. They receive each
 outcome with the current time, and return the call's result or raise its error. :class:`SingleNode` handles a location
-with one node, and :class:`Route` a cluster. A call that succeeds on its first attempt needs no generator.
+with one node, and :class:`Route` a cluster. A call that succeeds on its first attempt needs neither: see ``router.py``.
 
 In a cluster, a call tries the nodes in rounds: first the presumed leader, then any node named in a leader hint, then
 all others. No node is tried twice in a round, and the pause between rounds grows. So circular or outdated hints cost
@@ -20,7 +20,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, cast
 
 from django_keyspace.client.circuit_breaker import Breaker
-from django_keyspace.client.consistency import note_seen, seen_index
+from django_keyspace.client.cluster_requests import ANYWHERE, result_of, with_level
 from django_keyspace.client.deduplication import Request
 from django_keyspace.client.errors import is_node_down, time_is_over, unknown_outcome, with_advice_once
 from django_keyspace.client.retry_limits import (
@@ -33,7 +33,6 @@ from django_keyspace.client.retry_limits import (
     shape_result,
 )
 from django_keyspace.client.topology import Cluster
-from django_keyspace.client.work_time import work_s
 from django_keyspace.exceptions import (
     DeadlineExceeded,
     KeyspaceError,
@@ -59,10 +58,6 @@ ATTEMPT_S_MOST: Final = 2.0
 
 A large call gets its ``work_s`` on top. The limit doubles for the next attempt, because the call may simply be slow.
 """
-_ANYWHERE: Final = frozenset({"session", "dirty"})
-"""Levels of reads that any node may answer."""
-_OTHER_WAYS: Final = frozenset({"members", "script"})
-"""Operations that need not run on the leader, or get more time there."""
 _NO_LEADER_HERE: Final = (NotLeader, NoLeader)
 _ROUNDS_PER_PAUSE: Final = 5
 _SCRIPT_S: Final = 2.0
@@ -79,6 +74,7 @@ class Ask(NamedTuple):
         arguments: its arguments.
         until_s: when to give up, on the driver's clock.
         connect_by_s: the deadline for establishing a connection.
+        latest_s: how far the call's work may extend ``until_s``: see ``work_time.extended_s``.
         is_new: whether the attempt needs a new connection.
         request: the call, if its parts must be built after connecting. Only then can the first write to a node have a
             session.
@@ -89,6 +85,7 @@ class Ask(NamedTuple):
     arguments: Sequence[Any]
     until_s: float
     connect_by_s: float
+    latest_s: float = 0.0
     is_new: bool = False
     request: Request | None = None
 
@@ -298,7 +295,8 @@ class SingleNode:
                     is_new = request.prepare(failure)
                 parts = request.parts()
                 asked_s = now_s
-                outcome, now_s = yield Ask(endpoint, *parts, deadline_at_s, attempts.connect_by_s, is_new, request)
+                ask = Ask(endpoint, *parts, deadline_at_s, attempts.connect_by_s, is_new=is_new, request=request)
+                outcome, now_s = yield ask
                 if type(outcome) is not tuple:
                     failure = cast("Failure", outcome)
                     is_refused = failure.is_refusal(now_s - asked_s)
@@ -336,7 +334,7 @@ class Route(RetryLimits):
 
     # Class-level defaults, since few calls change them.
     _rounds = _hints = 0
-    _began = _is_plain = _is_new = _broke = _reached = False
+    _began = _is_new = _broke = _reached = False
     _last: KeyspaceError | None = None
     _answer: Any = None
 
@@ -360,40 +358,16 @@ class Route(RetryLimits):
         self._now_s = self._asked_s = begin_s
         self._attempt_s = attempt_s(timeout_ms)
         self._prefers_leader = prefers_leader
-        if request.name == "at":
-            match request.arguments:
-                case _, _, _, ("changes", *_):  # a client's position refers to the leader's list of changes
-                    self._prefers_leader = True
         self._asked: set[Endpoint] = set()  # in this round
         self._errors: dict[Endpoint, KeyspaceError] = {}
 
     # --- routing
 
-    def first(self) -> Ask | None:
-        """Return the first attempt, which is enough for nearly every call; None if this one needs :meth:`steps`.
-
-        Pass its outcome to :meth:`took`.
-        """
-        request = self._request
-        cluster = self._cluster
-        if cluster.learn_at_s <= self._now_s or request.name in _OTHER_WAYS:
-            return None
-        endpoint = cluster.leader if self._normalize_request() else self._next_reader()
-        if endpoint is None:
-            return None
+    def note_first_attempt(self, ask: Ask, outcome: Answer | Failure, now_s: float) -> None:
+        """Take note of a first attempt that failed or was refused. Raises any error that ends the call."""
         self._began = True
-        return self._attempt(endpoint, *request.parts(), self._attempt_s)
-
-    def took(self, ask: Ask, outcome: Answer | Failure, now_s: float) -> list[Any]:
-        """Handle the outcome of :meth:`first`. Raises any error that ends the call.
-
-        Returns:
-            A list with the call's result, or an empty list if :meth:`steps` has to continue.
-        """
         self._now_s = now_s
-        if not self._take(ask.endpoint, ask.name, outcome):
-            return []
-        return [self._result(ask.endpoint)]
+        self._take(ask.endpoint, ask.name, outcome)
 
     def steps(self) -> RetrySteps:
         """Yield the intents of this call, and return its result. Raises KeyspaceError."""
@@ -407,25 +381,14 @@ class Route(RetryLimits):
         return (yield from self._at_leader() if self._normalize_request() else self._anywhere())
 
     def _normalize_request(self) -> bool:
-        """Convert a read to the form that clusters expect. Idempotent.
-
-        A plain read is sent as a safe read, whose reply includes the index. A session read asks for the session's
-        current index.
-
-        Returns:
-            Whether only the leader can serve this call.
-        """
+        """Convert a read to the form that clusters expect. Returns whether only the leader can serve this call."""
         request = self._request
         if request.name in CHANGES:
             return True
-        if request.name != "at":
-            request.name, request.arguments = "at", ("safe", 0, None, (request.name, *request.arguments))
-            self._is_plain = True
-            return True
-        level, index, max_staleness_ms, call = request.arguments
-        if level == "session":
-            request.arguments = level, max(index, self._seen()), max_staleness_ms, call
-        return level not in _ANYWHERE
+        request.arguments = with_level(self._cluster, request.name, request.arguments)
+        request.name = "at"
+        level, _, _, _ = request.arguments
+        return level not in ANYWHERE
 
     def _learn(self) -> RetrySteps:
         """Fetch the member list.
@@ -513,10 +476,11 @@ class Route(RetryLimits):
 
     def _attempt(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], attempt_s: float) -> Ask:
         """Return an attempt that begins now."""
-        until_s = min(self._now_s + attempt_s + work_s((name, arguments)), self.deadline_at_s)
+        until_s = min(self._now_s + attempt_s, self.deadline_at_s)
         # After a broken connection, use a short connect timeout to learn quickly whether the node is still up.
         connect_by_s = self._now_s + (attempt_s / 2 if self._broke else attempt_s)
-        return Ask(endpoint, name, arguments, until_s, min(connect_by_s, until_s, self.connect_by_s), self._is_new)
+        connect_by_s = min(connect_by_s, self.connect_by_s)
+        return Ask(endpoint, name, arguments, until_s, connect_by_s, self.deadline_at_s, self._is_new)
 
     def _take(self, endpoint: Endpoint, name: str, outcome: Answer | Failure | None) -> bool:
         """Handle the outcome of an attempt. Returns and raises like :meth:`_ask`."""
@@ -593,22 +557,7 @@ class Route(RetryLimits):
 
     def _result(self, endpoint: Endpoint) -> Any:
         """Return the result of the call from a node's answer."""
-        request = self._request
-        cluster = self._cluster
-        result = shape_result(request.name, request.arguments, self._answer[2])
-        index = 0
-        if request.name == "at":
-            read_result, index, _, _ = result
-        if len(self._answer) > 3:
-            _, _, _, index, *_ = self._answer
-        if type(index) is not int:
-            raise ProtocolError(f"{endpoint} answered {request.name!r} without an index.")
-        if index and cluster.id is not None:
-            note_seen(cluster.id, index)
-        return read_result if self._is_plain else result
-
-    def _seen(self) -> int:
-        return seen_index(self._cluster.id) if self._cluster.id is not None else 0
+        return result_of(self._cluster, endpoint, self._name, self._request.arguments, self._answer)
 
     # ------------------------------------------------------------------------------------------- between rounds
 

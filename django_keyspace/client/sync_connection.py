@@ -25,7 +25,7 @@ from django_keyspace._platform.threads import sockets_belong_to_threads
 from django_keyspace._utils.interrupts import reraise_interrupt
 from django_keyspace.client.errors import closed_before_hello, connection_broke, socket_error, socket_errors
 from django_keyspace.client.retry_limits import Answer, Failure, Link
-from django_keyspace.client.work_time import work_s
+from django_keyspace.client.work_time import extended_s, work_s
 from django_keyspace.exceptions import (
     KeyspaceError,
     LocalError,
@@ -166,7 +166,14 @@ class BlockingConnection:
             uses_tls = isinstance(self._socket, ssl.SSLSocket)
             raise closed_before_hello(self.link.endpoint, uses_tls=uses_tls) from error
 
-    def exchange(self, name: str, arguments: Sequence[Any], deadline_at_s: float, extra: Extra | None = None) -> Answer:
+    def exchange(
+        self,
+        name: str,
+        arguments: Sequence[Any],
+        deadline_at_s: float,
+        extra: Extra | None = None,
+        latest_s: float = 0.0,
+    ) -> Answer:
         """Send a request and receive its answer.
 
         Arguments:
@@ -174,6 +181,7 @@ class BlockingConnection:
             arguments: its arguments.
             deadline_at_s: the call's deadline.
             extra: a second question for the node.
+            latest_s: how far the call's work may extend the deadline.
         Returns:
             The id, the status, and the result or error message.
         Raises:
@@ -187,12 +195,13 @@ class BlockingConnection:
         if len(frame) <= SMALL_FRAME_BYTES:
             self._socket.sendall(frame)
         else:
-            self._send_large(frame, deadline_at_s)
+            self._send_large(frame, extended_s(deadline_at_s, latest_s, (name, arguments)))
         self.sent = True
         try:
             size = self._socket.recv_into(self._buffer)
         except (BlockingIOError, TimeoutError) as error:
             reraise_interrupt(error)
+            deadline_at_s = extended_s(deadline_at_s, latest_s, (name, arguments))
             return self._receive_rest(b"", deadline_at_s, probe_from_s=steady_s() + work_s((name, arguments)))
         (body_bytes,) = length_at(self._buffer)
         if size == HEADER_BYTES + body_bytes:
@@ -210,19 +219,25 @@ class BlockingConnection:
                 self.usable = True
                 return answer
         elif size:
+            deadline_at_s = extended_s(deadline_at_s, latest_s, (name, arguments))
             return self._receive_rest(bytes(self._buffer[:size]), deadline_at_s)
         raise link.ended_by or connection_broke(link.endpoint, "the node closed it")
 
     def exchange_within(
-        self, name: str, arguments: Sequence[Any], deadline_at_s: float, extra: Extra | None = None
+        self,
+        name: str,
+        arguments: Sequence[Any],
+        deadline_at_s: float,
+        extra: Extra | None = None,
+        latest_s: float = 0.0,
     ) -> Answer:
         """Like :meth:`exchange`, for a call that has used up a part of its time."""
         left_s = deadline_at_s - steady_s()
         if left_s >= self._patience_s:
-            return self.exchange(name, arguments, deadline_at_s, extra)
+            return self.exchange(name, arguments, deadline_at_s, extra, latest_s)
         self.is_hurried = True
         self._socket.settimeout(max(left_s, _TIMEOUT_S_LEAST))
-        answer = self.exchange(name, arguments, deadline_at_s, extra)
+        answer = self.exchange(name, arguments, deadline_at_s, extra, latest_s)
         self._wait_as_ever()
         return answer
 

@@ -94,9 +94,8 @@ class BlockingPool:
         self._sessions = sessions
         self._connecting_until_s = 0.0
 
-    @property
     def calls_in_flight(self) -> int:
-        """About how many connections are in use."""
+        """Return about how many connections are in use."""
         return len(self._all) - len(self._idle)
 
     def _take(self, check_connection: bool, now_s: float) -> BlockingConnection | None:
@@ -145,13 +144,13 @@ class BlockingPool:
             ask: what to send, and how long that may take.
             check_connection: whether to check a connection even if it was used just now. If one has failed, others may
                 have too.
-            extra: a second question for the node.
+            extra: a second question for the node, which receives its reply.
         Returns:
             The node's reply, or the failure.
         Raises:
             LocalError: the arguments cannot be sent.
         """
-        _, name, arguments, until_s, connect_by_s, is_new, request = ask
+        _, name, arguments, until_s, connect_by_s, latest_s, is_new, request = ask
         now_s = steady_s()
         if is_new:
             self.close()
@@ -165,7 +164,7 @@ class BlockingPool:
             # The socket timeout of this pool's connections is set for a first attempt.
             is_usual = abs(until_s - now_s - self._timeout_s) < self._timeout_s / 4
             exchange = connection.exchange if is_usual else connection.exchange_within
-            answer: Answer = exchange(name, arguments, until_s, extra)
+            answer: Answer = exchange(name, arguments, until_s, extra, latest_s)
         except (KeyspaceError, OSError) as error:
             return self._give_up(connection, error)
         except BaseException:
@@ -174,6 +173,8 @@ class BlockingPool:
         self._put_back(connection)
         if self._cluster is not None and self._cluster.has_replaced(connection.link.node):
             return Failure(cluster_replaced(self._endpoint), sent=True)
+        if extra is not None:
+            extra.take(answer)
         return answer
 
     def ask_term(self, now_s: float) -> BlockingConnection | None:

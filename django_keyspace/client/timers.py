@@ -62,12 +62,19 @@ async def timeout(delay_s: float) -> AsyncIterator[None]:
 async def wait(task: asyncio.Future[Any], timeout_s: float) -> None:
     """Wait until a task is done or the time is up. The task keeps running, even if the caller is cancelled."""
     loop = asyncio.get_running_loop()
-    alarm = loop.create_future()
-    timer = call_later(loop, timeout_s, alarm.cancel)
+    woken: asyncio.Future[None] = loop.create_future()
+
+    def wake(_task: object = None) -> None:
+        if not woken.done():
+            woken.set_result(None)
+
+    timer = call_later(loop, timeout_s, wake)
+    task.add_done_callback(wake)
     try:
-        await asyncio.wait((task, alarm), return_when=asyncio.FIRST_COMPLETED)
+        await woken
     finally:
         timer.cancel()
+        task.remove_done_callback(wake)
 
 
 async def asleep(seconds: float) -> None:

@@ -7,7 +7,7 @@ repeated, and the leader asks a majority itself. So threads share this state wit
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django_keyspace.client.retries import Ask
 from django_keyspace.client.topology import Cluster
@@ -23,6 +23,8 @@ ASIDE_S_MOST: Final = 8.0
 BUSY_CALLS: Final = 8
 BUSY_S: Final = 0.05
 """A process with that many calls in flight is busy for this long. Its reads share the leader's rounds, which is less work."""
+CHOICE_S: Final = 0.25
+"""How long reads keep the witnesses that they have chosen, unless one of them fails or delays a read."""
 _JITTER_S: Final = 0.0005
 _SLOW_REPLIES_MAX: Final = 3
 _HALF_LIFE_S: Final = 3.0
@@ -72,6 +74,15 @@ Reply = tuple[Witness, Any, float]
 """A witness, its report or None, and how long the read waited for it."""
 
 
+class _Choice(NamedTuple):
+    """The witnesses that were chosen for a leader and its voters."""
+
+    leader: Endpoint
+    voters: Sequence[Endpoint | None]
+    witnesses: Sequence[Witness]
+    until_s: float
+
+
 class Witnesses:
     """The witnesses of one cluster.
 
@@ -82,6 +93,7 @@ class Witnesses:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._known: dict[Endpoint, Witness] = {}
+        self._choice: _Choice | None = None
         self._busy_until_s = 0.0
         self.confirmed = 0
 
@@ -92,31 +104,50 @@ class Witnesses:
         if now_s < self._busy_until_s:
             return ()
         cluster = self._cluster
-        known = self._known
+        leader = ask.endpoint
         level, _, _, read = ask.arguments
         if level != "safe":
             return ()
-        if not cluster.gives_claims.get(ask.endpoint) or not may_be_provisional(read):
+        if not cluster.gives_claims.get(leader) or not may_be_provisional(read):
             return ()
-        needed = len(cluster.voters) // 2  # the leader completes the majority
+        choice = self._choice
+        if choice is None or now_s >= choice.until_s or choice.leader != leader or choice.voters is not cluster.voters:
+            return self._choose_again(leader, now_s)
+        for witness in choice.witnesses:
+            if witness.aside_until_s > now_s:
+                return self._choose_again(leader, now_s)
+        return choice.witnesses
+
+    def _choose_again(self, leader: Endpoint, now_s: float) -> Sequence[Witness]:
+        voters = self._cluster.voters
+        known = self._known
+        needed = len(voters) // 2  # the leader completes the majority
         usable = []
-        for endpoint in cluster.voters:
-            if endpoint is not None and endpoint != ask.endpoint:
+        for endpoint in voters:
+            if endpoint is not None and endpoint != leader:
                 witness = known.get(endpoint) or known.setdefault(endpoint, Witness(endpoint))
                 if witness.aside_until_s <= now_s and witness not in usable:
                     usable.append(witness)
+        if len(usable) < needed:
+            return ()
         usable.sort(key=lambda witness: witness.delay_s(now_s))
-        return usable[:needed] if len(usable) >= needed else ()
+        quickest = usable[:needed]
+        self._choice = _Choice(leader, voters, quickest, now_s + CHOICE_S)
+        return quickest
 
     def accepts(self, claim: Any, replies: Sequence[Reply], now_s: float, leader_took_s: float) -> bool:
         """Return whether the leader's answer may be used, and rate the witnesses. An answer without a claim has had its round."""
+        reports = []
         useless = []
         for witness, report, delay_s in replies:
+            reports.append(report)
             if report is None or (claim is not None and supporter(claim, report) is None):
                 useless.append(witness)
-            else:
-                witness.helped(delay_s, now_s, leader_took_s)
-        is_accepted = claim is None or is_confirmed(claim, [report for _, report, _ in replies])
+                continue
+            witness.helped(delay_s, now_s, leader_took_s)
+            if delay_s > _JITTER_S:
+                self._choice = None  # another follower may be quicker
+        is_accepted = claim is None or is_confirmed(claim, reports)
         if not is_accepted and not useless:  # the cluster has grown, or two addresses lead to one node
             self._cluster.learn_at_s = now_s
             useless = [witness for witness, _, _ in replies]

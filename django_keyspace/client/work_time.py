@@ -27,6 +27,16 @@ def work_s(call: object) -> float:
     return size_s if _BULK.isdisjoint(words) else size_s + _BULK_S
 
 
+def extended_s(until_s: float, latest_s: float, call: object) -> float:
+    """Return the end of an attempt with the time for its call's work added, but not beyond ``latest_s``.
+
+    The estimate walks through the call's arguments, so connections make it only for an attempt that is large or late.
+    """
+    if latest_s <= until_s:
+        return until_s
+    return min(until_s + work_s(call), latest_s)
+
+
 def _size_s(part: object, words: set[str]) -> float:
     """Return the seconds for the size of a part of a call, and collect its words. A long list is only sampled."""
     if isinstance(part, str):

@@ -28,14 +28,19 @@ def is_confirmed(claim: Claim, reports: Iterable[TermReport | None]) -> bool:
         reports: the replies to questions that were sent after the read began (rule 61).
     """
     _, _, leader, voters = claim
-    agreeing = {leader, *(supporter(claim, report) for report in reports)}
+    agreeing: set[str | None] = {leader}
+    for report in reports:
+        agreeing.add(supporter(claim, report))
     return 2 * len(agreeing.intersection(voters)) > len(voters)
 
 
 def supporter(claim: Claim, report: TermReport | None) -> str | None:
     """Return the id of the report's sender if that is a voter in the claimed cluster and term, otherwise None."""
     cluster, term, _, voters = claim
-    return next((voter for voter in voters if report == (cluster, term, voter)), None)
+    for voter in voters:
+        if report == (cluster, term, voter):
+            return voter
+    return None
 
 
 def may_be_provisional(read: Call) -> bool:

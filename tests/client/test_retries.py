@@ -13,9 +13,11 @@ from hypothesis import strategies as st
 from django_keyspace.client import consistency
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.errors import connection_broke, no_connection, time_is_over
-from django_keyspace.client.retries import HINTS_MAX, Ask, Pause, Route
-from django_keyspace.client.retry_limits import Failure, RestartPolicy
+from django_keyspace.client.retries import HINTS_MAX, Ask, Pause
+from django_keyspace.client.retry_limits import NO_WAITING, Failure, RestartPolicy
+from django_keyspace.client.router import FailedAttempt, Router
 from django_keyspace.client.topology import ASIDE_S_MOST, FORGET_S, LEARN_INTERVAL_S, Cluster
+from django_keyspace.client.work_time import extended_s
 from django_keyspace.exceptions import (
     AuthenticationFailed,
     ConfigurationError,
@@ -33,7 +35,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint
-from django_keyspace.protocol.frames import NodeHello
+from django_keyspace.protocol.frames import OK, NodeHello
 
 NAMES = "abc"
 AT = {name: Endpoint(f"10.0.0.{number}", 7080) for number, name in enumerate(NAMES, 1)}
@@ -56,6 +58,17 @@ def own_session() -> Iterator[consistency.Seen]:
 def way(request: pytest.FixtureRequest) -> None:
     """How the calls of a test are driven."""
     World.first_apart = request.param == "first attempt apart"
+
+
+def end_of(ask: Ask) -> float:
+    """When a connection gives up an attempt."""
+    return extended_s(ask.until_s, ask.latest_s, (ask.name, ask.arguments))
+
+
+def first_attempt(router: Router, request: Request, now_s: float, prefers_leader: bool = False) -> Ask | None:
+    if request.name in CHANGES:
+        return router.first_write(request, now_s)
+    return router.first_read(request.name, request.arguments, now_s, prefers_leader)
 
 
 class World:
@@ -92,21 +105,32 @@ class World:
         self.sessions.met(HELLO["b"].log_ms)
         return self
 
-    def run(self, *call: Any, timeout_ms: int = 5000, leader_timeout_ms: int | None = None, **how: Any) -> Any:
+    def run(
+        self,
+        *call: Any,
+        timeout_ms: int = 5000,
+        leader_timeout_ms: int | None = None,
+        prefers_leader: bool = False,
+        restarts: RestartPolicy = NO_WAITING,
+    ) -> Any:
         """Do a call; its result, or its error is raised."""
         self.asked, self.asks, self.pauses_s, begin_s = [], [], [], self.now_s
         request = Request(self.sessions, call[0], call[1:])
-        route = Route(self.cluster, request, self.now_s, timeout_ms, leader_timeout_ms, jitter=lambda: 0.5, **how)
+        router = Router(self.cluster, timeout_ms, leader_timeout_ms, restarts, jitter=lambda: 0.5)
 
         def attempt(ask: Ask) -> Any:
-            assert self.now_s < ask.until_s <= route.deadline_at_s + 0.01
+            assert self.now_s < end_of(ask) <= begin_s + timeout_ms / 1000 + 0.01
             return self.ask(ask)
 
         try:
-            if self.first_apart and (first := route.first()) is not None:
-                if done := route.took(first, attempt(first), self.now_s):
-                    return done[0]
-            steps = route.steps()
+            first = None
+            if self.first_apart and (ask := first_attempt(router, request, begin_s, prefers_leader)) is not None:
+                outcome = attempt(ask)
+                if type(outcome) is tuple and outcome[1] == OK:
+                    arguments = request.arguments if request.name in CHANGES else ask.arguments
+                    return router.result(ask.endpoint, request.name, arguments, outcome, self.now_s)
+                first = FailedAttempt(ask, outcome, self.now_s)
+            steps = router.steps(request, begin_s, first, prefers_leader)
             intent = next(steps)
             while True:
                 assert len(self.asks) < 2000, "a storm"
@@ -137,7 +161,7 @@ class World:
         if word == "dead":
             return Failure(no_connection(ask.endpoint, "refused"), sent=False)
         if word == "frozen":
-            self.now_s = ask.until_s
+            self.now_s = end_of(ask)
             return Failure(time_is_over(ask.endpoint, 1), sent=True, reached=True)
         try:
             self.cluster.met(ask.endpoint, HELLO[name], self.now_s)
@@ -229,7 +253,7 @@ def test_frozen_leader_is_abandoned_after_one_attempt() -> None:
 def test_a_slow_leader_gets_more_time_with_each_attempt() -> None:
     world = World(a="frozen frozen ok")
     assert world.run(*SET, timeout_ms=20_000) is True
-    times_s = [ask.until_s for ask in world.asks if OF[ask.endpoint] == "a" and ask.name == "once"]
+    times_s = [end_of(ask) for ask in world.asks if OF[ask.endpoint] == "a" and ask.name == "once"]
     assert len(times_s) == 3
     assert times_s[1] - times_s[0] > 3.9
 
@@ -627,23 +651,23 @@ SLOW_CALLS = {
 @pytest.mark.parametrize("name", SLOW_CALLS)
 def test_a_slow_call_gets_more_time_for_its_answer_but_not_for_connecting(name: str) -> None:
     world, (operation, *arguments) = World().know(), SLOW_CALLS[name]
-    ask = Route(world.cluster, Request(world.sessions, operation, arguments), START_S, 5_000).first()
-    assert ask is not None and START_S + 3 < ask.until_s <= START_S + 5
+    ask = first_attempt(Router(world.cluster, 5_000), Request(world.sessions, operation, arguments), START_S)
+    assert ask is not None and START_S + 3 < end_of(ask) <= START_S + 5
     assert ask.connect_by_s == START_S + 1.25
 
 
 @pytest.mark.parametrize("call", [SET, GET, ("batch", [PUSH] * 100), ("get_many", 0, [b"k"] * 1_000)])
 def test_a_small_call_soon_leaves_a_frozen_leader(call: tuple[Any, ...]) -> None:
     world = World().know()
-    ask = Route(world.cluster, Request(world.sessions, call[0], call[1:]), START_S, 5_000).first()
-    assert ask is not None and ask.until_s < START_S + 1.3
+    ask = first_attempt(Router(world.cluster, 5_000), Request(world.sessions, call[0], call[1:]), START_S)
+    assert ask is not None and end_of(ask) < START_S + 1.3
 
 
 @pytest.mark.parametrize("calls", [[SLOW_CALLS["union"]] * 3, [SLOW_CALLS["prune"], *[PUSH] * 100]])
 def test_a_short_pipeline_with_bulk_writes_has_time_left_for_the_next_leader(calls: list[Any]) -> None:
     world = World().know()
-    ask = Route(world.cluster, Request(world.sessions, "atomic", ([], calls)), START_S, 5_000).first()
-    assert ask is not None and START_S + 3 < ask.until_s < START_S + 3.3
+    ask = first_attempt(Router(world.cluster, 5_000), Request(world.sessions, "atomic", ([], calls)), START_S)
+    assert ask is not None and START_S + 3 < end_of(ask) < START_S + 3.3
 
 
 class PublishedPorts(World):

@@ -6,7 +6,7 @@ from typing import Any
 
 from django_keyspace.client.retries import Ask
 from django_keyspace.client.topology import Cluster
-from django_keyspace.client.witnesses import ASIDE_S_MOST, BUSY_CALLS, BUSY_S, Witnesses
+from django_keyspace.client.witnesses import ASIDE_S_MOST, BUSY_CALLS, BUSY_S, CHOICE_S, Witnesses
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import CLAIM_EXTRA, NodeHello
 
@@ -54,6 +54,26 @@ def test_a_slow_follower_is_rarely_asked() -> None:
             CLAIM, [(witness, ("c1", 7, name), 0.008 if name == "b" else 0.0001)], tenth / 10, 0.01
         )
     assert 1 < asked.count("b") < 10
+
+
+def test_a_prompt_witness_is_kept_for_a_while_but_not_under_another_leader() -> None:
+    witnesses = witnesses_of("abc")
+    (first,) = choose(witnesses)
+    assert witnesses.accepts(CLAIM, [(first, ("c1", 7, "b"), 0.0001)], 0, 0.001)
+    assert names(choose(witnesses, CHOICE_S / 2)) == "b"
+    assert names(choose(witnesses, CHOICE_S)) == "c"
+    new_leader = Endpoint("c", 1)
+    witnesses._cluster.gives_claims[new_leader] = True
+    ask = Ask(new_leader, "at", ("safe", 0, None, ("get", 0, b"k")), 9, 9)
+    assert names(witnesses.choose(ask, CHOICE_S, 0)) == "a"
+
+
+def test_a_removed_witness_is_not_asked_again() -> None:
+    witnesses = witnesses_of("abc")
+    assert names(choose(witnesses)) == "b"
+    rows = [{"name": name, "address": f"{name}:1", "role": "voter"} for name in "ac"]
+    witnesses._cluster.learned({"leader": "a", "nodes": rows}, 0)
+    assert names(choose(witnesses)) == "c"
 
 
 def test_the_round_is_preferred_to_followers_that_take_twice_as_long_as_the_leader() -> None:

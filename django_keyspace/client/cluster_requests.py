@@ -1,0 +1,55 @@
+"""The form in which a read travels to a cluster, and the result of a call in a node's answer. Sans-IO."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from django_keyspace.client.consistency import note_seen, seen_index
+from django_keyspace.client.retry_limits import SHAPES, Answer, shape_result
+from django_keyspace.client.topology import Cluster
+from django_keyspace.exceptions import ProtocolError
+from django_keyspace.operations import CHANGES
+from django_keyspace.protocol.addresses import Endpoint
+
+ANYWHERE: Final = frozenset({"session", "dirty"})
+"""Levels of reads that any node may answer."""
+
+
+def with_level(cluster: Cluster, name: str, arguments: Sequence[Any]) -> Sequence[Any]:
+    """Return a read as the arguments of the operation ``at``, whose answer includes the log index.
+
+    A plain read becomes a safe read. A session read asks for the index that its session has seen.
+    """
+    if name != "at":
+        return "safe", 0, None, (name, *arguments)
+    level, min_index, max_staleness_ms, read = arguments
+    if level == "session" and cluster.id is not None:
+        min_index = max(min_index, seen_index(cluster.id))
+    return level, min_index, max_staleness_ms, read
+
+
+def result_of(cluster: Cluster, endpoint: Endpoint, name: str, arguments: Sequence[Any], answer: Answer) -> Any:
+    """Return the result in a successful answer, and note its log index for the session.
+
+    Arguments:
+        endpoint: the node that answered.
+        name: the operation, as the caller named it.
+        arguments: its arguments; for a read, the result of :func:`with_level`.
+    Raises:
+        ProtocolError: the answer does not fit the operation.
+    """
+    result = answer[2]
+    if name in CHANGES or name == "members":
+        index = answer[3] if len(answer) > 3 else 0
+        if name in SHAPES:
+            result = shape_result(name, arguments, result)
+    else:
+        leveled = shape_result("at", arguments, result)
+        plain, index, _, _ = leveled
+        result = leveled if name == "at" else plain
+    if type(index) is not int:
+        raise ProtocolError(f"{endpoint} answered {name!r} without an index.")
+    if index and cluster.id is not None:
+        note_seen(cluster.id, index)
+    return result

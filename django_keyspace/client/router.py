@@ -1,0 +1,105 @@
+"""Plans the first attempt of each call to a cluster, and starts the retries of a call that needs more. Sans-IO.
+
+Nearly every call succeeds at the presumed leader, so nothing is prepared for retries until an attempt has failed.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from django_keyspace.client.cluster_requests import ANYWHERE, result_of, with_level
+from django_keyspace.client.deduplication import Request
+from django_keyspace.client.retries import Ask, RetrySteps, Route, attempt_s
+from django_keyspace.client.retry_limits import NO_WAITING, Answer, Failure, RestartPolicy
+from django_keyspace.client.topology import Cluster
+from django_keyspace.protocol.addresses import Endpoint
+
+
+class FailedAttempt(NamedTuple):
+    """A first attempt that failed or was refused, and when it ended."""
+
+    ask: Ask
+    outcome: Answer | Failure
+    ended_s: float
+
+
+class Router:
+    """Routes the calls of one engine through a cluster. The arguments are those of :class:`Route`."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        timeout_ms: int,
+        leader_timeout_ms: int | None = None,
+        restarts: RestartPolicy = NO_WAITING,
+        jitter: Callable[[], float] = random.random,
+    ) -> None:
+        self._cluster = cluster
+        self._timeout_ms = timeout_ms
+        self._leader_timeout_ms = leader_timeout_ms
+        self._restarts = restarts
+        self._jitter = jitter
+        self._timeout_s = timeout_ms / 1000
+        self._attempt_s = attempt_s(timeout_ms)
+        self._connect_s = self._attempt_s
+        if leader_timeout_ms is not None:
+            self._connect_s = min(self._attempt_s, leader_timeout_ms / 1000)
+
+    def first_write(self, request: Request, now_s: float) -> Ask | None:
+        """Return the first attempt of a write, or None if the call has to begin with :meth:`steps`."""
+        cluster = self._cluster
+        leader = cluster.leader
+        if leader is None or cluster.learn_at_s <= now_s:
+            return None
+        if request.name == "script":  # its attempts get more time
+            return None
+        name, arguments = request.parts()
+        return Ask(leader, name, arguments, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s)
+
+    def first_read(self, name: str, arguments: Sequence[Any], now_s: float, prefers_leader: bool = False) -> Ask | None:
+        """Return the first attempt of a read, or None if the call has to begin with :meth:`steps`."""
+        cluster = self._cluster
+        if name == "members" or cluster.learn_at_s <= now_s:
+            return None
+        leveled = with_level(cluster, name, arguments)
+        level, _, _, _ = leveled
+        node = cluster.leader
+        if level in ANYWHERE and (node is None or not (prefers_leader or _asks_for_changes(name, arguments))):
+            node = cluster.next_reader((), now_s)
+        if node is None:
+            return None
+        return Ask(node, "at", leveled, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s)
+
+    def result(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], answer: Answer, now_s: float) -> Any:
+        """Return the result of a call whose first attempt has succeeded. See :func:`result_of` for the arguments."""
+        self._cluster.answered(endpoint, now_s)
+        self._restarts.outage.end()
+        return result_of(self._cluster, endpoint, name, arguments, answer)
+
+    def steps(
+        self, request: Request, began_s: float, first: FailedAttempt | None, prefers_leader: bool = False
+    ) -> RetrySteps:
+        """Return the remaining steps of a call. Raises the error of a first attempt that must not be retried."""
+        route = Route(
+            self._cluster,
+            request,
+            began_s,
+            self._timeout_ms,
+            self._leader_timeout_ms,
+            prefers_leader=prefers_leader or _asks_for_changes(request.name, request.arguments),
+            jitter=self._jitter,
+            restarts=self._restarts,
+        )
+        if first is not None:
+            route.note_first_attempt(first.ask, first.outcome, first.ended_s)
+        return route.steps()
+
+
+def _asks_for_changes(name: str, arguments: Sequence[Any]) -> bool:
+    """Return whether a read with a level is ``changes``. A client's position refers to the leader's list of changes."""
+    if name != "at":
+        return False
+    _, _, _, read = arguments
+    return bool(read[0] == "changes")
