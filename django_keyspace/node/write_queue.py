@@ -147,4 +147,7 @@ def calls_of(group: Sequence[Proposal]) -> Sequence[Call]:
 
 def bytes_of(group: Sequence[Proposal]) -> int:
     """Return how many bytes a group has."""
-    return sum(proposal.size_bytes for proposal in group)
+    size_bytes = 0
+    for proposal in group:
+        size_bytes += proposal.size_bytes
+    return size_bytes

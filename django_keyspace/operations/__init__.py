@@ -208,7 +208,11 @@ def unwrap_once(call: Call) -> Call:
 
 def unwrap(call: Call) -> Call:
     """Return the write inside a ``once``, or the read inside an ``at``. Returns any other call unchanged."""
-    inner: Call = call[4] if call[0] == "at" else unwrap_once(call)
+    inner: Call = call
+    if call[0] == "at":
+        inner = call[4]
+    elif call[0] == "once":
+        inner = call[5]
     return inner
 
 

@@ -8,7 +8,7 @@ every write that had finished by then. ``docs/internals/consensus.md`` has the a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from django_keyspace.operations import BY_KEY, DATA_READS, Call, may_take_long, named_keys
 
@@ -17,6 +17,8 @@ Claim = tuple[str, int, str, Sequence[str]]
 TermReport = tuple[str, int, str]
 """The cluster's id, a follower's term, and its member id."""
 
+LOOKUPS: Final = frozenset({"get", "get_many"})
+"""Reads whose result shows which of their records are live."""
 _KEYED_READS: Final = (BY_KEY & DATA_READS) | {"changes"}
 
 
@@ -49,6 +51,16 @@ def may_be_provisional(read: Call) -> bool:
     if name == "batch":
         return not may_take_long(read) and all(map(may_be_provisional, read[1]))
     return name in _KEYED_READS or (name == "collection_read" and not may_take_long(read))
+
+
+def missed_addresses(lookup: Call, result: Any) -> list[tuple[int, bytes]]:
+    """Return the database and key of each record that a read of :data:`LOOKUPS` has not found."""
+    database = lookup[1]
+    if lookup[0] == "get":
+        key = lookup[2]
+        return [(database, key)] if result is None else []
+    keys = lookup[2]
+    return [(database, key) for key, record in zip(keys, result, strict=True) if record is None]
 
 
 def addresses_of(read: Call) -> list[tuple[int, bytes]]:

@@ -86,6 +86,9 @@ class StoreHandle:
 
     def open(self) -> Environment:
         """Return the environment, and open it first if need be. Raises StorageError, LockTimeout, UnsafeFork."""
+        environment = self.environment
+        if environment is not None and self.pid == process_id():
+            return environment
         self._leave_parent()
         if self._refusal is not None:
             raise UnsafeFork(self._refusal)

@@ -130,14 +130,14 @@ class ReplicatedStore(WritableStore):
     @property
     def applied_index(self) -> int:
         """Index of the last entry that was applied."""
-        if self._environment is None:
+        if self.handle.environment is None:
             self._opened()
         return self._applied_index
 
     @property
     def log_ms(self) -> int:
         """The log clock at that entry, in milliseconds."""
-        if self._environment is None:
+        if self.handle.environment is None:
             self._opened()
         return self._floor_ms
 

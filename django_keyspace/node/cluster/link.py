@@ -189,7 +189,8 @@ class PeerLink(asyncio.Protocol):
             self._greet(self._decode(bodies[0]))
         frames: list[Any] = []
         try:
-            for body in cast("list[bytes]", self._reader.feed(data)):  # none is longer than a piece
+            whole_bodies: list[Any] = self._reader.feed(data)  # none is longer than a piece, so all are bytes
+            for body in whole_bodies:
                 first = body[0]
                 if first > ALIVE:
                     frames.append(self._decode(body))

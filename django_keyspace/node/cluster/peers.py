@@ -383,8 +383,9 @@ class Peers:
     def link_frames(self, link: PeerLink, frames: list[Any]) -> None:
         """Dispatch received frames. Raises :class:`ProtocolError` for an invalid one."""
         peer = link.peer
-        if not all(type(frame) is tuple and frame for frame in frames):
-            raise ProtocolError("A peer frame must be a list that starts with a string.")
+        for frame in frames:
+            if type(frame) is not tuple or not frame:
+                raise ProtocolError("A peer frame must be a list that starts with a string.")
         if peer.purpose == ASK:
             for frame in frames:
                 self._answer_to(link, frame)

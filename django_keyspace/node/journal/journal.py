@@ -231,7 +231,8 @@ class Journal:
         term = self._term
         vote = self._vote
         commit = self._commit
-        last = self.last_index()
+        _, _, last = self._log.bounds()
+        may_use_reserve = True
         for batch in batches:
             state = batch.hard_state
             if state is not None:
@@ -248,12 +249,12 @@ class Journal:
                 entries += batch.entries
                 numbers += range(begin, len(records))
                 last = batch.entries[-1].index
+                may_use_reserve = may_use_reserve and batch.may_use_reserve
             if state is not None:
                 commit = state.commit
             if commit > last:
                 require(False, f"Entry {commit} cannot be committed: the last one is {last}.")
         if records:
-            may_use_reserve = all(batch.may_use_reserve or not batch.entries for batch in batches)
             try:
                 offsets = self._write(records, commit, may_use_reserve=may_use_reserve)
             except NoSpace:
@@ -434,7 +435,9 @@ class Journal:
     def _write(self, records: Records, commit: int, *, may_use_reserve: bool) -> list[int]:
         """Write records as one batch and sync it. Returns the offset of each in the current file."""
         records.append((Kind.COMMIT, INDEX.pack(commit)))
-        size_bytes = sum([record_size(len(body)) for _, body in records])
+        size_bytes = 0
+        for _, body in records:
+            size_bytes += record_size(len(body))
         if size_bytes > BATCH_BYTES_MAX:
             require(False, f"A batch of {size_bytes:,} bytes is too large for the journal.")
         try:

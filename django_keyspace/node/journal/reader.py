@@ -11,7 +11,7 @@ from django_keyspace.node.journal.index import LogIndex, RecordPosition
 from django_keyspace.node.journal.records import ENTRY_HEAD, BrokenRecord, Kind, record_at, record_size
 from django_keyspace.node.journal.segments import Segments
 from django_keyspace.node.raft.errors import require
-from django_keyspace.node.raft.messages import ENTRY_OVERHEAD_BYTES, Entry
+from django_keyspace.node.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, size_of
 
 CACHE_BYTES: Final = 16 * 1024 * 1024
 """The size of the cache of the newest entries, which are about to be sent and applied."""
@@ -102,8 +102,9 @@ class StoredLog:
             for gone in range(first, index.last + 1):
                 self._uncache(gone)
             index.put_run(entries, segment, offsets)
-            cache.update(zip(range(first, first + len(entries)), entries, strict=True))
-            self._cache_bytes += sum([entry.size_bytes for entry in entries])
+            for entry in entries:
+                cache[entry.index] = entry
+            self._cache_bytes += size_of(entries)
             while len(cache) > 1 and self._cache_bytes > self._cache_bytes_max * self._patience():
                 self._uncache(next(iter(cache)))
 

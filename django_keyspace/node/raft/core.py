@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container
+from operator import attrgetter
 from random import Random
 from typing import Any, Final
 
@@ -43,6 +44,7 @@ HANDLERS: Final[dict[type[Any], Callable[[State, Any], None]]] = {
 }
 """The handler of each message, called after its term has been processed."""
 FROM_LEADERS: Final = (AppendRequest, Heartbeat, SnapshotRequest, TimeoutNow)
+_MATCH: Final = attrgetter("match")
 
 
 class Raft:
@@ -63,7 +65,7 @@ class Raft:
     ) -> None:
         self._state = State(node, config or Config(), storage, random, applied)
         self._why_stopped = ""
-        self._the_guard = _Guard(self, self._state)
+        self._guard = _Guard(self, self._state)
         self._is_settled = False
         self._has_lease_at_hand = False
         self._lease_at_hand: reads.Lease | None = None
@@ -72,7 +74,7 @@ class Raft:
 
     def tick(self) -> None:
         """Advance the core's clock by one tick."""
-        with self._guard() as state:
+        with self._guard as state:
             state.ticks += 1
             state.history.compact(state.log.first_index - 1)
             if state.is_leader:
@@ -86,7 +88,7 @@ class Raft:
         Raises:
             BadMessage: the message is for another node, or no correct node could have sent it. It was ignored.
         """
-        with self._guard() as state:
+        with self._guard as state:
             if type(message) not in HANDLERS:
                 raise BadMessage(f"{type(message).__name__} is not a Raft message.")
             if message.to != state.node or message.sender == state.node:
@@ -104,7 +106,7 @@ class Raft:
         Raises:
             NotLeader, Overloaded, EntryTooLarge: nothing was changed.
         """
-        with self._guard() as state:
+        with self._guard as state:
             return leadership.propose(state, data)
 
     def propose_change(self, change: Change) -> Entry:
@@ -115,7 +117,7 @@ class Raft:
         Raises:
             NotLeader, ChangeRefused: nothing was changed.
         """
-        with self._guard() as state:
+        with self._guard as state:
             return leadership.propose_change(state, change)
 
     def read_index(self, *, lease: bool = False) -> int:
@@ -128,7 +130,7 @@ class Raft:
         Raises:
             NotLeader, Overloaded: nothing was changed.
         """
-        with self._guard() as state:
+        with self._guard as state:
             return reads.read_index(state, lease)
 
     def transfer(self, target: str | None = None) -> str:
@@ -143,7 +145,7 @@ class Raft:
         Raises:
             NotLeader, TransferRefused: nothing was changed.
         """
-        with self._guard() as state:
+        with self._guard as state:
             return leadership.transfer(state, target)
 
     def successor(self, avoid: Container[str] = ()) -> str | None:
@@ -154,31 +156,31 @@ class Raft:
         Returns:
             Its id; None if no other voter was heard, or this node does not lead.
         """
-        with self._guard() as state:
+        with self._guard as state:
             return replication.best_successor(state, avoid)
 
     def set_may_lead(self, may_lead: bool) -> None:
         """Allow or forbid this node to lead, for example while its disk is full. A leader that may not lead steps down."""
-        with self._guard() as state:
+        with self._guard as state:
             state.may_lead = may_lead
             if not may_lead and state.role is not Role.FOLLOWER:
                 state.step_down("its disk is full")
 
     def set_sends_commits_at_once(self, at_once: bool) -> None:
         """Set whether peers learn of commits at once, or only with the next message or :meth:`send_commits`."""
-        with self._guard() as state:
+        with self._guard as state:
             state.sends_commits_at_once = at_once
 
     def send_commits(self) -> None:
         """On a leader, send the commit index to peers that do not have it yet."""
-        with self._guard() as state:
+        with self._guard as state:
             for peer, progress in state.peers.items() if state.is_leader else ():
                 if progress.match > progress.sent_commit < state.log.commit:
                     replication.send_commit(state, peer, progress)
 
     def raise_log_time(self, log_time_ms: int) -> None:
         """Advance the log time that heartbeats and votes carry to other nodes. The core does not interpret it."""
-        with self._guard() as state:
+        with self._guard as state:
             state.log_time_ms = max(state.log_time_ms, log_time_ms)
 
     def report_snapshot(self, peer: str, *, arrived: bool | None) -> None:
@@ -187,7 +189,7 @@ class Raft:
         Arguments:
             arrived: True once the peer has stepped the request, False if the transfer failed, None for progress.
         """
-        with self._guard() as state:
+        with self._guard as state:
             progress = state.peers.get(peer)
             if progress is None or progress.flow is not Flow.SNAPSHOT:
                 return
@@ -206,7 +208,7 @@ class Raft:
                 with leases, which oblige it to wait. A wrong guess is harmless: nodes that still hear the leader refuse the
                 pre-vote.
         """
-        with self._guard() as state:
+        with self._guard as state:
             if is_gone and peer == state.leader and not state.is_leader and state.config.lease_drift_max is None:
                 state.leader_is_gone()
             progress = state.peers.get(peer)
@@ -215,12 +217,12 @@ class Raft:
 
     def report_busy(self, peer: str, term: int, leader: str) -> None:
         """Report a peer's sign of life, with the term and the leader that it knows. See ``signs.py``."""
-        with self._guard() as state:
+        with self._guard as state:
             signs.on_sign(state, peer, term, leader)
 
     def report_behind(self) -> None:
         """Report that this follower could not serve at once if it led. Repeat it with each tick. See ``backlogs.py``."""
-        with self._guard() as state:
+        with self._guard as state:
             state.reports_behind = True
 
     # --- Output -------------------------------------------------------------------------------------------------------
@@ -229,61 +231,52 @@ class Raft:
         """Return the pending work, or None if there is none. Earlier `Ready` need not be finished."""
         if self._is_settled and not self._why_stopped:
             return None  # no input since the last call took all work
-        with self._guard() as state:
+        with self._guard as state:
             self._is_settled = True
             self._has_lease_at_hand = False
             if state.is_leader:
-                reads.begin_due_round(state)
+                if state.reads.waiting:
+                    reads.begin_due_round(state)
                 replication.send_appends(state)
-            if not self._has_ready(state):
-                return None
-            number = state.handed_number + 1
-            snapshot, state.snapshot_to_install = state.snapshot_to_install, None
-            entries = state.log.take_writes(number, snapshot)
-            committed = state.log.take_committed(state.config.apply_bytes_max)
-            hard = HardState(state.term, state.vote, state.log.commit)
-            # A new commit index alone needs no sync: a node that loses it learns it again.
-            has_new_term_or_vote = hard.term != state.handed_hard.term or hard.vote != state.handed_hard.vote
-            must_sync = bool(entries) or snapshot is not None or has_new_term_or_vote
-            result = Ready(
-                number,
-                tuple(state.outbox),
-                snapshot,
-                entries,
-                hard if hard != state.handed_hard else None,
-                must_sync,
-                committed,
-                tuple(state.reads.done),
-                tuple(state.reads.refused),
-            )
-            state.handed_number = number
-            state.handed_hard = hard
-            state.outbox = []
+            return self._take_work(state)
+
+    def _take_work(self, state: State) -> Ready | None:
+        log = state.log
+        number = state.handed_number + 1
+        snapshot = state.snapshot_to_install
+        entries = log.take_writes(number, snapshot)
+        committed = log.take_committed(state.config.apply_bytes_max)
+        handed = state.handed_hard
+        # A new commit index alone needs no sync: a node that loses it learns it again.
+        has_new_term_or_vote = state.term != handed.term or state.vote != handed.vote
+        must_sync = bool(entries) or snapshot is not None or has_new_term_or_vote
+        hard = None
+        if has_new_term_or_vote or log.commit != handed.commit:
+            hard = state.handed_hard = HardState(state.term, state.vote, log.commit)
+        done = tuple(state.reads.done)
+        refused = tuple(state.reads.refused)
+        if not (must_sync or hard or committed or state.outbox or done or refused):
+            return None
+        work = Ready(number, tuple(state.outbox), snapshot, entries, hard, must_sync, committed, done, refused)
+        state.handed_number = number
+        state.snapshot_to_install = None
+        state.outbox = []
+        if done or refused:
             state.reads.done = []
             state.reads.refused = []
-            if must_sync:
-                if not state.unpersisted:
-                    state.disk_tick = state.ticks
-                state.unpersisted.append(number)
-            elif not state.unpersisted:
-                state.persisted_number = number
-            self._is_settled = not state.log.can_take_committed(state.config.apply_bytes_max)
-            return result
-
-    def _has_ready(self, state: State) -> bool:
-        return bool(
-            state.outbox
-            or state.reads.done
-            or state.reads.refused
-            or state.snapshot_to_install
-            or state.log.has_writes
-            or state.log.can_take_committed(state.config.apply_bytes_max)
-            or (state.term, state.vote, state.log.commit) != state.handed_hard
-        )
+        if must_sync:
+            if not state.unpersisted:
+                state.disk_tick = state.ticks
+            state.unpersisted.append(number)
+        elif not state.unpersisted:
+            state.persisted_number = number
+        if committed and log.can_take_committed(state.config.apply_bytes_max):
+            self._is_settled = False
+        return work
 
     def disk_moves(self) -> None:
         """Report progress of a large write, so that the disk does not count as stuck (rule 47)."""
-        with self._guard() as state:
+        with self._guard as state:
             state.note_disk_progress()
 
     def was_away(self, ticks: int) -> None:
@@ -291,7 +284,7 @@ class Raft:
 
         The silence of peers and disk is then no reason to step down (rules 6, 47). Leases and reads still count these ticks.
         """
-        with self._guard() as state:
+        with self._guard as state:
             for progress in state.peers.values():
                 progress.heard_tick += ticks
                 progress.sign_tick += ticks
@@ -305,7 +298,7 @@ class Raft:
         Raises:
             BrokenInvariant: no `Ready` with this number is waiting for a sync.
         """
-        with self._guard() as state:
+        with self._guard as state:
             waiting = state.unpersisted
             if number not in waiting:
                 raise BrokenInvariant(f"Ready {number} was reported as persisted, but it was not waiting for a sync.")
@@ -324,12 +317,15 @@ class Raft:
 
     def applied(self, index: int) -> None:
         """Report that the state machine has applied everything up to `index`."""
-        with self._guard() as state:
+        was_settled = self._is_settled
+        with self._guard as state:
             state.log.applied_to(index)
             if state.is_leader and not state.is_voter and state.history.latest_index <= index:
                 replication.retire(state)
             elif state.transferee is not None:
                 replication.hand_over(state)
+            elif not state.log.can_take_committed(state.config.apply_bytes_max):
+                self._is_settled = was_settled  # no entries were waiting for room, so this call has created no work
 
     def advance(self, ready: Ready) -> None:
         """Report a `Ready` as both persisted and applied. For drivers that work sequentially."""
@@ -348,12 +344,6 @@ class Raft:
     def stopped(self) -> str:
         """Why the core has stopped; empty if it has not."""
         return self._why_stopped
-
-    def _guard(self) -> _Guard:
-        if self._why_stopped:
-            raise Stopped(f"This node's consensus has stopped: {self._why_stopped} Restart the node.")
-        self._is_settled = False  # any call may create work
-        return self._the_guard
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
@@ -375,7 +365,7 @@ class Raft:
     @property
     def membership(self) -> Membership:
         """The members according to the latest membership entry in the log, committed or not."""
-        return self._state.membership
+        return self._state.history.latest
 
     @property
     def replayed(self) -> bool:
@@ -416,10 +406,9 @@ class Raft:
     def awaits_disk(self) -> bool:
         """Whether progress may depend on the pending local write. False while a leader is waiting for its peers anyway."""
         state = self._state
-        if not state.is_leader or state.held or len(state.membership.voters) == 1:
+        if not state.is_leader or state.held or len(state.history.latest.voters) == 1:
             return True
-        stable = state.log.stable
-        return max([progress.match for progress in state.peers.values()], default=0) > stable
+        return max(map(_MATCH, state.peers.values()), default=0) > state.log.stable
 
     @property
     def has_applied_all(self) -> bool:
@@ -443,9 +432,15 @@ class Raft:
         state = self._state
         return state.transferee is not None or (state.is_leader and not state.is_voter)
 
+    @property
+    def takes_proposals(self) -> bool:
+        """Whether this node leads, and is neither handing over nor taking over."""
+        state = self._state
+        return state.is_leader and state.transferee is None and state.is_voter and not state.is_taking_over
+
     def newest_commands(self) -> Entry | None:
         """Return the last unapplied COMMANDS entry, committed or not, or None if there is none."""
-        with self._guard() as state:
+        with self._guard as state:
             return state.log.newest_commands()
 
     def describe(self) -> str:
@@ -503,7 +498,7 @@ class Raft:
 
 
 class _Guard:
-    """Stops the core permanently on a broken invariant or an unexpected exception (rule 52)."""
+    """Admits a call to a running core, and stops the core on a broken invariant or an unexpected exception (rule 52)."""
 
     __slots__ = ("_raft", "_state")
 
@@ -512,6 +507,10 @@ class _Guard:
         self._state = state
 
     def __enter__(self) -> State:
+        raft = self._raft
+        if raft._why_stopped:
+            raise Stopped(f"This node's consensus has stopped: {raft._why_stopped} Restart the node.")
+        raft._is_settled = False  # any call may create work
         return self._state
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:

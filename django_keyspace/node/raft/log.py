@@ -1,11 +1,14 @@
-"""The log: the entries in storage, and an in-memory tail that is not yet known to be durable.
+"""The log: the entries in storage, and an in-memory tail of the newest ones.
 
 The indexes are always in this order::
 
     applied <= handed <= min(commit, stable) <= last
-                                     stable = the last durable index; later entries are the tail
+                                     stable = the last durable index
 
-:meth:`Log.take_writes` hands out the tail for writing, and :meth:`Log.persisted` drops it from memory. A new leader may
+The tail holds the entries that are not durable yet. It also keeps those of the last finished write, because they are about to
+be committed and applied, and the next append refers to their term.
+
+:meth:`Log.take_writes` hands out entries for writing, and :meth:`Log.persisted` learns that they are durable. A new leader may
 replace entries while they are being written. So writes are identified by the number of their `Ready`, not by index and term:
 an entry can be written, replaced and written again, and the first write's completion must not count for the third.
 """
@@ -16,7 +19,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from .errors import require
-from .messages import COMMANDS, Entry, SnapshotMeta
+from .messages import COMMANDS, Entry, SnapshotMeta, size_of
 from .storage import LogStorage
 
 
@@ -95,10 +98,9 @@ class Log:
 
     def entries(self, low: int, bytes_max: int, count_max: int, high: int | None = None) -> tuple[Entry, ...]:
         """Return entries from `low` on, within the limits on count and bytes. The first is returned whatever its size."""
-        last = self.last_index
-        if low == last >= self._tail_first and (high is None or high >= low):
-            return (self._tail[-1],)  # Fast path: a leader's usual request
-        end = min(last if high is None else high, low + count_max - 1)
+        end = min(self.last_index if high is None else high, low + count_max - 1)
+        if low == end >= self._tail_first:
+            return (self._tail[low - self._tail_first],)  # Fast path: the usual request needs no count of bytes
         found: list[Entry] = []
         if low > end:
             return ()
@@ -109,7 +111,7 @@ class Log:
                 require(False, f"The storage did not return entry {low}, which it holds.")
             if found[-1].index < stored_end or stored_end == end:
                 return tuple(found)
-        room = bytes_max - sum(entry.size_bytes for entry in found)
+        room = bytes_max - size_of(found)
         begin = max(low, self._tail_first) - self._tail_first
         for entry in self._tail[begin : end - self._tail_first + 1]:
             room -= entry.size_bytes
@@ -168,7 +170,7 @@ class Log:
         else:
             self._tail.clear()
             self._tail_first = index
-            self.stable = min(self.stable, index - 1)
+        self.stable = min(self.stable, index - 1)
         self.last_index = index - 1
         self._taken = min(self._taken, index - 1)
         for write in self._writes:
@@ -211,7 +213,7 @@ class Log:
             number: the number of the `Ready`.
             snapshot: the snapshot that it installs, if any.
         """
-        if snapshot is None and not self.has_writes:
+        if snapshot is None and self._taken >= self.last_index:
             return ()
         begin = max(self._taken + 1, self._tail_first)
         entries = tuple(self._tail[begin - self._tail_first :])
@@ -219,11 +221,6 @@ class Log:
             self._taken = self.last_index
             self._writes.append(_Write(number, self.last_index, snapshot))
         return entries
-
-    @property
-    def has_writes(self) -> bool:
-        """Return whether there are entries that were not handed out for writing."""
-        return self.last_index > self._taken
 
     def persisted(self, number: int) -> None:
         """Record that all writes up to the `Ready` of this number are durable."""
@@ -233,30 +230,26 @@ class Log:
                 self.pending_snapshot = None
                 self.stable = self.applied = write.snapshot.index
             if self.pending_snapshot is None and write.last_index > self.stable:
-                del self._tail[: write.last_index - self._tail_first + 1]
+                first_written = self.stable + 1
+                del self._tail[: first_written - self._tail_first]
+                self._tail_first = first_written
                 self.stable = write.last_index
-                self._tail_first = self.stable + 1
 
     def take_committed(self, bytes_max: int) -> tuple[Entry, ...]:
         """Return the next entries to apply, while fewer than `bytes_max` bytes are handed out and unapplied.
 
         Only durable entries are applied: the state machine must not be ahead of its own log after a crash.
         """
-        room = bytes_max - self._handed_bytes
-        if not self.has_committed or room <= 0:
+        if not self.can_take_committed(bytes_max):
             return ()
+        room = bytes_max - self._handed_bytes
         high = min(self.commit, self.stable)
         entries = self.entries(self.handed + 1, room, high - self.handed, high)
-        size = sum(entry.size_bytes for entry in entries)
+        size = size_of(entries)
         self.handed = entries[-1].index
         self._handed_sizes.append((self.handed, size))
         self._handed_bytes += size
         return entries
-
-    @property
-    def has_committed(self) -> bool:
-        """Return whether there are entries to apply that were not handed out."""
-        return self.commit > self.handed < self.stable and self.pending_snapshot is None
 
     def applied_to(self, index: int) -> None:
         """Record that the state machine has applied everything up to `index`."""
@@ -272,4 +265,5 @@ class Log:
 
     def can_take_committed(self, bytes_max: int) -> bool:
         """Return whether :meth:`take_committed` would return something."""
-        return self.has_committed and self._handed_bytes < bytes_max
+        is_waiting = self.handed < self.commit and self.handed < self.stable
+        return is_waiting and self.pending_snapshot is None and self._handed_bytes < bytes_max

@@ -190,15 +190,12 @@ class History:
         membership: the membership as of that index.
     """
 
-    __slots__ = ("_steps",)
+    __slots__ = ("_steps", "latest")
 
     def __init__(self, index: int, membership: Membership) -> None:
         self._steps = [_Step(index, membership)]
-
-    @property
-    def latest(self) -> Membership:
+        self.latest = membership
         """The current membership."""
-        return self._steps[-1].membership
 
     @property
     def latest_index(self) -> int:
@@ -221,15 +218,18 @@ class History:
         """Record a membership entry that was appended to the log."""
         require(index > self.latest_index, "Membership entries must be appended in order.")
         self._steps.append(_Step(index, membership))
+        self.latest = membership
 
     def truncate_from(self, index: int) -> None:
         """Drop the memberships from `index` on."""
         while len(self._steps) > 1 and self._steps[-1].since >= index:
             self._steps.pop()
+        self.latest = self._steps[-1].membership
 
     def restart(self, index: int, membership: Membership) -> None:
         """Start over from a snapshot that has replaced the log."""
         self._steps = [_Step(index, membership)]
+        self.latest = membership
 
     def compact(self, index: int) -> None:
         """Drop the memberships that only apply below `index`."""

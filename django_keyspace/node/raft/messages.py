@@ -46,6 +46,14 @@ class Entry(NamedTuple):
         return len(self.data) + ENTRY_OVERHEAD_BYTES
 
 
+def size_of(entries: Sequence[Entry]) -> int:
+    """Return the total :attr:`Entry.size_bytes` of entries."""
+    size_bytes = ENTRY_OVERHEAD_BYTES * len(entries)
+    for entry in entries:
+        size_bytes += len(entry.data)
+    return size_bytes
+
+
 class SnapshotMeta(NamedTuple):
     """Describes a snapshot: the index and term of its last entry, and the membership at that index."""
 

@@ -117,8 +117,7 @@ class Progress:
         """Return whether an append with entries may be sent now."""
         if self.flow is Flow.REPLICATE:
             return (
-                self.inflight_messages < config.inflight_messages_max
-                and self._inflight_bytes < config.inflight_bytes_max
+                len(self._inflight) < config.inflight_messages_max and self._inflight_bytes < config.inflight_bytes_max
             )
         return self.flow is Flow.PROBE and not self.probing
 

@@ -15,6 +15,7 @@ from .messages import (
     SnapshotMeta,
     SnapshotRequest,
     TimeoutNow,
+    size_of,
 )
 from .progress import Flow, Progress
 from .quorum import reached_by_majority
@@ -27,8 +28,9 @@ def append_own(state: State, kind: int, data: bytes) -> Entry:
     """Append an entry of this leader's term to its log. It is sent with the next `Ready`."""
     entry = Entry(state.log.last_index + 1, state.term, kind, data)
     state.append(entry)
-    state.uncommitted.append((entry.index, entry.size_bytes))
-    state.uncommitted_bytes += entry.size_bytes
+    size_bytes = entry.size_bytes
+    state.uncommitted.append((entry.index, size_bytes))
+    state.uncommitted_bytes += size_bytes
     return entry
 
 
@@ -59,14 +61,15 @@ def send_append(state: State, peer: str, progress: Progress, with_entries: bool)
     """Send one append, or a snapshot if the entries that the peer needs are compacted."""
     prev_index = progress.next_index - 1
     prev_term = state.log.term(prev_index)
-    if prev_term is None or progress.next_index < state.log.first_index:
+    # Index 0 has a term even when the entries after it are compacted.
+    if prev_term is None or (prev_index == 0 and state.log.first_index > 1):
         send_snapshot(state, peer, progress)
         return
     entries: tuple[Entry, ...] = ()
     if with_entries:
         config = state.config
         entries = state.log.entries(progress.next_index, config.append_bytes_max, config.append_entries_max)
-    progress.sent(prev_index + len(entries), sum([entry.size_bytes for entry in entries]))
+    progress.sent(prev_index + len(entries), size_of(entries))
     commit = state.log.commit
     progress.sent_commit = max(progress.sent_commit, min(commit, prev_index + len(entries)))
     state.send(AppendRequest(peer, state.node, state.term, prev_index, prev_term, entries, commit))
@@ -142,11 +145,10 @@ def own_match(state: State) -> int:
 
 def majority_match(state: State) -> int:
     """The last index that a majority of the voters has."""
-    peers = state.peers
-    own = state.node
-    return reached_by_majority(
-        [own_match(state) if voter == own else peers[voter].match for voter in state.membership.voters]
-    )
+    matches = []
+    for voter in state.history.latest.voters:
+        matches.append(own_match(state) if voter == state.node else state.peers[voter].match)
+    return reached_by_majority(matches)
 
 
 def may_commit(state: State, index: int) -> bool:
@@ -225,7 +227,7 @@ def on_append_request(state: State, message: AppendRequest) -> None:
 def fits(state: State, message: AppendRequest) -> bool:
     """Return whether the entries continue this log. Compacted entries always match, because they are committed."""
     log = state.log
-    return message.prev_index < log.first_index - 1 or log.matches(message.prev_index, message.prev_term)
+    return log.matches(message.prev_index, message.prev_term) or message.prev_index < log.first_index - 1
 
 
 def take_entries(state: State, message: AppendRequest) -> int:
@@ -235,7 +237,10 @@ def take_entries(state: State, message: AppendRequest) -> int:
         The last index that is known to match the leader's log, by this message or because it is committed. This may be less
         than the log's last index (rule 13).
     """
-    entries = [entry for entry in message.entries if entry.index >= state.log.first_index]
+    entries = message.entries
+    if message.prev_index < state.log.commit:  # only committed entries can have been compacted
+        first_index = state.log.first_index
+        entries = tuple(entry for entry in entries if entry.index >= first_index)
     position = state.log.first_conflict(entries)
     if position is not None:
         new = entries[position:]

@@ -174,7 +174,7 @@ class State:
     @property
     def is_voter(self) -> bool:
         """Return whether this node's own vote and log count."""
-        return self.node in self.membership.voters
+        return self.node in self.history.latest.voters
 
     @property
     def has_committed_in_term(self) -> bool:
@@ -307,7 +307,8 @@ class State:
             self.outbox.append(message)
             return
         # While the disk is slow, the leader keeps asking. Only the newest reply of each kind is needed.
-        self.held = [(other, held) for other, held in self.held if other != needed or not replaces(message, held)]
+        if self.held:
+            self.held = [(other, held) for other, held in self.held if other != needed or not replaces(message, held)]
         self.held.append((needed, message))
 
     def needed_number(self, message: Message) -> int:
@@ -318,8 +319,12 @@ class State:
 
     def take_released(self) -> list[Message]:
         """Return the held messages that may now be sent. Those of older terms are dropped."""
-        if not self.held:
-            return []
-        released = [message for needed, message in self.held if needed <= self.persisted_number]
-        self.held = [(needed, message) for needed, message in self.held if needed > self.persisted_number]
-        return [message for message in released if message.term == self.term]
+        released = []
+        still_held = []
+        for needed, message in self.held:
+            if needed > self.persisted_number:
+                still_held.append((needed, message))
+            elif message.term == self.term:
+                released.append(message)
+        self.held = still_held
+        return released

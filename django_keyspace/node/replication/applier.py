@@ -12,7 +12,7 @@ from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import LoggedCalls, logged_calls
-from django_keyspace.operations import may_take_long
+from django_keyspace.operations import Call, may_take_long
 
 THREAD = "applier"
 RETRY_MS = 500
@@ -135,11 +135,11 @@ class Applier:
                 self._apply_in_thread(group)
                 return
             try:
-                logged = [logged_calls(entry) for entry in group]
+                logged = list(map(logged_calls, group))
             except Exception as error:
                 self._failed(error)
                 return
-            if any(may_take_long(call) for entry in logged for call in entry.calls):
+            if _may_take_long(logged):
                 self._apply_in_thread(group)  # so that heartbeats continue
                 return
             try:
@@ -192,8 +192,10 @@ class Applier:
         if self._was_full:
             self._was_full = False
             self._full(False)
-        self._queue.extendleft(reversed(group[len(results) :]))
-        self._applied(group[: len(results)], results)
+        if len(results) < len(group):  # the transaction had no room for the others
+            self._queue.extendleft(reversed(group[len(results) :]))
+            group = group[: len(results)]
+        self._applied(group, results)
 
     def _not_applied(self, group: list[Entry], error: Exception) -> None:
         """Retry on a full disk until there is room. Any other error stops the node: no entry may be skipped."""
@@ -210,3 +212,10 @@ class Applier:
     def _retry(self) -> None:
         self._is_busy = False
         self._apply_queued()
+
+
+def _may_take_long(entries: Sequence[LoggedCalls]) -> bool:
+    calls: list[Call] = []
+    for entry in entries:
+        calls += entry.calls
+    return any(map(may_take_long, calls))

@@ -57,6 +57,7 @@ class RaftDriver(LogDriver):
     Attributes:
         raft: the consensus core.
         reads: answers reads: see :class:`~django_keyspace.node.commit_log.Reads`.
+        is_running: whether the core exists and the node has not stopped.
         is_stopping: set by a node that is shutting down, so that no leader hands over to it.
         on_ready: called with each `Ready` before it is carried out, for the simulator's checks.
     """
@@ -102,14 +103,9 @@ class RaftDriver(LogDriver):
         self.raft.raise_log_time(self._log_clock.last_ms)
         self.raft.set_sends_commits_at_once(False)
         self._was = (Role.FOLLOWER, 0)
-        self._has_core = True
+        self.is_running = True
 
     # --- Start and stop -----------------------------------------------------------------------------------------------
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the core exists and the node has not stopped."""
-        return self._has_core and not self.is_over
 
     @fail_stop
     def start(self) -> None:
@@ -140,6 +136,7 @@ class RaftDriver(LogDriver):
     def kill(self) -> None:
         """Stop at once without telling peers or clients, as in a crash."""
         self.is_over = True
+        self.is_running = False
         if self._timer is not None:
             self._timer.cancel()
 
@@ -154,7 +151,7 @@ class RaftDriver(LogDriver):
         self.reads.check_caught_up()
         if self.is_running and self.raft.role is Role.FOLLOWER and not self._could_take_over():
             self.raft.report_behind()
-        self._pump()
+        self._carry_out_all()
         if self._proposals.is_waiting:
             self.flush_soon()
         if self.is_running and not self._persistence.is_installing:
@@ -170,7 +167,7 @@ class RaftDriver(LogDriver):
 
     def pass_time(self) -> None:
         """Deliver the due ticks before any input that arrived meanwhile (step 11 of the driver's contract)."""
-        if self._has_core:
+        if self.is_running:
             self._ticks.deliver(self.raft, self._log_clock, self.parts.journal)
 
     def sign(self, work_ms: float) -> tuple[str, int, str] | None:
@@ -210,7 +207,7 @@ class RaftDriver(LogDriver):
     @property
     def takes_entries(self) -> bool:
         """See :meth:`LogDriver.takes_entries`."""
-        return self.raft.role is Role.LEADER and not self.raft.is_handing_over and not self.raft.is_taking_over
+        return self.raft.takes_proposals
 
     @property
     def is_handing_over(self) -> bool:
@@ -246,7 +243,7 @@ class RaftDriver(LogDriver):
     def _flush(self) -> None:
         """Pack the queued writes, and ask a majority to confirm the queued reads."""
         self._flush_scheduled = False
-        if not self._has_core:
+        if not self.is_running:
             return
         self.pass_time()
         self._persistence.note()
@@ -257,7 +254,7 @@ class RaftDriver(LogDriver):
             self._entry_builder.pack_waiting()
         if self._notices.take():
             self.raft.send_commits()
-        self._pump()
+        self._carry_out_all()
 
     def _applied(self, entries: Sequence[Entry], results: list[list[Any]]) -> None:
         """Answer the writes and reads that were waiting for these applied entries."""
@@ -273,7 +270,8 @@ class RaftDriver(LogDriver):
         self._barrier.advance()
         if self._proposals.is_waiting:
             self.flush_soon()
-        self._pump()
+        if not self._is_pumping:
+            self._pump()
 
     # --- Other nodes --------------------------------------------------------------------------------------------------
 
@@ -287,7 +285,7 @@ class RaftDriver(LogDriver):
         Raises:
             BadMessage: a frame is invalid. Earlier frames were processed.
         """
-        if not self._has_core:
+        if not self.is_running:
             return
         self.pass_time()
         self._persistence.note()
@@ -295,7 +293,7 @@ class RaftDriver(LogDriver):
             for frame in frames:
                 self._receive(sender, frame)
         finally:
-            self._pump()
+            self._carry_out_all()
 
     def _receive(self, sender: str, frame: tuple[Any, ...]) -> None:
         kind = frame[0] if frame else None
@@ -318,21 +316,21 @@ class RaftDriver(LogDriver):
     @fail_stop
     def peer_lost(self, peer: str, *, is_gone: bool = False) -> None:
         """Report a broken link, which may have lost messages. `is_gone` means that the peer refuses connections."""
-        if self._has_core:
+        if self.is_running:
             self.raft.report_unreachable(peer, is_gone=is_gone)
             self._pump()
 
     @fail_stop
     def step(self, message: SnapshotRequest) -> None:
         """Pass the core a request whose snapshot has arrived."""
-        if self._has_core:
+        if self.is_running:
             self.raft.step(message)
             self._pump()
 
     @fail_stop
     def report_snapshot(self, peer: str, arrived: bool | None) -> None:
         """Report the state of a snapshot transfer to the core."""
-        if self._has_core:
+        if self.is_running:
             self.raft.report_snapshot(peer, arrived=arrived)
             self._pump()
 
@@ -359,15 +357,19 @@ class RaftDriver(LogDriver):
 
     @fail_stop
     def _pump(self) -> None:
+        """Carry out the core's work. A method that already stops the node on errors calls :meth:`_carry_out_all`."""
+        self._carry_out_all()
+
+    def _carry_out_all(self) -> None:
         """Carry out each `Ready` until there is none. A nested call leaves the work to the outer one."""
-        if self._is_pumping:
+        if self._is_pumping or self.is_over:
             return
         self._is_pumping = True
         try:
             while self.is_running and (ready := self.raft.ready()) is not None:
                 self._carry_out(ready)
-            if self.is_running:
-                self._check_role()
+            if self.is_running and (self.raft.role, self.raft.term) != self._was:
+                self._change_role()
         finally:
             self._is_pumping = False
         self._persistence.settle()
@@ -390,11 +392,9 @@ class RaftDriver(LogDriver):
         if ready.reads or ready.refused_reads:
             self.reads.take(ready)
 
-    def _check_role(self) -> None:
+    def _change_role(self) -> None:
         """Handle a change of role or term: this node may have gained or lost leadership."""
         now = (self.raft.role, self.raft.term)
-        if now == self._was:
-            return
         led = self._was[0] is Role.LEADER
         self._was = now
         self._keeper.report_room()  # before a new leader accepts its first writes
@@ -424,7 +424,7 @@ class RaftDriver(LogDriver):
         """See :class:`persistence.Driver`."""
         self.pass_time()
         self.raft.persisted(number)
-        self._pump()
+        self._carry_out_all()
 
     @fail_stop
     def installing(self, *, begins: bool) -> None:
@@ -450,7 +450,7 @@ class RaftDriver(LogDriver):
         self._keeper.note_refusal()
         self._persistence.abandon()
         self._applier.drop()
-        self._has_core = False
+        self.is_running = False
         self.raft.fail("The disk is full.")
         self._lead_no_more(self._no_room())
 
@@ -474,7 +474,7 @@ class RaftDriver(LogDriver):
         if is_full:
             logger.error("Node %s is waiting for disk space to apply committed entries.", self.node)
         self._set_full(is_full)
-        if self._has_core:
+        if self.is_running:
             self.raft.set_may_lead(not is_full)
             if not is_full:
                 self._keeper.report_room()  # or the leader might refuse writes until the next report

@@ -87,41 +87,41 @@ class EntryBuilder:
             if proposals.entries and any(map(expands, calls)):
                 proposals.put_back(Group(group))  # what they store depends on the entries in flight
                 return
-            self._pack(Group(group), calls, may_wait=True)
+            self._pack(group, calls, may_wait=True)
 
     def pack_alone(self, calls: Sequence[Call], size_bytes: int, done: Done) -> None:
         """Pack one proposal into an entry of its own, bypassing the queue."""
         proposal = Proposal(calls, size_bytes, done)
         self._proposals.account(proposal)
-        self._pack(Group([proposal]), calls)
+        self._pack([proposal], calls)
 
-    def _pack(self, group: Group, calls: Sequence[Call], *, may_wait: bool = False) -> None:
+    def _pack(self, proposals: Sequence[Proposal], calls: Sequence[Call], *, may_wait: bool = False) -> None:
         log_ms = self._log_clock.now_ms()
         readers = self._driver.readers()
         refused: Sequence[KeyspaceError | None] = ()
         try:
             if any(map(culls, calls)):
                 calls = self._machine.settle_culls(calls, log_ms)
-            plan = self._machine.plan(calls, log_ms)
-            if plan.refusal is not None:
+            evict, no_room = self._machine.plan(calls, log_ms)
+            if no_room is not None:
                 refused = [
-                    _refusal_of(call, plan.refusal) if grows else None
+                    _refusal_of(call, no_room) if grows else None
                     for call, grows in zip(calls, self._machine.growing(calls), strict=True)
                 ]
             if readers.behind:
                 refused = self._too_new(calls, readers, refused)
         except KeyspaceError as error:
-            self._fail(group, len(calls), error)
+            self._fail(Group(proposals), len(calls), error)
             return
         if refused:
             calls = [call for call, error in zip(calls, refused, strict=True) if error is None]
-        upkeep: list[Call] = [("evict", plan.evict)] if plan.evict else []
-        group = group._replace(refused=refused, upkeep=len(upkeep), began_ms=self._clock.monotonic_ms())
+        upkeep: list[Call] = [("evict", evict)] if evict else []
+        group = Group(proposals, refused, len(upkeep), self._clock.monotonic_ms())
         if not calls and not upkeep:
             self._driver.answered(len(refused))
             self._proposals.answer(group, [])
             return
-        size_bytes = bytes_of(group.proposals)
+        size_bytes = bytes_of(proposals)
         pack = partial(pack_calls, log_ms, [*upkeep, *calls], self._version_for(calls, readers), size_bytes)
         if may_wait and size_bytes >= LONG_BYTES:
             # Pack on another thread, because copying large values would delay heartbeats.

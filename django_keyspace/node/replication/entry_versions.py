@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 _LOOK_BACK: Final = 256
 """The maximum number of entries to search backwards for one with operations."""
+_ALL_CURRENT: Final = Readers(ENTRY_VERSION)
 
 
 class MemberVersions:
@@ -39,7 +40,7 @@ class MemberVersions:
             if known.get(member, ENTRY_VERSION_OLDEST) < ENTRY_VERSION and member != self._driver.node:
                 break
         else:
-            return Readers(ENTRY_VERSION)
+            return _ALL_CURRENT
         version = max(self._version_in_log(), min(map(self._version_read_by, members)))
         if version == ENTRY_VERSION:
             return Readers(version)
@@ -47,8 +48,9 @@ class MemberVersions:
 
     def logged_version(self) -> int:
         """Return the version that the log had reached when this term began."""
-        if self._version_read_in_term != self._driver.term:
-            self._version_read_in_term = self._driver.term
+        term = self._driver.raft.term
+        if self._version_read_in_term != term:
+            self._version_read_in_term = term
             self._version_in_log()
         return self._logged_version
 

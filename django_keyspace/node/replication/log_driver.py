@@ -25,7 +25,7 @@ from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.proposals import Proposals
 from django_keyspace.node.script_barrier import Granted, Hold, ScriptBarrier
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST
-from django_keyspace.node.write_queue import Done, Proposal
+from django_keyspace.node.write_queue import Done, Proposal, calls_of
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import Members
 
@@ -249,7 +249,7 @@ class LogDriver(ABC):
         """Deliver the results of an applied entry, if this node proposed it."""
         group = self._proposals.applied(entry.index, entry.term, results)
         if group is not None:
-            count = sum(len(proposal.calls) for proposal in group.proposals)
+            count = len(calls_of(group.proposals))
             self._answered += count
             if self.on_group is not None:
                 self.on_group(count, (self._clock.monotonic_ms() - group.began_ms) / 1000)

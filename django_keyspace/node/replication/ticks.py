@@ -36,11 +36,13 @@ class Ticks:
 
     def deliver(self, raft: Raft, log_clock: LogClock, journal: Journal) -> None:
         """Deliver the ticks that are due. A disk that makes progress on a large entry does not count as stuck."""
-        leads = raft.role is Role.LEADER
-        due = self.take(all_at_once=leads)
         if journal.moves != self._moves:
             self._moves = journal.moves
             raft.disk_moves()
+        if self._clock.monotonic_ms() - self._last_ms < self._tick_ms:
+            return
+        leads = raft.role is Role.LEADER
+        due = self.take(all_at_once=leads)
         if leads and due > AT_ONCE_MAX:
             raft.was_away(due - 1)  # one tick counts, so an isolated leader that is always late still steps down
         for _ in range(due):

@@ -138,6 +138,10 @@ def readable_log_time_of(entry: Entry | None) -> int:
 
 def _unpack(data: bytes) -> Any:
     limit = len(data)
+    if limit < LONG_BYTES:  # msgpack itself limits all lengths to that of the data
+        return msgpack.unpackb(
+            data[1:], use_list=False, strict_map_key=False, unicode_errors="surrogatepass", max_ext_len=0
+        )
     view = memoryview(data)
     options: dict[str, Any] = {
         "use_list": False,
@@ -150,8 +154,6 @@ def _unpack(data: bytes) -> Any:
         "max_bin_len": limit,
         "max_ext_len": 0,
     }
-    if limit < LONG_BYTES:
-        return msgpack.unpackb(view[1:], **options)
     body = ArrivingBody()  # decode in steps, so that the event loop's thread can run in between
     for begin in range(1, limit, LONG_BYTES):
         body.feed(view[begin : begin + LONG_BYTES])

@@ -171,20 +171,24 @@ def ttl(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) ->
     return deadline_ms - now_ms if deadline_ms else -1
 
 
-def may_expire_between(
-    txn: Any, store: Environment, addresses: Sequence[tuple[int, bytes]], after_ms: int, until_ms: int
-) -> bool:
-    """Return False if these records look the same at both log times. Gives up on large ones, since a lookup copies them."""
+def latest_expiry_ms(txn: Any, store: Environment, addresses: Sequence[tuple[int, bytes]], now_ms: int) -> int:
+    """Return the log time at which the last of these records expired, or 0 if none has.
+
+    A lookup copies its record, so this gives up on large ones, and returns ``now_ms``.
+    """
+    latest_ms = 0
     room_bytes = PAGE_BYTES_MAX
     for database, key in addresses:
         record = txn.get(key, None, store.databases[database])
         if record is None:
             continue
-        (deadline_ms,) = deadline_of(record)
         room_bytes -= len(record)
-        if after_ms < deadline_ms <= until_ms or room_bytes < 0:
-            return True
-    return False
+        if room_bytes < 0:
+            return now_ms
+        (deadline_ms,) = deadline_of(record)
+        if latest_ms < deadline_ms <= now_ms:
+            latest_ms = deadline_ms
+    return latest_ms
 
 
 def list_page(

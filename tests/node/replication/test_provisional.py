@@ -52,7 +52,19 @@ def test_errors_listings_and_large_records_are_left_to_a_round(cluster: Cluster)
     assert provisional(leader, collection_call(0, "hget", (b"none", b"field")))
     assert provisional(leader, collection_call(0, "hget", (b"k", b"field"))) is None
     assert provisional(leader, ("count", 0, b"", b"", False, True, 0)) is None
-    assert provisional(leader, ("get_many", 0, (b"k",) * 100)) is None
+    assert provisional(leader, ("batch", (("exists", 0, b"k"),) * 100)) is None
+
+
+@pytest.mark.parametrize("read", KEYED_READS, ids=lambda read: read[0])
+def test_an_answer_takes_one_transaction(cluster: Cluster, read: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = cluster.leader()
+    leader.write(put(b"k", b"1"))
+    environment = leader.machine.store._opened()
+    begun = []
+    begin = environment.begin
+    monkeypatch.setattr(environment, "begin", lambda: begun.append(read) or begin())
+    assert provisional(leader, read)
+    assert len(begun) == 1
 
 
 @pytest.mark.parametrize(

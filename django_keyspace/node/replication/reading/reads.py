@@ -10,9 +10,11 @@ dirty      any node, however stale its copy is
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from django_keyspace.exceptions import KeyspaceError
+from django_keyspace.exceptions import KeyspaceError, TooStale
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
@@ -21,11 +23,19 @@ from django_keyspace.node.replication.reading.pending_reads import Batch, Readab
 from django_keyspace.node.replication.reading.staleness import Freshness
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.operations import Call
-from django_keyspace.operations.provisional import Claim, TermReport, addresses_of, may_be_provisional
-from django_keyspace.store.reads.queries import may_expire_between
+from django_keyspace.operations.provisional import (
+    LOOKUPS,
+    Claim,
+    TermReport,
+    addresses_of,
+    may_be_provisional,
+    missed_addresses,
+)
+from django_keyspace.store.reads.queries import READS, at, latest_expiry_ms
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
+    from django_keyspace.store.environment import Environment
 
 
 class NodeReads(LogReads):
@@ -68,26 +78,43 @@ class NodeReads(LogReads):
         driver = self._raft_driver
         raft = driver.raft
         index = raft.provisional_index
-        if index is None or index > self._machine.applied_index:
+        if index is None or not driver.is_running or not may_be_provisional(read):
             return None
-        if not driver.can_read or not may_be_provisional(read):
+        store = driver.parts.machine.store
+        applied_index = store.applied_index
+        if applied_index < index:
             return None
-        now_ms = self._log_clock.now_ms()
+        now_ms = max(self._log_clock.now_ms(), store.log_ms)
         try:
-            if self._has_unconfirmed_expiry(read, now_ms):
-                return None
-            answer = self._view(now_ms, 0).answer(read)
+            result = store.read_transaction(read[0], partial(self._read_provisionally, read, now_ms))
         except KeyspaceError:  # an error has no claim, and may be due to outdated data
             return None
-        return answer, (driver.cluster, raft.term, driver.node, raft.membership.voters)
+        claim = driver.cluster, raft.term, driver.node, raft.membership.voters
+        return (result, applied_index, 0, driver.name), claim
 
-    def _has_unconfirmed_expiry(self, read: Call, now_ms: int) -> bool:
-        """Return whether a read would hide a record that the next leader might still show (rule 62)."""
-        confirmed_ms = self._confirmed_view(now_ms, self._raft_driver.raft.confirmed_log_time_ms).now_ms
-        return self._raft_driver.parts.machine.store.read_transaction(
-            "check deadlines",
-            lambda txn, store: may_expire_between(txn, store, addresses_of(read), confirmed_ms, now_ms),
-        )
+    def _read_provisionally(self, read: Call, now_ms: int, txn: Any, store: Environment) -> Any:
+        """Run a read, unless it would hide a record that the next leader might still show. Then raise :class:`TooStale`."""
+        name = read[0]
+        if name not in LOOKUPS:
+            self._require_confirmed_expiry(txn, store, addresses_of(read), now_ms)
+            result, _, _, _ = at(txn, store, now_ms, "safe", 0, None, read)
+            return result
+        result = READS[name](txn, store, now_ms, *read[1:])
+        missed = missed_addresses(read, result)
+        if missed:
+            self._require_confirmed_expiry(txn, store, missed, now_ms)
+        return result
+
+    def _require_confirmed_expiry(
+        self, txn: Any, store: Environment, addresses: Sequence[tuple[int, bytes]], now_ms: int
+    ) -> None:
+        """Raise :class:`TooStale` if a record has expired at a log time that no majority has heard yet (rule 62)."""
+        expired_ms = latest_expiry_ms(txn, store, addresses, now_ms)
+        if not expired_ms:
+            return
+        confirmed = self._confirmed_view(now_ms, self._raft_driver.raft.confirmed_log_time_ms)
+        if expired_ms > confirmed.now_ms:
+            raise TooStale("A record has expired since the last round.")
 
     def term_report(self) -> TermReport | None:
         """See :meth:`Reads.term_report`. An old copy of a folder may have any term, but no leader links to it (rule 63)."""
