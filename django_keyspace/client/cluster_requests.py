@@ -45,9 +45,13 @@ def result_of(cluster: Cluster, endpoint: Endpoint, name: str, arguments: Sequen
         if name in SHAPES:
             result = shape_result(name, arguments, result)
     else:
-        leveled = shape_result("at", arguments, result)
-        plain, index, _, _ = leveled
-        result = leveled if name == "at" else plain
+        if type(result) is not tuple or len(result) != 4:
+            raise ProtocolError(f"{endpoint} sent an invalid reply to {name!r}.")
+        plain, index, age_ms, node = result
+        _, _, _, read = arguments
+        if read[0] in SHAPES:
+            plain = shape_result(read[0], read[1:], plain)
+        result = (plain, index, age_ms, node) if name == "at" else plain
     if type(index) is not int:
         raise ProtocolError(f"{endpoint} answered {name!r} without an index.")
     if index and cluster.id is not None:

@@ -248,9 +248,13 @@ class BlockingConnection:
 
     def term_report(self, until_s: float) -> Any:
         """Return the result of :meth:`ask_term`, or None if anything else arrives. Raises KeyspaceError or OSError."""
-        for request_id, status, report, *_ in self.link.receive(self._receive_by(until_s)):
-            if request_id == self.link.last_id and status == OK:
-                self.usable = self.link.ended_by is None
+        data = self._receive_by(until_s)
+        body = data[HEADER_BYTES:]
+        if not body or length_at(data) != (len(body),):  # so small a reply arrives in one piece
+            return None
+        match self.link.decode(body):
+            case (request_id, status, report) if request_id == self.link.last_id and status == OK:
+                self.usable = True
                 return report
         return None
 

@@ -162,9 +162,10 @@ class BlockingPool:
             name, arguments = request.parts()
         try:
             # The socket timeout of this pool's connections is set for a first attempt.
-            is_usual = abs(until_s - now_s - self._timeout_s) < self._timeout_s / 4
-            exchange = connection.exchange if is_usual else connection.exchange_within
-            answer: Answer = exchange(name, arguments, until_s, extra, latest_s)
+            if until_s - now_s > self._timeout_s / 2:
+                answer = connection.exchange(name, arguments, until_s, extra, latest_s)
+            else:
+                answer = connection.exchange_within(name, arguments, until_s, extra, latest_s)
         except (KeyspaceError, OSError) as error:
             return self._give_up(connection, error)
         except BaseException:

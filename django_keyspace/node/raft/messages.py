@@ -306,7 +306,7 @@ def from_wire(value: Any) -> Message:
     if type(code) is not int or not 0 <= code < len(_CLASSES):
         raise BadMessage("This is not a Raft message that this release supports.")
     cls = _CLASSES[code]
-    if _is_plain(value):
+    if _SHAPES[code] is not None and _is_plain(value):
         plain: Message = tuple.__new__(cls, value[1:])  # Fast path: skips NamedTuple's constructor
         return plain
     checks = _FIELDS[cls]

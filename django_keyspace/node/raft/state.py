@@ -93,6 +93,56 @@ class State:
         applied: how far the state machine has applied.
     """
 
+    # Python looks up attributes more slowly in an object that has over thirty of them, unless they are slots.
+    __slots__ = (
+        "attempt",
+        "backoff_ticks",
+        "commit_at_start",
+        "config",
+        "disk_tick",
+        "disks",
+        "elapsed_ticks",
+        "entries_number",
+        "handed_hard",
+        "handed_number",
+        "hard_number",
+        "held",
+        "history",
+        "is_leader",
+        "leader",
+        "leader_tick",
+        "lease_given_up",
+        "log",
+        "log_time_ms",
+        "may_lead",
+        "node",
+        "outbox",
+        "peers",
+        "persisted_number",
+        "random",
+        "read_id",
+        "reads",
+        "reports_behind",
+        "role",
+        "round",
+        "sends_commits_at_once",
+        "snapshot_to_install",
+        "step_down_reason",
+        "storage",
+        "term",
+        "term_start_index",
+        "term_start_tick",
+        "ticks",
+        "timeout_ticks",
+        "transfer_tick",
+        "transferee",
+        "uncommitted",
+        "uncommitted_bytes",
+        "unpersisted",
+        "vote",
+        "votes",
+    )
+
     def __init__(self, node: str, config: Config, storage: LogStorage, random: Random, applied: int) -> None:
         hard = storage.hard_state()
         snapshot = storage.snapshot()

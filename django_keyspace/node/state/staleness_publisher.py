@@ -39,6 +39,8 @@ logger = logging.getLogger("django_keyspace.node")
 INTERVAL_MS_LEAST: Final = 20
 INTERVAL_MS_MOST: Final = 200
 ALONE_INTERVAL_MS: Final = 100
+UNREAD_INTERVAL_MS: Final = 500
+"""The interval until a process has asked where the store is. Each write wakes a thread, and most nodes have no local reader."""
 FORGET_MS: Final = 3 * REFRESH_MS
 """Within this time, local readers notice that the node has restarted."""
 
@@ -146,7 +148,7 @@ class StalenessPublisher:
         folder: the node's data folder.
         position: returns the store's position, or None while the store must not be read. Called on the loop's thread.
         scheduler: the node's scheduler.
-        interval_ms: how often to write.
+        interval_ms: how often to write while there may be a reader.
         facts: returns the rest of the reply to ``node_store``, including the generation and the store's folder.
         group: the gid of a group that may read the store as well.
         boot_ms: the host's monotonic clock.
@@ -168,6 +170,7 @@ class StalenessPublisher:
         self._interval_ms = min(max(interval_ms, INTERVAL_MS_LEAST), INTERVAL_MS_MOST)
         self._facts = facts
         self._group = group
+        self._may_have_readers = group is not None  # its members cannot ask before a write has shared the socket
         self._shared = -1  # the generation that the group may read
         self._boot_ms = boot_ms
         self._file = FreshnessFile(folder)
@@ -177,7 +180,12 @@ class StalenessPublisher:
         self._trouble = ""
 
     def answer(self) -> dict[str, Any]:
-        """Return the reply to the request ``node_store``."""
+        """Return the reply to the request ``node_store``, which every reader sends before it opens the store."""
+        if not self._may_have_readers:
+            self._may_have_readers = True
+            if self._next is not None:
+                self._next.cancel()
+                self.start()
         return {
             "folder": str(self._folder),
             "boot_id": boot_id(),
@@ -222,10 +230,12 @@ class StalenessPublisher:
         """Write a record now, and then at every interval."""
         if self._is_over:
             return
-        self._next = self._scheduler.call_later(self._interval_ms, self.start)
+        record = self._record()
+        # The first reader must not find a store unreadable long after it has caught up.
+        is_urgent = self._may_have_readers or not record.flags & READABLE
+        self._next = self._scheduler.call_later(self._interval_ms if is_urgent else UNREAD_INTERVAL_MS, self.start)
         if not self._writing:  # otherwise the disk hangs, and readers see the record go stale
             self._writing = True
-            record = self._record()
             self._scheduler.in_thread(
                 "freshness", partial(self._write, record, self._store_to_share(record)), self._written
             )

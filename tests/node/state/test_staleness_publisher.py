@@ -14,6 +14,7 @@ from django_keyspace.exceptions import ConfigurationError, StorageError
 from django_keyspace.node.commit_log import UNKNOWN_AGE_MS
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.state.staleness_publisher import (
+    UNREAD_INTERVAL_MS,
     FreshnessFile,
     StalenessPublisher,
     StorePosition,
@@ -102,6 +103,7 @@ def node(tmp_path: Path) -> Node:
 
 
 def test_publishes_at_start_and_then_periodically(node: Node) -> None:
+    node.publisher.answer()
     node.publisher.start()
     node.turns.thread()
     assert node.told == Freshness(READABLE, os.getpid(), 3, 17, 1_000_000, 12, 5_000, node.life)
@@ -125,8 +127,29 @@ def test_file_is_private_and_has_a_fixed_size(node: Node) -> None:
 @pytest.mark.parametrize(("tick_ms", "interval_ms"), [(1, 20), (40, 40), (6_000, 200)])
 def test_publishing_interval(tmp_path: Path, tick_ms: int, interval_ms: int) -> None:
     node = Node(tmp_path, tick_ms)
+    node.publisher.answer()
     node.publisher.start()
     assert node.turns.timers[0][0] == interval_ms
+
+
+def test_the_file_is_written_rarely_until_a_reader_asks_and_then_at_once(node: Node) -> None:
+    node.publisher.start()
+    node.turns.thread()
+    node.now_ms = 5_300
+    node.publisher.answer()
+    node.turns.thread()
+    assert node.told is not None and node.told.boot_ms == 5_300
+    timers = [(delay_ms, timer.is_cancelled) for delay_ms, _, timer in node.turns.timers]
+    assert timers == [(UNREAD_INTERVAL_MS, True), (40, False)]
+
+
+def test_a_shared_or_unreadable_store_is_published_often_before_a_reader_asks(tmp_path: Path) -> None:
+    shared = Node(tmp_path, group=os.getgid())
+    catching_up = Node(tmp_path)
+    catching_up.seen = None
+    for node in (shared, catching_up):
+        node.publisher.start()
+        assert [delay_ms for delay_ms, _, _ in node.turns.timers] == [40]
 
 
 def test_unavailable_store_is_published_as_unreadable(node: Node) -> None:
