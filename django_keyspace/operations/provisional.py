@@ -59,6 +59,8 @@ def missed_addresses(lookup: Call, result: Any) -> list[tuple[int, bytes]]:
     if lookup[0] == "get":
         key = lookup[2]
         return [(database, key)] if result is None else []
+    if None not in result:
+        return []
     keys = lookup[2]
     return [(database, key) for key, record in zip(keys, result, strict=True) if record is None]
 
