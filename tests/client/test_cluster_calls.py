@@ -97,11 +97,16 @@ def test_write_is_retried_at_the_next_leader_with_the_same_sequence(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "call", [("set_many", 0, [(b"k", SET[3])] * 100_000, None), ("prune", 0, b"k")], ids=["large", "bulk"]
+)
 @every_way
-def test_a_large_call_is_sent_once_to_a_leader_that_is_busy_with_it(make: Any, engine_of: Any, do: Do) -> None:
+def test_a_long_call_is_sent_once_to_a_leader_that_is_busy_with_it(
+    make: Any, engine_of: Any, do: Do, call: Any
+) -> None:
     cluster = make(a="busy")
     engine = engine_of(cluster.addresses, timeout_ms=4_000)
-    assert do(engine, "set_many", 0, [(b"k", SET[3])] * 100_000, None) is True
+    assert do(engine, *call) is True
     assert cluster.asked() == {"a": 1, "b": 0, "c": 0}
 
 

@@ -407,6 +407,44 @@ def test_settled_core_has_no_ready(seed: int) -> None:
         assert raft.ready() is None
 
 
+def test_a_write_is_replicated_and_applied_without_reading_the_storage() -> None:
+    leader = Bench()
+    leader.lead_settled()
+    follower = Bench()
+    follower.append((0, 0), [1])
+    follower.work()
+    for bench in (leader, follower):
+        bench.storage.entries = bench.storage.term = None
+    leader.raft.propose(b"write")
+    leader.work()
+    leader.accept("n2")
+    leader.work()
+    follower.append((1, 1), [1], commit=1)
+    follower.work()
+    assert (leader.committed[-1].data, follower.committed[-1].index) == (b"write", 1)
+
+
+def test_a_replaced_entry_of_the_last_write_is_not_applied_before_it_is_durable() -> None:
+    bench = Bench()
+    bench.append((0, 0), [1, 1])
+    bench.work()
+    bench.append((1, 1), [2], commit=2, leader="n3")
+    bench.take()
+    assert [entry.index for entry in bench.committed] == [1]
+    bench.work()
+    assert [entry.term for entry in bench.committed] == [1, 2]
+
+
+def test_entries_that_waited_for_room_are_handed_out_once_the_earlier_ones_are_applied() -> None:
+    bench = Bench(apply_bytes_max=1)
+    bench.append((0, 0), [1, 1], commit=2)
+    bench.work()
+    assert len(bench.committed) == 1
+    bench.apply()
+    bench.take()
+    assert len(bench.committed) == 2
+
+
 def test_a_leader_waits_for_its_own_disk_once_a_peer_has_answered() -> None:
     bench = Bench()
     assert bench.raft.awaits_disk, "a follower is waited for"

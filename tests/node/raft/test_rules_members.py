@@ -364,6 +364,8 @@ def test_rule_52_a_broken_invariant_stops_the_core_and_says_where() -> None:
     # Any internal error stops the core, since a step may be half done.
     bench = Bench()
     bench.lead_settled(["n2"])
+    bench.raft.propose(b"so that the first entry has to be read from the storage")
+    bench.work()
     bench.storage.entries = None  # type: ignore[method-assign,assignment]
     bench.raft.step(AppendResponse("n1", "n3", 1, False, 0, 0, 0))
     with pytest.raises(TypeError):

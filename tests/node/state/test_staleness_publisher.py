@@ -153,6 +153,7 @@ def test_a_shared_or_unreadable_store_is_published_often_before_a_reader_asks(tm
 
 
 def test_unavailable_store_is_published_as_unreadable(node: Node) -> None:
+    node.publisher.answer()
     node.seen = None
     node.publisher.start()
     node.turns.thread()
