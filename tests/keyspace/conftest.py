@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -117,18 +117,3 @@ class Proxy:
                 thread.join(30)
         for each in self._sockets:
             each.close()
-
-
-@pytest.fixture
-def proxied(place: Place) -> Iterator[Callable[..., tuple[Client, Proxy]]]:
-    """Makes a client with a proxy between it and the node, already connected. Only on places that are reached by TCP."""
-    with contextlib.ExitStack() as stack:
-
-        def make(**options: Any) -> tuple[Client, Proxy]:
-            proxy = Proxy(place.location().removeprefix("keyspace://").partition("/")[0])
-            stack.callback(proxy.close)
-            client = Client([proxy.address], **options)
-            client.get("connect")
-            return client, proxy
-
-        yield make

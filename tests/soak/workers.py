@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from django_keyspace.client.remote import RemoteEngine
-from django_keyspace.exceptions import KeyspaceError, TransportError, UnknownOutcome
+from django_keyspace.exceptions import TransportError, UnknownOutcome
 from django_keyspace.store.records.record import ValueType, payload_of
 
 KEYS_PER_WORKER = 300
@@ -207,8 +207,3 @@ def check_counters(workers: list[Worker], call: Callable[..., Any]) -> None:
         most = least + sum(worker.maybe_counted[counter] for worker in workers)  # exact where no outcome was unknown
         if not least <= number <= most:
             raise Broken(f"counter {counter} is {number}, and must be from {least} to {most}")
-
-
-def is_trouble(error: BaseException) -> bool:
-    """Whether an error says that something is broken, and not only that there was no node."""
-    return not isinstance(error, KeyspaceError) or not isinstance(error, TransportError | UnknownOutcome)
