@@ -41,6 +41,7 @@ from benchmarks import peers
 from benchmarks.django_setup import configure
 from benchmarks.servers import Workspace, used_ns
 
+BACKENDS = "redis,redis-synced,cluster-request"
 AT_ONCE = 8
 SETTINGS = [f"setting:{number}" for number in range(11)]
 PRODUCTS = [f"product:{number}" for number in range(20)]
@@ -189,7 +190,7 @@ def measure(names: list[str], options: argparse.Namespace) -> dict[str, Figures]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", default="redis,cluster-request", help="these backends (%(default)s)")
+    parser.add_argument("--only", default=BACKENDS, help="these backends (%(default)s)")
     parser.add_argument("--workers", type=int, default=400, help="processes of each backend (%(default)s)")
     parser.add_argument("--writes", type=int, default=2, help="rate limits of a page (%(default)s)")
     parser.add_argument("--visitors", type=int, default=10**6, help="with few, most adds are refused (%(default)s)")

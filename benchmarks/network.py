@@ -23,7 +23,7 @@ from benchmarks.django_setup import configure
 from benchmarks.figures import percentile
 from benchmarks.servers import Workspace
 
-BACKENDS = "redis,memcached,node,request,cluster,cluster-request,cluster-lease-request"
+BACKENDS = "redis,redis-synced,memcached,node,request,cluster,cluster-request,cluster-lease-request"
 IDLE_PROBES = 30
 
 

@@ -6,21 +6,26 @@ import argparse
 import importlib.metadata
 import importlib.util
 import os
+import re
 import secrets
 import shutil
+import subprocess
 import sys
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.servers import LOOPBACK, Host, Server, Workspace
+from benchmarks.servers import LOOPBACK, START_TIMEOUT_SECONDS, Host, Server, ServerFailed, Workspace
 from django_keyspace.node.process import free_ports
 from django_keyspace.testing.cluster import RunningCluster
 
 KEYSPACE = "django_keyspace.backend.KeyspaceCache"
+DJANGO_REDIS = "django_redis.cache.RedisCache"
 FULL_BYTES = 32_000_000
+WAITAOF_SINCE = (7, 2)
 TITLES = {
     "folder": "Folder",
     "full": "Full folder",
@@ -33,6 +38,7 @@ TITLES = {
     "cluster-local": "Three nodes, local reads",
     "memcached": "memcached",
     "redis": "django-redis",
+    "redis-synced": "django-redis, three synced servers",
     "vcache": "django-vcache",
     "diskcache": "diskcache",
     "locmem": "LocMemCache",
@@ -40,6 +46,7 @@ TITLES = {
 _NEEDS = {
     "memcached": ("pylibmc", "memcached"),
     "redis": ("django_redis", "redis-server"),
+    "redis-synced": ("django_redis", "redis-server"),
     "vcache": ("django_vcache", "redis-server"),
     "diskcache": ("diskcache", sys.executable),
 }
@@ -58,7 +65,23 @@ def missing(name: str) -> str | None:
     package, program = _NEEDS.get(name, ("django_keyspace", sys.executable))
     if shutil.which(program) is None:
         return f"the program {program} is not installed"
-    return None if importlib.util.find_spec(package) else f"the package {package} is not installed"
+    if importlib.util.find_spec(package) is None:
+        return f"the package {package} is not installed"
+    if name == "redis-synced":
+        return _why_no_waitaof()
+    return None
+
+
+def _why_no_waitaof() -> str | None:
+    """Return why the ``redis-server`` on the path lacks ``WAITAOF``, or None if it has the command."""
+    banner = subprocess.run(["redis-server", "--version"], capture_output=True, text=True).stdout
+    version = re.search(r"v=(\d+)\.(\d+)", banner)
+    if version is None:
+        return "redis-server --version names no version"
+    major, minor = map(int, version.groups())
+    if (major, minor) < WAITAOF_SINCE:
+        return f"redis-server {major}.{minor} has no WAITAOF. Put version 7.2 or later first in PATH."
+    return None
 
 
 def chosen(parser: argparse.ArgumentParser, only: str) -> list[str]:
@@ -66,9 +89,13 @@ def chosen(parser: argparse.ArgumentParser, only: str) -> list[str]:
     names = only.split(",")
     if unknown := set(names) - set(TITLES):
         parser.error(f"unknown backends: {', '.join(sorted(unknown))}. Choose from {', '.join(TITLES)}.")
-    for name in filter(missing, names):
-        print(f"{name} is left out: {missing(name)}", file=sys.stderr)
-    return [name for name in names if not missing(name)]
+    runnable = []
+    for name in names:
+        if reason := missing(name):
+            print(f"{name} is left out: {reason}", file=sys.stderr)
+        else:
+            runnable.append(name)
+    return runnable
 
 
 class _Nodes(RunningCluster):
@@ -111,12 +138,45 @@ def _start_nodes(name: str, workspace: Workspace, hosts: Sequence[Host], stack: 
     return Peer({"BACKEND": KEYSPACE, "LOCATION": location, "OPTIONS": options}, pids)
 
 
+def _start_synced_redis(name: str, workspace: Workspace, hosts: Sequence[Host]) -> Peer:
+    """Start a primary and two replicas, one on each host. A write waits for the primary's disk and one replica's."""
+    durable = ["--appendonly", "yes", "--appendfsync", "always"]
+    first, *others = hosts
+    # By default, a primary waits five seconds for more replicas before it sends them its data.
+    primary = redis_server(workspace, f"{name}-1", *durable, "--repl-diskless-sync-delay", "0", host=first)
+    servers = [primary]
+    for number, host in enumerate(others, start=2):
+        follows = ["--replicaof", first.address, str(primary.port)]
+        servers.append(redis_server(workspace, f"{name}-{number}", *durable, *follows, host=host))
+    location = f"redis://{first.address}:{primary.port}"
+    _await_replicas(location, len(others))
+    options = {"REDIS_CLIENT_CLASS": "benchmarks.synced_redis.SyncedRedis"}
+    pids = tuple(server.process.pid for server in servers)
+    return Peer({"BACKEND": DJANGO_REDIS, "LOCATION": location, "OPTIONS": options}, pids)
+
+
+def _await_replicas(location: str, count: int) -> None:
+    """Wait until so many replicas have a new write on disk."""
+    import redis
+
+    give_up_at_s = time.monotonic() + START_TIMEOUT_SECONDS
+    with redis.Redis.from_url(location) as client:
+        while time.monotonic() < give_up_at_s:
+            client.set("ready", 1)
+            _, on_replicas = client.execute_command("WAITAOF", 1, count, 100)
+            if on_replicas == count:
+                return
+    raise ServerFailed(f"Redis' replicas were not ready within {START_TIMEOUT_SECONDS:.0f} s")
+
+
 def _start(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitStack) -> Peer:
     if name in ("folder", "full"):
         options = {"max_bytes": FULL_BYTES} if name == "full" else {}
         return Peer({"BACKEND": KEYSPACE, "LOCATION": str(workspace.folder(name)), "OPTIONS": options})
     if name in ("node", "request", "local") or name.startswith("cluster"):
         return _start_nodes(name, workspace, hosts, stack)
+    if name == "redis-synced":
+        return _start_synced_redis(name, workspace, hosts)
     host = hosts[0]
     if name == "memcached":
         server = memcached_server(workspace, name, 256, host)
@@ -125,7 +185,7 @@ def _start(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitSt
     if name in ("redis", "vcache"):
         server = redis_server(workspace, name, host=host)
         location = f"redis://{host.address}:{server.port}"
-        settings: dict[str, Any] = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": location}
+        settings: dict[str, Any] = {"BACKEND": DJANGO_REDIS, "LOCATION": location}
         if name == "vcache":
             settings |= {"BACKEND": "django_vcache.backend.ValkeyCache", "OPTIONS": {"SERIALIZER": "pickle"}}
         return Peer(settings, (server.process.pid,))
@@ -135,7 +195,7 @@ def _start(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitSt
 
 
 def redis_server(workspace: Workspace, name: str, *flags: str, host: Host = LOOPBACK) -> Server:
-    """Start a Redis that keeps nothing on disk."""
+    """Start a Redis. It keeps nothing on disk, unless the flags say so."""
     command = ["redis-server", "--bind", host.address, "--save", "", "--dir", str(workspace.folder(name)), *flags]
     if host.namespace:
         command += ["--protected-mode", "no"]  # only the benchmark's own hosts can reach it

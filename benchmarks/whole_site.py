@@ -30,7 +30,8 @@ from benchmarks.figures import percentile
 from benchmarks.servers import Server, ServerFailed, Workspace, used_ns
 
 BACKENDS = (
-    "folder,local,request,node,cluster-local,cluster-lease-request,cluster-request,cluster,memcached,vcache,redis"
+    "folder,local,request,node,cluster-local,cluster-lease-request,cluster-request,cluster,"
+    "memcached,vcache,redis,redis-synced"
 )
 COLUMNS = ("requests_per_s", "p99_ms", "worker_mb", "processor_us", "server_us")
 CONCURRENCY = 16
