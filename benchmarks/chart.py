@@ -1,4 +1,4 @@
-"""Draw the chart of docs/reference/speed.md: ``python benchmarks/chart.py CALLS.json > docs/_static/speed.svg``."""
+"""Draw the chart of results.md: ``python benchmarks/chart.py CALLS.json > docs/_static/speed.svg``."""
 
 from __future__ import annotations
 
