@@ -12,6 +12,7 @@ import argparse
 import ast
 import asyncio
 import contextlib
+import inspect
 import io
 import json
 import re
@@ -173,6 +174,18 @@ def test_the_table_leads_from_every_original_operation_to_existing_methods() -> 
         for name in listed:
             assert hasattr(keyspace.Result if "." in name else client, name.removeprefix("result.")), name
     assert [name for _, on_cache, _ in rows for name in codes(on_cache) if not hasattr(KeyspaceCache, name)] == []
+
+
+def test_the_renamed_keywords_exist_on_their_side_only() -> None:
+    rows = table_rows(read("docs/reference/porting.md"), "Method")
+    assert rows
+    for methods, on_client, on_cache in rows:
+        client = keyspace.Client if methods.startswith("Keyspace") else kyoto.KyotoTycoon
+        for name in codes(methods):
+            theirs = set(inspect.signature(getattr(client, name)).parameters)
+            ours = set(inspect.signature(getattr(KeyspaceCache, name)).parameters)
+            assert set(codes(on_client)) <= theirs - ours, name
+            assert set(codes(on_cache)) <= ours - theirs, name
 
 
 # --- docs/deploy/outages.md -------------------------------------------------------------------------------------------

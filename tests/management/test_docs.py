@@ -123,6 +123,7 @@ def test_flags() -> None:
     known = set().union(*map(flags_of, ALL_COMMANDS), {"--deploy", "--format"})
     folders = [ROOT / "docs" / "deploy", ROOT / "docs" / "operate"]
     pages = [page for folder in folders for page in folder.glob("*.md") if page.stem not in WITH_FOREIGN_FLAGS]
+    pages += [ROOT / "docs" / "howto" / "redis-clients.md", ROOT / "docs" / "howto" / "leave.md"]
     pages += [ROOT / "docs" / "howto" / "switch.md", ROOT / "docs" / "start" / "models.md"]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     other_programs = r"(?:scripts/\w+|kubectl|useradd|chown|systemctl|gunicorn) [^`\n]*"

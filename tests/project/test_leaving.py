@@ -1,4 +1,4 @@
-"""The recipes for leaving in docs/howto/switch.md move a site's data, which it then reads without this package."""
+"""The recipes for leaving in docs/howto/leave.md move a site's data, which it then reads without this package."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from tests.project.site import Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
 
-_, SECTION = read("docs/howto/switch.md").split("\n## Move to another backend\n")
-PAGE = list(blocks(SECTION))
+PAGE = list(blocks(read("docs/howto/leave.md")))
 NEW_ALIAS, SCRIPT, SQL_MODEL = (block.text for block in PAGE if block.language == "python")
 DUMP, LOAD = (block.text for block in PAGE if block.language == "sh")
 (SESSIONS,) = (block.text for block in blocks(read("docs/start/sessions.md")) if "SESSION_ENGINE" in block.text)
