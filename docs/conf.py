@@ -40,7 +40,11 @@ def add_contents(app: Any, docname: str, source: list[str]) -> None:
     """Make the sidebar from tables of pages: a bold row is a caption, and each link in the first column a page."""
     if docname not in CONTENTS:
         return
-    table = source[0].partition(f"\n{CONTENTS[docname]}\n")[2].partition("\n## ")[0]
+    before, _, after = source[0].partition(f"\n{CONTENTS[docname]}\n")
+    table = after.partition("\n## ")[0]
+    if docname == root_doc:
+        # The table ends the page. Readers of the repository need it, but on the site it would repeat the sidebar.
+        source[0] = before
     groups: dict[str, list[str]] = {}
     caption = ""
     for row in re.findall(r"^\| (.+?) \|", table, flags=re.MULTILINE):
