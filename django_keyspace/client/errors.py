@@ -40,15 +40,19 @@ def time_is_over(endpoint: Endpoint, timeout_ms: int, error: KeyspaceError | Non
 def no_connection(endpoint: Endpoint, reason: object) -> NoConnection:
     """Return the error for an unreachable node. It suggests no new folder: the node may be a stopped member with data."""
     problem = f"No node answers at {endpoint} ({reason})."
-    start = "Start it"
     if endpoint.port == KYOTO_PORT_DEFAULT:
         return NoConnection(
             f"{problem} That is the default port of the Kyoto clients. For a node on its own default port, pass "
             f"port={PORT_DEFAULT}. Otherwise, check that the node is running."
         )
-    if endpoint.path or is_loopback(endpoint.host):
-        start += " with python manage.py keyspace_node and its usual flags (keyspace_cluster for a development cluster)"
-    return NoConnection(f"{problem} {start}, or correct LOCATION or the client's address.")
+    if not endpoint.path and not is_loopback(endpoint.host):
+        return NoConnection(f"{problem} Start it, or correct LOCATION or the client's address.")
+    # An app that uses the cache while Django starts makes every command of manage.py fail with this error.
+    return NoConnection(
+        f"{problem} Start it with python manage.py keyspace_node and its usual flags (keyspace_cluster for a development "
+        "cluster), or correct LOCATION or the client's address. If that command fails with this error too, use "
+        "python -m django_keyspace.node."
+    )
 
 
 def with_advice_once(messages: list[str]) -> str:

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final, Literal
 from django.core.management.base import BaseCommand, CommandError, CommandParser, DjangoHelpFormatter
 
 from django_keyspace._platform import IS_WINDOWS
+from django_keyspace._utils.permissions import denied_sentence
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.output.tables import counted, plain
 from django_keyspace.operations.partial_writes import cause_of
@@ -103,7 +104,7 @@ class KeyspaceCommand(BaseCommand):
             sys.exit(1)
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the command, and turn the package's errors into ``CommandError``."""
+        """Run the command, and turn the package's errors and missing permissions into ``CommandError``."""
         for name in _PATH_OPTIONS:
             if options.get(name):  # a shell does not expand --to=~/backup
                 options[name] = os.path.expanduser(options[name])
@@ -112,6 +113,10 @@ class KeyspaceCommand(BaseCommand):
             self.run(options)
         except KeyspaceError as error:
             raise CommandError(self._with_effects(str(error))) from error
+        except PermissionError as error:
+            if error.filename is None:  # not about a file, so the advice would mislead
+                raise
+            raise CommandError(self._with_effects(denied_sentence(error.filename, error))) from error
         except CommandError as error:
             error.args = (self._with_effects(str(error)),)
             raise

@@ -26,13 +26,13 @@ from django_keyspace.management.cluster.node_client import (
     node_group_from,
 )
 from django_keyspace.node.data_folder import STORE_FOLDER, running_address
-from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.operations import DATABASES_DEFAULT
 from django_keyspace.protocol.addresses import SOCKET_FILE, is_remote, parse_location
 from django_keyspace.protocol.locations import is_path, parse_store_location
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
 from django_keyspace.store.environment import Environment, state_of_data
 from django_keyspace.store.files.folder import STATE_FILE, Folder
+from django_keyspace.store.files.node_folder import is_node_folder, second_store_refused
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.headroom import headroom
 
@@ -204,6 +204,8 @@ def _target_of_alias(options: Mapping[str, Any], may_be_new: bool) -> Target:
     config = config_from(options)
     if config.is_remote:
         return replace(_target_of_nodes(options), database=config.database)
+    if Folder(config.location).is_reserved_for_node():
+        raise second_store_refused(config.location)
     if not may_be_new and not _is_store(config.location):
         raise UnusedStore(config.location, options.get("using") or "default")
     store = open_store(config.location, config.store)
@@ -221,7 +223,7 @@ def _target_of_nodes(options: Mapping[str, Any]) -> Target:
 
 
 def _target_of_folder(path: str, options: Mapping[str, Any]) -> Target:
-    if not _is_store(path) and os.path.exists(os.path.join(path, IDENTITY_FILE)):
+    if not _is_store(path) and is_node_folder(path):
         return _target_of_data_folder(path, options)
     require_store(path)
     store = open_folder(path)

@@ -34,6 +34,7 @@ from django_keyspace.node.server.monitoring.startup_probes import StartingPages
 from django_keyspace.node.server.monitoring.status_pages import pages_of, watch_lag
 from django_keyspace.node.server.server import Server, listening_socket
 from django_keyspace.node.single_to_cluster import admit_waiting
+from django_keyspace.node.suggested_commands import plain_command
 from django_keyspace.protocol.frames import PROTOCOL_VERSION
 from django_keyspace.protocol.security import is_loopback
 from django_keyspace.store import Store, open_store
@@ -241,7 +242,13 @@ def _handle_signals(node: Node, process: Process) -> None:
         process.is_exiting = True
         node.stopping.set()
 
-    handle_signals(loop, stop, node.credentials.reload)
+    try:
+        handle_signals(loop, stop, node.credentials.reload)
+    except (ValueError, RuntimeError) as error:  # uvloop raises the first outside the main thread, asyncio the second
+        raise ConfigurationError(
+            "It cannot receive signals in this process, because gevent or eventlet has patched threads, or it does not run "
+            f"in the main thread. Start it without Django, and add its other flags:\n  {plain_command(node.config)}"
+        ) from error
     if node.config.attended:
         on_stdin_closed(loop, stop)
 

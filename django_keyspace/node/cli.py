@@ -138,7 +138,8 @@ _BASICS: Final = (
         "WORD",
         "text",
         "Log plain text, or one JSON object per line with time, level, logger, message and error. The summary at "
-        "startup is also JSON if standard output and standard error go to the same place.",
+        "startup is also JSON if standard output and standard error go to the same place. With manage.py, the site's "
+        "LOGGING overrides this flag if it has a handler for the node's logger, such as one on the root logger.",
         choices=LOG_FORMATS,
     ),
 )

@@ -27,10 +27,11 @@ from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store.files.file_ownership import create_file, make_folders
 from django_keyspace.store.files.folder import STATE_FILE
+from django_keyspace.store.files.node_folder import NODE_LOCK_FILE, is_node_folder
 
 logger = logging.getLogger("django_keyspace.node")
 
-LOCK_FILE: Final = "node.lock"
+LOCK_FILE: Final = NODE_LOCK_FILE
 STORE_FOLDER: Final = "store"
 OF_CLUSTERS: Final = ("journal", "snapshots", "generation.json")
 
@@ -148,6 +149,12 @@ class DataFolder:
                 "Start it with that id, or use another folder."
             )
         return identity
+
+
+def has_records_elsewhere(path: str) -> bool:
+    """Return whether a folder belongs to a node that does not serve the store at the folder's top level."""
+    has_subfolders = any(os.path.exists(os.path.join(path, name)) for name in (STORE_FOLDER, *OF_CLUSTERS))
+    return has_subfolders and is_node_folder(path)
 
 
 def running_address(path: str) -> str | None:

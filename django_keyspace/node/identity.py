@@ -24,8 +24,9 @@ from typing import Any, Final
 from django_keyspace.exceptions import ForeignStore
 from django_keyspace.node.io.disk import Disk, read_file, replace_file
 from django_keyspace.node.raft import BadMessage, Membership, SnapshotMeta, bootstrap_snapshot, membership_from_bytes
+from django_keyspace.store.files.node_folder import NODE_IDENTITY_FILE
 
-IDENTITY_FILE: Final = "node.json"
+IDENTITY_FILE: Final = NODE_IDENTITY_FILE
 FORMAT_ALONE: Final = 1
 FORMAT_CLUSTER: Final = 2
 _INCARNATION_BYTES: Final = 4

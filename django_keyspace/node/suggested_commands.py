@@ -37,6 +37,13 @@ def rejoin_command(config: NodeConfig, members: Sequence[str]) -> str:
     return shlex.join([*flags, "--join", ",".join(members) or "HOST:PORT"])
 
 
+def plain_command(config: NodeConfig) -> str:
+    """Return the command that starts a node without Django, with the flags that ``keyspace_node`` may have chosen itself."""
+    words = [sys.executable or "python", "-m", NODE_MODULE, "--id", config.node_id, "--data", config.data]
+    words += ["--listen", format_address(config.host, config.port), "--durability", config.durability]
+    return shlex.join(words)
+
+
 def management_command(config: NodeConfig, name: str, *arguments: str, members: Sequence[str] = ()) -> str:
     """Return a management command for the node's cluster.
 
@@ -113,6 +120,15 @@ def adding_command(names: Sequence[str], location: str, options: Mapping[str, st
         if alias:
             words += ["--using", alias]
     return shell_command(words)
+
+
+def promotion_advice(name: str, address: str, options: Mapping[str, str | None]) -> str:
+    """Return the advice for a new cluster whose only voter is the node ``name`` at ``address``."""
+    return (
+        f"{name} is the only voter, and nodes that join are learners. To survive a failure, the cluster needs three voters.\n"
+        "Add the other nodes, one at a time. This command waits for a node to join, and promotes it to voter:\n"
+        f"  {adding_command([name], address, options)}"
+    )
 
 
 def _files(options: Mapping[str, str | None]) -> list[str]:

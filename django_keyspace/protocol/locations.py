@@ -130,7 +130,8 @@ def _refuse_url(location: str) -> None:
     elif scheme in ("unix", "keyspace+unix"):
         remedy = f"Write {shown(f'keyspace+unix://{path}')}"
     elif scheme in SCHEMES:
-        remedy = f"Write {shown(f'{scheme}://{path}')}"
+        addresses = path.lstrip("/")
+        remedy = f"Write {shown(f'{scheme}://{addresses}')}"
     else:
         known = ", ".join(f"{known}://" for known in SCHEMES)
         remedy = f"Use a path, or a {known} or embedded: URL"

@@ -13,7 +13,14 @@ from django.core.cache import cache
 
 from demo.cluster import KILL, START
 from demo.place import node_count
-from django_keyspace.management.cluster.diagnosis import Answer, Answers, lag_of, warnings_of, why_no_leader
+from django_keyspace.management.cluster.diagnosis import (
+    Answer,
+    Answers,
+    lag_of,
+    warnings_of,
+    why_no_leader,
+    without_start_advice,
+)
 from django_keyspace.management.cluster.node_client import ask_all, node_group_from
 from django_keyspace.management.output.tables import duration, size
 
@@ -108,7 +115,9 @@ def of_node(answer: Answer, warnings: list[str]) -> Standing:
 
 def of_cluster(answers: Answers) -> Standing:
     """Several nodes."""
-    reasons, warnings = why_no_leader(answers), warnings_of(answers)
+    # The page has its own buttons to start a node.
+    reasons = [without_start_advice(reason) for reason in why_no_leader(answers)]
+    warnings = warnings_of(answers)
     leader, known = answers.leader, answers.freshest or {}
     here, all_nodes = len(answers.statuses), len(answers.answers)
     answering = f"Nodes up: {here} of {all_nodes}."

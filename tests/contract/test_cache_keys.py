@@ -118,3 +118,9 @@ def test_key_function_that_returns_an_empty_key(make_face: Callable[..., Face]) 
     face = make_face(params={"KEY_FUNCTION": empty_key})
     with pytest.raises(InvalidKey):
         face.set("k", 1)
+
+
+@covers("list_keys")
+def test_a_count_in_place_of_start_key_is_named(face: Face) -> None:
+    with pytest.raises(InvalidKey, match="start_key must be a str, not int"):
+        face.list_keys("u:", 10)

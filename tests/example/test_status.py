@@ -11,6 +11,7 @@ from django.core.cache import cache
 from django.test import Client
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.client.errors import no_connection
 from tests.example.conftest import PROJECT
 from tests.example.markup import Balance
 from tests.management.fakes import LOCATION, FakeCluster, alone, answers_of, status
@@ -249,3 +250,16 @@ def test_the_location_is_shown_as_one_line(site, location, nodes):
     site.CACHES = {"default": {**site.CACHES["default"], "LOCATION": location}}
     assert node_count() == nodes
     assert shown_location() == (location if nodes < 2 else "keyspace://127.0.0.1:7080,127.0.0.1:7081/0")
+
+
+@pytest.mark.parametrize("first", [status("n1"), "n1"], ids=["minority", "none"])
+def test_the_reasons_leave_starting_a_node_to_the_buttons(site, first):
+    from demo.standing import of_cluster
+
+    answers = answers_of(first, "n2", "n3")
+    for answer in answers.answers:
+        if answer.error:
+            answer.error = no_connection(answer.endpoint, "Connection refused")
+    reasons = of_cluster(answers).reasons
+    assert "n3: No node answers at 127.0.0.1:7003 (Connection refused)." in reasons
+    assert "manage.py" not in " ".join(reasons)

@@ -293,3 +293,11 @@ def test_members_that_are_behind_are_a_warning_however_many_there_are(voters: in
     behind = [status(name, is_caught_up=False) for name in ("n2", "n3")]
     health, sentence = health_of_nodes(answers_of(leader, *behind))
     assert health is Health.WARNING and "n2 has not caught up" in sentence and "n3 has not caught up" in sentence
+
+
+def test_a_lone_voter_with_learners_is_mentioned_and_stays_ok() -> None:
+    members = [member("n1"), member("n2", "learner")]
+    verdict = health_of_nodes(answers_of(status("n1", "leader", members=members), status("n2", "learner")))
+    assert verdict.health == Health.OK
+    assert "n1 is the only voter" in verdict.sentence and "keyspace_members promote n2" in verdict.sentence
+    assert "only voter" not in health_of_nodes(answers_of(status("n1", "leader", members=members[:1]))).sentence

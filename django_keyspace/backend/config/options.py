@@ -269,6 +269,10 @@ def _unknown(name: str) -> str:
     by_lower_case = {option.lower(): option for option in OPTIONS}
     nearest = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1)
     hint = f" Did you mean {by_lower_case[nearest[0]]!r}?" if nearest else ""
+    if (
+        str(name).lower().replace("-", "_") == "secret_file"
+    ):  # a node's flag; 'secret' would take the path for the secret
+        hint = " To read the secret from a file, set the environment variable KEYSPACE_SECRET_FILE to its path."
     return f"There is no option {shown(name, 80)} in OPTIONS.{hint}"
 
 

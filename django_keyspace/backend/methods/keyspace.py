@@ -16,6 +16,7 @@ from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.backend.writes.destructive_reads import cannot_load, is_durable_value
 from django_keyspace.exceptions import (
     InvalidArgument,
+    InvalidKey,
 )
 from django_keyspace.operations import Call, ops
 from django_keyspace.operations.range_scans import RangeCount, RangeScan
@@ -173,7 +174,13 @@ class KeyspaceMethods(CacheMethods):
         return rows
 
     def _start_key(self, start_key: str, version: Any) -> bytes:
-        return self._prefix_key(start_key, version) if start_key else b""
+        if not start_key:
+            return b""
+        if not isinstance(start_key, str):
+            raise InvalidKey(
+                f"start_key must be a str, not {type(start_key).__name__}. To limit the number of keys, pass count by name."
+            )
+        return self._prefix_key(start_key, version)
 
     def _prune(self, prefix: str, version: Any = None, *, atomic: bool | None = None) -> Steps[int]:
         """Delete every key that begins with a prefix. Returns their number.

@@ -118,7 +118,7 @@ def why_no_leader(answers: Answers) -> list[str]:
         met = {answer.member_id for answer in present}
         missing = [voter for voter in voters if voter["id"] not in met]
         names = ", ".join(f"{voter['name']} ({voter['address'] or 'no address known'})" for voter in missing)
-        sentences += _silent(answers.answers)
+        sentences += map(without_start_advice, _silent(answers.answers))
         lost = needed - len(present)
         sentences.append(
             f"Start {lost} more of {names}, with their data. If a majority is permanently lost, keyspace_recover "
@@ -151,7 +151,15 @@ def about_full_disks(statuses: list[dict[str, Any]]) -> list[str]:
 
 
 def _silent(answers: list[Answer]) -> list[str]:
-    return [f"{answer.name or answer.endpoint}: {answer.error}" for answer in answers if answer.error is not None]
+    """Return each node's error. Only the last one says how to start a node."""
+    errors = [f"{answer.name or answer.endpoint}: {answer.error}" for answer in answers if answer.error is not None]
+    return [*map(without_start_advice, errors[:-1]), *errors[-1:]]
+
+
+def without_start_advice(error: str) -> str:
+    """Return the error of an unreachable node without the client's advice to start it. Other errors stay as they are."""
+    problem, advice, _ = error.partition(". Start it")
+    return f"{problem}." if advice else error
 
 
 def _links(statuses: list[dict[str, Any]], needed: int) -> list[str]:
@@ -264,6 +272,12 @@ def _about_members(answers: Answers) -> list[str]:
         found.append(
             f"There are {len(voters)} voters: that tolerates no more failures than {len(voters) - 1}. Add a voter to "
             "get an odd number."
+        )
+    learners = [member["name"] for member in known["members"] if member["role"] == "learner"]
+    if len(voters) == 1 and learners:
+        found.append(
+            f"{voters[0]['name']} is the only voter, so the cluster stops if it fails. Learners do not vote: "
+            f"{', '.join(learners)}. To promote one, run keyspace_members promote {learners[0]}."
         )
     if leader is None:
         return found

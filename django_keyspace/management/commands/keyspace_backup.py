@@ -29,7 +29,9 @@ from django_keyspace.management.transfer.backup_file import (
     kept_records_in,
 )
 from django_keyspace.management.transfer.only_copy import kept_sentence, moved_sentence
+from django_keyspace.node.data_folder import has_records_elsewhere
 from django_keyspace.store.files.file_ownership import make_folders
+from django_keyspace.store.files.node_folder import node_url
 
 
 class Command(KeyspaceCommand):
@@ -141,6 +143,8 @@ class Command(KeyspaceCommand):
             backup = make_backup(source, path, begun, site)
         if not quiet:
             self.stdout.write("\n".join(sentences(backup)))
+        if target.store is not None and has_records_elsewhere(target.store.path):
+            self.stderr.write(_about_second_store(target.store.path), self.style.WARNING)
         if backup.damage and backup.damage.is_harmless:
             self.stderr.write(f"{backup.damage.sentence} {_remedy(backup)}", self.style.WARNING)
         if backup.earlier and not _failure(backup):
@@ -155,6 +159,13 @@ def _only_copy(alias: str, folder: str) -> str | None:
         if description and alias in description.aliases and kept_records_in(file):
             return file
     return None
+
+
+def _about_second_store(folder: str) -> str:
+    return (
+        f"This backup lacks the records of the node in {folder}. It is of a second store in that folder, which the node "
+        f"does not use. To back up the node, pass --location {node_url(folder)}."
+    )
 
 
 def _remedy(backup: Backup) -> str:

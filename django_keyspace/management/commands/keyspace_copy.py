@@ -20,7 +20,7 @@ from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.transfer.copy_plan import (
     CopyPlan,
     choose_databases,
-    plan_warnings,
+    merge_warnings,
     records_at_risk,
     what_is_at_risk,
     without_bystanders,
@@ -54,7 +54,7 @@ class Command(KeyspaceCommand):
             metavar="N",
             help="Copy only this database (default: all). If FROM and TO name different databases, only that of FROM. "
             "Otherwise, databases keep their numbers. If TO names a database other than 0, its other databases are "
-            "written only if they are empty.",
+            "written only if they are empty, with or without --keep-existing.",
         )
         flag("--to-database", type=int, metavar="N", help="With --database: its number in the target.")
         flag(
@@ -78,7 +78,8 @@ class Command(KeyspaceCommand):
             counts = source.record_counts()
             total = sum(counts[number] for number in plan.databases)
             there = records_at_risk(source, target, plan)
-            warnings = list(plan_warnings(source, target, plan, is_explicit=options["database"] is not None))
+            is_explicit = options["database"] is not None
+            warnings = list(merge_warnings(source, target, plan, source.aliases(), is_explicit=is_explicit))
             marks = MarkFile(options["mark"], plan)
             mark = marks.read()
             if there and mark is None and not plan.keeps_existing:

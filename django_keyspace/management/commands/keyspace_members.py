@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import (
     ChangeRefused,
@@ -312,6 +313,7 @@ ACTIONS: Final[dict[str, tuple[str, Callable[[Command, NodeGroup, dict[str, Any]
 
 def open_folder(path: str, name: str) -> DataFolder:
     """Lock the data folder of a stopped member. Raises :class:`KeyspaceError`."""
+    require_permission(path)
     identity = read_identity(HostDisk(path)) if os.path.isdir(path) else None
     if identity is None or not identity.cluster:
         raise ConfigurationError(f"{path} is not the data folder of a cluster member. Nothing was changed.")

@@ -20,7 +20,7 @@ from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import AuthenticationFailed, DeadlineExceeded, KeyspaceError, NoConnection
 from django_keyspace.management.base import KeyspaceCommand, Options
-from django_keyspace.management.cluster.diagnosis import Answer
+from django_keyspace.management.cluster.diagnosis import Answer, without_start_advice
 from django_keyspace.management.cluster.node_client import ASK_TIMEOUT_MS, endpoint_of
 from django_keyspace.management.output.confirmation import add_yes_argument
 from django_keyspace.management.output.tables import duration
@@ -32,7 +32,7 @@ from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.journal import Batch, Journal
 from django_keyspace.node.raft import COMMANDS, Entry, HardState
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls
-from django_keyspace.node.suggested_commands import adding_command
+from django_keyspace.node.suggested_commands import promotion_advice
 from django_keyspace.operations import Call
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.name_lookup import connect_socket
@@ -49,7 +49,7 @@ class Command(KeyspaceCommand):
     help = (
         "Create a new cluster from the data folder of one surviving node, after a majority of the voters is permanently lost. "
         "The old folder is not changed. Writes that had not reached this node are lost, so choose the node with the longest "
-        "log (see --look). The other nodes join with empty folders."
+        "log (see --look). The other nodes join with empty folders, as learners: promote them with keyspace_members add."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -117,9 +117,9 @@ class Command(KeyspaceCommand):
             }
             self.write_json(as_json(findings, answers) | {"made": made})
             return
-        self._print_result(identity, address, options)
+        self._print_result(identity, address, findings, options)
 
-    def _print_result(self, identity: Identity, address: str, options: Options) -> None:
+    def _print_result(self, identity: Identity, address: str, findings: Findings, options: Options) -> None:
         made = f"Cluster {identity.cluster} with the voter {identity.member_id} is in {options['to']}."
         self.stdout.write(self.style.SUCCESS(made))
         start = [
@@ -135,10 +135,11 @@ class Command(KeyspaceCommand):
             start += ["--listen", address]
         if options["secret_file"]:
             start += ["--secret-file", os.path.abspath(options["secret_file"])]
-        add = adding_command([identity.node], address, options)
+        # A node usually keeps its address. That of a copy leads to the old cluster, which must not get the new nodes.
+        usual_address = None if options["copy"] else findings.address
         for line in (
             f"Start it with its other usual flags: {shlex.join(start)}",
-            *([f"Then add the other nodes, one at a time: {add}"] if address else []),
+            promotion_advice(identity.node, address or usual_address or "HOST:PORT", options),
             f"Never start {options['data']} again"
             + ("." if options["copy"] else ", nor the folders of the other old nodes. Restart the sites' processes."),
         ):
@@ -257,7 +258,7 @@ def sentences(findings: Findings, answers: Sequence[Answer]) -> list[str]:
         elif _is_running(answer):
             lines.append(f"! Node {answer.name} seems to be running: {answer.error}")
         else:
-            lines.append(f"Node {answer.name} does not answer: {answer.error}")
+            lines.append(f"Node {answer.name} does not answer: {without_start_advice(str(answer.error))}")
     return lines
 
 

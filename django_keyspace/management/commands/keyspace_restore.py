@@ -14,6 +14,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace.backend.aliases import keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.exceptions import DamagedStore, KeyspaceError, UncleanStore
@@ -26,6 +27,8 @@ from django_keyspace.management.transfer.backup_file import SUFFIX, Description,
 from django_keyspace.management.transfer.copy_plan import (
     CopyPlan,
     choose_databases,
+    merge_warnings,
+    option_sentence,
     plan_warnings,
     records_at_risk,
     what_is_at_risk,
@@ -43,7 +46,7 @@ from django_keyspace.management.transfer.restore import (
     unpacked,
 )
 from django_keyspace.node.config import format_address, parse_listen
-from django_keyspace.node.suggested_commands import NODE_MODULE, adding_command
+from django_keyspace.node.suggested_commands import NODE_MODULE, promotion_advice
 from django_keyspace.protocol.locations import find_folder
 from django_keyspace.protocol.security import is_loopback
 
@@ -89,7 +92,12 @@ class Command(KeyspaceCommand):
         )
         flag("--database", type=int, metavar="N", help="With --alias or --location: restore only this database.")
         flag("--to-database", type=int, metavar="N", help="With --database: its number in the target.")
-        flag("--keep-existing", action="store_true", help="Restore only the keys and objects that the target lacks.")
+        flag(
+            "--keep-existing",
+            action="store_true",
+            help="Restore only the keys and objects that the target lacks, which includes all that were deleted since "
+            "the backup.",
+        )
         flag(
             "--replace",
             action="store_true",
@@ -183,10 +191,9 @@ class Command(KeyspaceCommand):
         sentence = f"{data} is a store with {content}. Use it as LOCATION of a site, or as --data of a node."
         counts = zip(figures["records_by_database"], figures["model_records_by_database"], strict=True)
         used = [number for number, pair in enumerate(counts) if any(pair)]
-        others = [str(number) for number in used if number != 0]
-        if others:
-            sentence += f" Set the 'database' option to read these databases: {', '.join(others)}."
-        return sentence, facts
+        aliases = _description(options["file"]).aliases
+        needed_options = [option_sentence(data, number, number, aliases) for number in used if number != 0]
+        return "\n".join([sentence, *needed_options]), facts
 
     def _restore_member(self, options: Options) -> Result:
         host, port = parse_listen(options["advertise"])
@@ -211,13 +218,14 @@ class Command(KeyspaceCommand):
         lines = (
             f"Cluster {identity.cluster} with the voter {identity.node} is in {data}.",
             f"Start it{needs}:\n  {shlex.join(start)}",
-            f"Then add the other nodes, one at a time:\n  {adding_command([identity.node], address, options)}",
+            promotion_advice(identity.node, address, options),
         )
         facts = {"data": data, "cluster": identity.cluster, "member_id": identity.member_id, "address": address}
         return "\n".join(lines), facts
 
     def _restore_all(self, options: Options) -> Result:
         """Restore each alias from the newest backup that has it."""
+        require_permission(options["file"])
         files = map(str, Path(options["file"]).glob(f"*{SUFFIX}"))
         backups = [(file, _description(file)) for file in files]
         backups.sort(key=lambda backup: backup[1].made_at)
@@ -272,12 +280,13 @@ class Command(KeyspaceCommand):
             )
             databases, into = choose_databases(source, target, options["database"], options["to_database"])
             plan = CopyPlan(file, target.name, databases, into, keeps_existing=options["keep_existing"])
-            if options["database"] is None:
+            is_explicit = options["database"] is not None
+            if not is_explicit:
                 plan = without_bystanders(source, target, plan)
             if records_at_risk(source, target, plan):
                 question = f"{what_is_at_risk(source, target, plan)} {_OVERWRITES}"
                 confirm(question, yes=options["yes"] or plan.keeps_existing)
-            warnings = list(plan_warnings(source, target, plan, is_explicit=options["database"] is not None))
+            warnings = list(merge_warnings(source, target, plan, about.aliases, is_explicit=is_explicit))
             total = _records_in(source, plan)
             with self._restored as progress:
                 copy = RecordCopy(

@@ -7,6 +7,7 @@ from argparse import ArgumentParser
 from collections.abc import Iterator
 from dataclasses import asdict
 
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace.backend.aliases import valid_configs
 from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import counted
@@ -45,6 +46,7 @@ class Command(KeyspaceCommand):
         """Salvage, and print the report."""
         source = find_folder(options["folder"])
         target = find_folder(options["to"])
+        require_permission(source)
         if os.path.isdir(os.path.join(source, STORE_FOLDER)):
             source = os.path.join(source, STORE_FOLDER)
         only_database_0 = not any(config.database for config in valid_configs().values())

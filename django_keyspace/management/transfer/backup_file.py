@@ -16,14 +16,16 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
 from django_keyspace._platform import open_file
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace.exceptions import ConfigurationError, DamagedSnapshot, DiskFailed, ForeignStore
 from django_keyspace.management.output.tables import counted
+from django_keyspace.management.transfer.compressed_files import is_compressed
 from django_keyspace.management.transfer.only_copy import NEW, OLD, has_far_less
 from django_keyspace.node.io.disk import DiskFile, HostDisk, HostFile
 from django_keyspace.node.raft import Membership
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotWriter
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store.files.file_ownership import give_to_owner
+from django_keyspace.store.files.file_ownership import give_to_owner, this_user
 from django_keyspace.store.repair.checksums import damaged_keys
 from django_keyspace.store.repair.damaged_file import DamagedFile, kept_counts
 
@@ -285,9 +287,10 @@ def require_target(path: str) -> None:
     """Refuse a path to which a backup must not be written.
 
     Raises:
-        ConfigurationError: the path is a folder, its parent does not exist, or it is a file that is not a backup.
+        ConfigurationError: the path is a folder, its parent is missing or closed to this user, or it is no backup.
     """
     folder = os.path.dirname(os.path.realpath(path))
+    require_permission(folder)
     if not os.path.isdir(folder):
         raise ConfigurationError(f"The folder {folder} does not exist. Nothing was written. Create it first.")
     if os.path.isdir(path):
@@ -297,11 +300,20 @@ def require_target(path: str) -> None:
             f"{path} is a pipe or a device. Nothing was written. Name a regular file, so that the backup can be "
             "verified."
         )
+    if not os.access(folder, os.W_OK):
+        raise ConfigurationError(
+            f"The folder {folder} cannot be written by {this_user()}. Nothing was written. Correct its owner or "
+            "permissions, or choose another folder."
+        )
     if os.path.exists(path) and os.path.getsize(path):
         try:
             with open_backup(path):
                 pass
-        except (DamagedSnapshot, DiskFailed, ForeignStore) as error:
+        except DiskFailed as error:
+            raise ConfigurationError(
+                f"{error} Nothing was written. Run the command as the user who owns that file, or choose another name."
+            ) from error
+        except (DamagedSnapshot, ForeignStore) as error:
             raise ConfigurationError(
                 f"{path} exists and is not a backup. Nothing was written. Choose another name."
             ) from error
@@ -324,10 +336,17 @@ def open_backup(path: str) -> Iterator[tuple[Description | None, Iterator[bytes]
         ConfigurationError: there is no such file.
         DamagedSnapshot: now or while reading: the file is not a backup, is truncated, or was modified.
     """
+    require_permission(path)
     if not os.path.isfile(path):
         raise ConfigurationError(f"There is no file {path}.")
     folder, name = os.path.split(os.path.abspath(path))
-    with SnapshotReader(_ReadingDisk(folder), name) as reader:
+    try:
+        reader = SnapshotReader(_ReadingDisk(folder), name)
+    except DamagedSnapshot as error:
+        if is_compressed(path):
+            raise DamagedSnapshot(f"{path} is compressed. Unpack it first.") from error
+        raise
+    with reader:
         pieces = iter(reader)
         first = next(pieces, b"")
         if first.startswith(_DESCRIPTION_BEGINS):

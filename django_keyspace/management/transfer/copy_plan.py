@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
@@ -92,11 +92,11 @@ def choose_databases(
 
 
 def without_bystanders(source: Target, target: Target, plan: CopyPlan) -> CopyPlan:
-    """Return the plan without the databases in use that the target does not name, so that none is overwritten.
+    """Return the plan without the databases in use that the target does not name, so that none is changed.
 
     A target with database 0, such as the default alias, stands for its whole store.
     """
-    if plan.keeps_existing or plan.into is not None or not target.database:
+    if plan.into is not None or not target.database:
         return plan
     theirs = source.record_counts()
     ours = target.record_counts()
@@ -121,7 +121,7 @@ def records_at_risk(source: Target, target: Target, plan: CopyPlan) -> int:
     return sum(ours[number] for number in written)
 
 
-def label(database: int, aliases: dict[str, int]) -> str:
+def label(database: int, aliases: Mapping[str, int]) -> str:
     """Return the number of a database, with the aliases that use it."""
     names = ", ".join(alias for alias, number in aliases.items() if number == database)
     return f"{database} ({names})" if names else str(database)
@@ -147,6 +147,66 @@ def plan_warnings(source: Target, target: Target, plan: CopyPlan, *, is_explicit
     for number in plan.databases:
         if target.alias and plan.destination(number) == target.database:
             yield from unreadable_reasons(source, number, target.alias)
+
+
+def merge_warnings(
+    source: Target, target: Target, plan: CopyPlan, saved_aliases: Mapping[str, int], *, is_explicit: bool
+) -> Iterator[str]:
+    """Yield the :func:`plan_warnings`, and say where a merge puts records that the operator would not look for.
+
+    Arguments:
+        saved_aliases: the aliases that used the source, each with its database.
+        is_explicit: the operator has chosen the database with ``--database``.
+    """
+    yield from plan_warnings(source, target, plan, is_explicit=is_explicit)
+    counts = source.record_counts()
+    written = [number for number in plan.databases if counts[number]]
+    if not is_explicit and plan.into is None:
+        yield from _about_other_databases(source, target, written, saved_aliases)
+    yield from _about_database_option(target, plan, written, saved_aliases)
+
+
+def _about_other_databases(
+    source: Target, target: Target, written: list[int], saved_aliases: Mapping[str, int]
+) -> Iterator[str]:
+    """Yield a warning if one database was named, and others are written too."""
+    if not target.names_database and not source.names_database:
+        return
+    named = target.database if target.names_database else source.database
+    aliases = target.aliases() or saved_aliases
+    others = [label(number, aliases) for number in written if number != named]
+    if others:
+        yield (
+            f"Other databases were merged too: {', '.join(others)}. To merge only database {named}, add "
+            f"--database {named}."
+        )
+
+
+def _about_database_option(
+    target: Target, plan: CopyPlan, written: list[int], saved_aliases: Mapping[str, int]
+) -> Iterator[str]:
+    """Yield the option that finds each database of a folder. Unlike a URL, a path alone always means database 0."""
+    if target.store is None or target.names_database:
+        return
+    read_by_site = set(target.aliases().values())
+    for number in written:
+        destination = plan.destination(number)
+        if destination != 0 and destination not in read_by_site:
+            yield option_sentence(target.name, destination, number, saved_aliases)
+
+
+def option_sentence(folder: str, database: int, saved_as: int, saved_aliases: Mapping[str, int]) -> str:
+    """Return a sentence with the option that an alias needs to read a database of a folder.
+
+    Arguments:
+        database, saved_as: its number in the folder, and in the source.
+    """
+    names = " and ".join(repr(alias) for alias, number in saved_aliases.items() if number == saved_as)
+    records = f"The records of {names} are" if names else "There are records"
+    return (
+        f"{records} in database {database} of {folder}. To read them there, give the alias "
+        f'"OPTIONS": {{"database": {database}}}.'
+    )
 
 
 def unreadable_reasons(source: Target, number: int, alias: str, *, has_its_name: bool = False) -> Iterator[str]:

@@ -15,6 +15,7 @@ from django_keyspace.exceptions import InvalidArgument, KeyspaceError
 from django_keyspace.kv import signals
 from django_keyspace.kv.dump import EXPIRED, KEPT, LOADED, Dumped, read_object, store
 from django_keyspace.kv.persistence import bulk_writes
+from django_keyspace.management.transfer.compressed_files import COMPRESSED_STARTS
 
 BLOCK_OBJECTS: Final = 500
 BLOCK_BYTES: Final = 1024 * 1024
@@ -22,8 +23,6 @@ _SPACE: Final = re.compile(r"[\s,]*")
 _READ_BYTES: Final = 2**16
 _UTF8_MARK: Final = b"\xef\xbb\xbf"
 _WIDE_ENCODING: Final = re.compile(r"utf-(16|32)")
-_COMPRESSED: Final = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"PK\x03\x04", b"\x5d\0\0")
-"""How gzip, bzip2, xz, zip and lzma files begin."""
 
 
 class Entry(NamedTuple):
@@ -49,7 +48,7 @@ def entries_of(stream: BinaryIO) -> Iterator[Entry]:
     reader = io.BufferedReader(stream) if isinstance(stream, io.RawIOBase) else stream
     first = reader.readline()
     start = 1
-    if first.startswith(_COMPRESSED):
+    if first.startswith(COMPRESSED_STARTS):
         raise InvalidArgument("it is compressed. Unpack it first.")
     first = first.removeprefix(_UTF8_MARK)
     while first.isspace():

@@ -19,6 +19,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, Self
 
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace._utils.volumes import folder_content
 from django_keyspace.exceptions import ConfigurationError, NotSupported
 from django_keyspace.node.data_folder import DataFolder
@@ -131,6 +132,7 @@ class Recovery:
     """
 
     def __init__(self, path: str, *, segment_bytes: int = SEGMENT_BYTES) -> None:
+        require_permission(path)
         if not os.path.isdir(path):
             raise ConfigurationError(f"There is no folder {path}.")
         identity = read_identity(HostDisk(path))

@@ -51,6 +51,7 @@ from django_keyspace.store.files.file_ownership import (
     occupy_standard_files,
     this_user,
 )
+from django_keyspace.store.files.node_folder import is_node_folder, second_store_refused
 from django_keyspace.store.files.open_elsewhere import READERS_FILE as READERS_FILE
 from django_keyspace.store.files.open_elsewhere import is_in_use, is_present
 from django_keyspace.store.files.page_check import LmdbFile, write_roots
@@ -157,9 +158,12 @@ class Folder:
         """Create the folder, private to its owner, if it is missing. Give files that root has left in it to that owner.
 
         Raises:
+            ForeignStore: it is a node's data folder.
             StorageError: it is a file, or cannot be made or written.
         """
         occupy_standard_files()
+        if self.is_reserved_for_node():
+            raise second_store_refused(self.path)
         try:
             make_folders(self.path)
         except FileExistsError:
@@ -181,6 +185,14 @@ class Folder:
             )
         for name in _FILES:
             give_to_owner(self.file(name))
+
+    def is_reserved_for_node(self) -> bool:
+        """Return whether this is a node's data folder without a store of its own, so that none may be created in it.
+
+        A store that is there already still opens: a node can serve a folder that was created as a store.
+        """
+        has_store = any(os.path.exists(self.file(name)) for name in (STATE_FILE, DATA_FILE))
+        return not has_store and is_node_folder(self.path)
 
     def prepare(self) -> bool:
         """Inspect the folder, and repair it so that the store can be opened.
@@ -267,8 +279,10 @@ class Folder:
     def refusal(self) -> StorageError | None:
         """Return the error that opening the store would raise after a power cut or damage, based on a quick check.
 
-        Changes nothing, and is safe in a process that has the store open.
+        A node's data folder is refused too. Changes nothing, and is safe in a process that has the store open.
         """
+        if self.is_reserved_for_node():
+            return second_store_refused(self.path)
         try:
             state = self.refresh()
             if not state.keeps_records:

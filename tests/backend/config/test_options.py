@@ -260,3 +260,14 @@ def test_secret_from_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: 
     assert make_config(REMOTE, {"secret": "a secret of the options"}).security.secret == b"a secret of the options"
     assert make_config("/folder", {}).security.secret is None
     assert "of the options" not in repr(make_config(REMOTE, {"secret": "a secret of the options"}))
+
+
+def test_a_secret_file_is_sent_to_the_environment_variable() -> None:
+    with pytest.raises(ConfigurationError, match="KEYSPACE_SECRET_FILE") as caught:
+        make_config("keyspace://127.0.0.1:7080", {"secret_file": "/etc/keyspace/keyspace.secret"})
+    assert "Did you mean" not in str(caught.value)
+
+
+def test_an_address_with_one_slash_is_corrected() -> None:
+    with pytest.raises(ConfigurationError, match="Write 'keyspace://cache:7080'"):
+        make_config("keyspace:/cache:7080", {})
