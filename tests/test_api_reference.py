@@ -304,7 +304,7 @@ def flags_of(parser: argparse.ArgumentParser) -> set[str]:
 
 
 def test_every_command_is_listed_with_its_flags() -> None:
-    sections = dict(section.split("\n", 1) for section in page("reference/commands").split("\n## ")[1:])
+    sections = dict(section.split("\n", 1) for section in generated("reference/commands").split("\n## ")[1:])
     shared = [cell for cell, _ in table_rows(sections.pop("Shared flags"), "Argument")]
     assert set(sections) == {name for name in get_commands() if name.startswith("keyspace_")}
     standard = flags_of(BaseCommand().create_parser("", ""))

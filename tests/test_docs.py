@@ -351,7 +351,7 @@ def test_administrative_requests_are_documented() -> None:
 def test_loggers_are_documented() -> None:
     sources = [path.read_text(encoding="utf-8") for path in (ROOT / "django_keyspace").rglob("*.py")]
     in_code = set(re.findall(r'getLogger\("([^"]+)"\)', "".join(sources)))
-    assert {codes(cells[0])[0] for cells in table_rows(read("docs/operate/operating.md"), "Logger")} == in_code
+    assert {codes(cells[0])[0] for cells in table_rows(read("docs/operate/monitoring.md"), "Logger")} == in_code
 
 
 def test_nodes_take_the_flags_of_the_container_example(tmp_path: Path) -> None:

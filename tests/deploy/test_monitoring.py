@@ -1,4 +1,4 @@
-"""Runs the collector's recipe of docs/operate/operating.md under gunicorn, in multiprocess mode, while a node hangs."""
+"""Runs the collector's recipe of docs/operate/monitoring.md under gunicorn, in multiprocess mode, while a node hangs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytest.importorskip("gunicorn")
 pytest.importorskip("prometheus_client")
 pytestmark = [pytest.mark.slow, pytest.mark.node]
 RECIPE, SCRAPE_CONFIG = (
-    block.text for block in blocks(read("docs/operate/operating.md")) if "metrics/keyspace" in block.text
+    block.text for block in blocks(read("docs/operate/monitoring.md")) if "metrics/keyspace" in block.text
 )
 
 

@@ -18,6 +18,7 @@ from tests.doc_pages import blocks, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="the recipes are for Linux")]
 PAGE = read("docs/deploy/one-host.md")
+BACKUPS = read("docs/operate/backups.md")
 SETTINGS = """
 import os
 SECRET_KEY, INSTALLED_APPS = "k" * 50, ["django_keyspace"]
@@ -138,17 +139,17 @@ def test_the_records_follow_the_site_to_a_node(host: Host) -> None:
 @pytest.mark.node
 def test_the_nightly_backup_follows_the_site_to_a_node(host: Host) -> None:
     (nightly,) = re.findall(r"^0 3 \* \* \* (.*)", PAGE, re.MULTILINE)
-    (restore,) = re.findall("^shop-manage keyspace_restore .*", PAGE, re.MULTILINE)
+    (restore,) = re.findall("^python manage.py (keyspace_restore .* --replace)", BACKUPS, re.MULTILINE)
     with running_node() as node:
         with (host.root / "env").open("a") as file:
             file.write(f"CACHE_LOCATION=keyspace://{node.address}\n")
         host.site(WRITE)
         host.shell(nightly)
         (backup,) = host.root.glob("*.keyspace")
-        backup.rename(host.root / "records-Mon.keyspace")
+        backup.rename(host.root / "records.keyspace")
         host.site("for one in caches.all(): one.set('n', 9)")
-        host.shell(f"{restore} --yes")
+        host.shell(f"shop-manage {restore} --yes")
         assert host.site(READ) == "[9, 2, 9]"
-        (clear,) = re.findall("`(shop-manage keyspace_clear.*?)`", PAGE)
-        host.shell(f"{clear} --yes")
+        (clear,) = re.findall("^python manage.py (keyspace_clear .*)", BACKUPS, re.MULTILINE)
+        host.shell(f"shop-manage {clear} --yes")
         assert host.site(READ) == "[None, 2, 9]"

@@ -100,7 +100,7 @@ ALL_COMMANDS = {*COMMANDS, *(name for name in get_commands() if name.startswith(
 
 
 def test_commands() -> None:
-    named = [name for cells in table_rows(read("docs/operate/operating.md"), "Purpose") for name in codes(cells[1])]
+    named = [name for cells in table_rows(read("docs/reference/commands.md"), "Purpose") for name in codes(cells[1])]
     assert sorted(named) == sorted(ALL_COMMANDS)
     assert set(re.findall(r"keyspace_members ([a-z]+)", read("docs/deploy/cluster.md"))) | {"list"} == set(ACTIONS)
 
@@ -124,6 +124,7 @@ def test_flags() -> None:
     folders = [ROOT / "docs" / "deploy", ROOT / "docs" / "operate"]
     pages = [page for folder in folders for page in folder.glob("*.md") if page.stem not in WITH_FOREIGN_FLAGS]
     pages += [ROOT / "docs" / "howto" / "switch.md", ROOT / "docs" / "start" / "models.md"]
+    pages.append(ROOT / "docs" / "reference" / "backup-rules.md")
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     other_programs = r"(?:scripts/\w+|kubectl|useradd|chown|systemctl|gunicorn) [^`\n]*"
     text = re.sub(other_programs, "", text)

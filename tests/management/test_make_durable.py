@@ -28,7 +28,7 @@ def check() -> Ran:
 
 
 def make_durable() -> Ran:
-    (line,) = re.findall("manage.py (keyspace_make_durable.*)", read("docs/operate/operating.md"))
+    (line,) = re.findall("manage.py (keyspace_make_durable.*)", read("docs/operate/storage.md"))
     return run(*line.split())
 
 

@@ -79,7 +79,7 @@ def test_each_rule_has_its_metrics_where_the_manual_says(
     }
     names = re.findall(r"alert: (\w+)", run("keyspace_monitoring", "alerts").out)
     rules = dict(zip(names, expressions("alerts"), strict=True))
-    for source, alerts in table_rows(read("docs/operate/operating.md"), "Metrics from"):
+    for source, alerts in table_rows(read("docs/operate/monitoring.md"), "Metrics from"):
         for name in codes(alerts):
             assert set(NAME.findall(rules.pop(name))) <= exported[source], name
     assert not rules, "the manual lists every rule"

@@ -14,7 +14,7 @@ import pytest
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 
-PAGE = Path(__file__).parents[3] / "docs" / "operate" / "operating.md"
+PAGE = Path(__file__).parents[3] / "docs" / "operate" / "monitoring.md"
 SITE = """
 import asyncio, json, sys, django
 from django.conf import settings
