@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
+from django_keyspace.backend.django_redis.locmem_view import LocMemView
 from django_keyspace.backend.values.collection_items import _MARKER, encode_item
 from django_keyspace.exceptions import NotSupported
 
@@ -109,19 +110,12 @@ class Client:
         return getattr(self._backend, name)
 
 
-class RedisCacheClient:
+class RedisCacheClient(LocMemView):
     """Stands in for the class of this name behind Django's own ``RedisCache``, to hand out the Redis client."""
-
-    def __init__(self, cache: DjangoRedisCache) -> None:
-        self._backend = cache
 
     def get_client(self, key: object = None, *, write: bool = False) -> Redis:
         """Return the same client as ``cache.client.get_client()``. Both arguments are ignored."""
         return self._backend.client.get_client()
-
-    def keys(self) -> list[str]:
-        """Return ``cache.keys("*")``, for code that takes every cache with a ``_cache`` for a ``LocMemCache``."""
-        return self._backend.keys("*")
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(f"cache._cache has no {name}. Use get_client() or the cache's methods.")

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
+
 import pytest
+from django.core.cache.backends.locmem import LocMemCache
 from django.core.cache.backends.redis import RedisCache
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
@@ -55,11 +58,62 @@ def test_the_native_backend_has_no_such_attribute(make_cache):
     assert not hasattr(make_cache(KeyspaceCache), "_cache")
 
 
-def test_code_that_takes_the_attribute_for_a_sign_of_locmem_lists_the_keys(make_cache):
+class Tenant(BothBackends):
+    def make_key(self, key, version=None):
+        return super().make_key(f"acme|{key}", version)
+
+
+class LocMemTenant(LocMemCache):
+    def make_key(self, key, version=None):
+        return super().make_key(f"acme|{key}", version)
+
+
+def use_as_dict(cache):
+    """Inspect and delete keys, as helpers for ``LocMemCache`` do."""
+    cache.clear()
+    cache.set_many({"a": 1, "b": [2], "c": None, "d": 4, "e": 5})
+    memory = cache._cache
+    name = cache.make_key
+    seen = [sorted(memory.keys()), sorted(memory), len(memory), name("c") in memory, "c" in memory, 7 in memory]
+    seen.append({key: pickle.loads(value) for key, value in memory.items()})
+    seen += [memory[name("b")], sorted(memory.values()), memory.copy()]
+    del memory[name("a")]
+    seen += [memory.pop(name("b")), memory.pop(name("b"), "gone"), sorted(memory), cache.get("d")]
+    with pytest.raises(KeyError):
+        memory[name("a")]
+    memory.clear()
+    return [*seen, len(memory)]
+
+
+@pytest.mark.parametrize(
+    "params",
+    [{}, {"KEY_PREFIX": "sh[o]p*", "VERSION": 3}, {"KEY_FUNCTION": lambda key, prefix, version: f"{key}|{version}"}],
+    ids=["plain", "prefix", "function"],
+)
+def test_helpers_for_locmem_find_its_dict(make_cache, params):
+    assert use_as_dict(make_cache(**params)) == use_as_dict(LocMemCache("helpers", params))
+
+
+def test_helpers_for_locmem_find_the_keys_that_a_subclass_makes(make_cache):
+    assert use_as_dict(make_cache(Tenant)) == use_as_dict(LocMemTenant("helpers", {}))
+
+
+def test_helpers_for_locmem_delete_long_keys_and_collections_but_no_other_prefix(make_cache):
+    cache, other = make_cache(), make_cache(KEY_PREFIX="other")
+    other.set("a", 1)
+    cache.set("é" * 2000, 1)
+    cache.hset("cart", "tea", 1)
+    cache.delete_many([name.split(":", 2)[2] for name in cache._cache if "é" in name])
+    assert cache.keys("*") == ["cart"]
+    cache.set("é" * 2000, 1)
+    for name in cache._cache:
+        del cache._cache[name]
+    assert (cache.keys("*"), other.keys("*")) == ([], ["a"])
+
+
+def test_the_attribute_of_an_empty_cache_is_true_and_hashable(make_cache):
     cache = make_cache()
-    cache.set("a", 1)
-    keys = cache._cache.keys() if hasattr(cache, "_cache") else cache.keys("*")
-    assert keys == ["a"]
+    assert cache._cache and {cache._cache}
 
 
 @pytest.mark.parametrize("backend", [DjangoRedisCache, KeyspaceCache])
