@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from django.conf import settings
 
 from django_keyspace.backend.methods.collections import METHOD_NAMES
+from django_keyspace.backend.values.codec import plain_content
 from django_keyspace.exceptions import ConditionFailed, InvalidArgument, KeyspaceError, NotSupported, error_from_code
 from django_keyspace.operations import BATCH_OPERATIONS_MAX, Call
 from django_keyspace.operations.status_codes import Status, status_of_error
@@ -94,7 +95,7 @@ class Batch:
     It accepts the methods that read or write named keys, including those of collections, and ``count``, ``prune`` and ``clear``.
     It refuses the others: listings, patterns, scans, locks, scripts, ``get_range``, ``iter_from``, ``get_or_set``,
     ``tags_of`` and ``invalidate_tags``.
-    In a block, ``cas`` of a serialized value needs a revision.
+    In a block, ``cas`` compares values as :meth:`Atomic.require_value` does. For other objects, it needs a revision.
     """
 
     def __init__(self, cache: CacheCore) -> None:
@@ -142,11 +143,14 @@ class Batch:
             reply.status = Status.SUCCESS
         else:
             match call:
-                case "cas", _, ("equal", _, _), _, _:
-                    raise NotSupported(
-                        "cas() cannot compare serialized values inside a batch. Pass a revision instead. "
-                        "Nothing was sent."
-                    )
+                case "cas", database, ("equal", key, expected), value, expire:
+                    content = plain_content(expected)
+                    if content is None:
+                        raise NotSupported(
+                            "cas() cannot compare serialized values inside a batch. Pass a revision instead. "
+                            "Nothing was sent."
+                        )
+                    call = ("cas", database, ("value", key, *content), value, expire)
                 case "delete_range", database, prefix, _, atomic:
                     if atomic is False:
                         raise NotSupported(
@@ -217,8 +221,11 @@ class Atomic(Batch):
             self.require_absent(key, version)
 
     def require_value(self, key: Any, value: Any, version: Any = None) -> None:
-        """Require that the key holds exactly this str, bytes, int, float or bool."""
-        content = self._cache._alias_state.codec.content(self._cache._encode(value))
+        """Require that the key holds this str, bytes, int, float or bool. ``1``, ``1.0`` and ``True`` all differ.
+
+        An instance of a subclass, such as a member of ``TextChoices``, counts as its plain value on both sides.
+        """
+        content = self._cache._alias_state.codec.content(self._cache._encode(value)) or plain_content(value)
         if content is None:
             raise NotSupported("Serialized values cannot be compared. Use require_revision().")
         self._require(f"{key!r} has the given value", "value", key, version, *content)

@@ -64,6 +64,9 @@ class KyotoMethods(CacheMethods):
         The store compares ``str``, ``bytes``, ``int``, ``float`` and ``bool`` by type and value. Other objects are compared
         in Python, with up to 100 attempts. A revision works for any stored value, including None.
 
+        An instance of a subclass of these types matches its plain value, whichever of the two is stored. That covers members of
+        ``TextChoices`` and ``IntegerChoices``, and the safe strings that templates return.
+
         Example:
             cache.set("state", "new")
             cache.cas("state", "new", "paid")  # -> True

@@ -232,6 +232,29 @@ def _is_flat_dict(value: Any) -> bool:
     return _IMMUTABLE.issuperset(map(type, parts))
 
 
+def plain_content(value: Any) -> tuple[int, bytes] | None:
+    """Return the type and the payload of the native value that an object stands for, or None if there is none.
+
+    An instance of a subclass stands for its plain value, as a member of ``TextChoices`` does for its text.
+    """
+    kind = type(value)
+    if kind is bool:
+        return _BOOLEAN, b"1" if value else b"0"
+    # These are the methods of the base classes, since a subclass may give its instances another text.
+    if issubclass(kind, str):
+        try:
+            return _TEXT, str.encode(value)
+        except UnicodeEncodeError:  # a lone surrogate
+            return None
+    if issubclass(kind, int) and INT64_MIN <= value <= INT64_MAX:
+        return _INTEGER, int.__repr__(value).encode()
+    if issubclass(kind, float):
+        return _FLOAT, float.__repr__(value).encode()
+    if issubclass(kind, bytes):
+        return _BYTES, bytes.__bytes__(value)
+    return None
+
+
 class Codec:
     """The codec of one alias.
 
@@ -502,6 +525,15 @@ class Codec:
         try:
             return value_type, inflate(payload, self.limit_bytes) if flags & _COMPRESSED else payload
         except DamagedStore:
+            return None
+
+    def compared_content(self, record: bytes) -> tuple[int, bytes] | None:
+        """Return the type and the payload of the native value that a record without tags matches, or None."""
+        if record[TYPE_AT] in NATIVE_TYPES:
+            return self.content((record[TYPE_AT], record[FLAGS_AT], record[HEADER_BYTES:]))
+        try:
+            return plain_content(self.decode(record))
+        except Unreadable:
             return None
 
     def length(self, record: bytes) -> int:

@@ -16,6 +16,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
+from django_keyspace._utils.checksum import crc32
 from django_keyspace.backend.tagging import computations, tag_store
 from django_keyspace.backend.tagging.checking import checked, latest_records
 from django_keyspace.backend.tagging.computations import Dependencies
@@ -29,7 +30,7 @@ from django_keyspace.operations.range_scans import delete_range
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
 from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, TYPE_AT, pack_header, unchanged
-from django_keyspace.store.records.tag_records import TAGGED, Current, inner_record, is_tagged
+from django_keyspace.store.records.tag_records import Current, inner_record, is_tagged
 
 _GROWING: Final = {name: row for name, row in OPERATIONS.items() if name in BY_KEY and row.grows}
 _UPDATES: Final = frozenset(name for name, row in _GROWING.items() if row.record_deadline == "keep")
@@ -236,8 +237,8 @@ class Planner:
             case "absent", _:
                 return self._codec.counts_as_missing(record)
             case "value", _, value_type, payload if record is not None:
-                value = _value_of(inner_record(record) if type(record) is Current else record)
-                return self._codec.content(value) == (value_type, payload)
+                untagged = inner_record(record) if type(record) is Current else record
+                return self._codec.compared_content(untagged) == (value_type, payload)
             case "equal", _, expected if record is not None:
                 with contextlib.suppress(Unreadable):
                     return bool(self._codec.decode(record) == expected)
@@ -273,31 +274,28 @@ class Planner:
     def _stored_forms(self, swaps: list[Sequence[Any]], records: dict[bytes, bytes], calls: list[Call]) -> _Forms:
         """Return the types and payloads that each compared value has now, or may get within the block.
 
-        The store compares bytes, but a value may be stored compressed or with tags.
+        The store compares bytes, but a value may be stored compressed, with tags, or as an instance of a subclass.
         """
         compared = [tuple(content) for kind, _, *content in swaps if kind == "value"]
         forms: _Forms = {content: {content} for content in compared}
         if not forms:
             return forms
-        for value in (*map(_value_of, records.values()), *_written_values(calls)):
-            content = self._content(value)
+        # Finding a serialized value's content loads it, so values that no swap can meet are left out.
+        keys = {key for kind, key, *_ in swaps if kind == "value"}
+        keys.update(_key_of(call) for call in calls if call[0] == "rename")
+        candidates = [record for key, record in records.items() if key in keys]
+        candidates += [_record_of(value) for key, value in _written_values(calls) if key in keys]
+        for record in candidates:
+            untagged = inner_record(record) if is_tagged(record) else record
+            content = self._codec.compared_content(untagged)
             if content in forms:
-                value_type, _, payload = value
+                value_type, _, payload = _value_of(record)
                 forms[content].add((value_type, payload))
         return forms
 
     def _checked(self, block: Call) -> Steps[Any]:
         answer = yield block
         return (yield from checked(self._database, block, answer, self._level))
-
-    def _content(self, value: Value) -> tuple[int, bytes] | None:
-        """Return the form in which a native value is compared, even if it has tags."""
-        value_type, flags, payload = value
-        if value_type == TAGGED:
-            record = pack_header(value_type, flags, 0, 0, 0, 0) + payload
-            if is_tagged(record):  # a placeholder has the same type, but no inner record
-                value = _value_of(inner_record(record))
-        return self._codec.content(value)
 
     def _as_stored(self, condition: Sequence[Any], records: dict[bytes, bytes]) -> Sequence[Any]:
         kind, key = condition[:2]
@@ -347,13 +345,21 @@ def _value_of(record: bytes) -> Value:
     return record[TYPE_AT], record[FLAGS_AT], record[HEADER_BYTES:]
 
 
-def _written_values(calls: Sequence[Call]) -> Iterator[Value]:
+def _record_of(value: Value) -> bytes:
+    value_type, flags, payload = value
+    return pack_header(value_type, flags, crc32(payload), 0, 0, 0) + payload
+
+
+def _written_values(calls: Sequence[Call]) -> Iterator[tuple[bytes, Value]]:
+    """Yield the keys and values that a block's calls may store."""
     for call in calls:
         match call:
             case "set_many", _, pairs, _:
-                yield from (value for _, value in pairs)
-            case "set" | "cas", _, _, value, *_ if value is not None:
-                yield value
+                yield from pairs
+            case "set", _, key, value, *_:
+                yield key, value
+            case "cas", _, (_, key, *_), value, _ if value is not None:
+                yield key, value
 
 
 def _last_result(answers: Sequence[tuple[str, Any]]) -> Any:
