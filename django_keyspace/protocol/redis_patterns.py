@@ -10,6 +10,8 @@ _MEMBER: Final = rb"\\(.)|([^\]])-(.)|([^\]])"
 """One member of a class: an escaped byte, a range, or a byte. As in Redis, a range may end in ``]``."""
 _MEMBERS: Final = re.compile(_MEMBER, re.DOTALL)
 _TOKENS: Final = re.compile(rb"\*+|\[\^?(?:%b)*\]?|\\.|." % _MEMBER, re.DOTALL)
+_ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
+_WILDCARD: Final = re.compile(rb"[*?\[]")
 
 
 class Pattern:
@@ -18,7 +20,6 @@ class Pattern:
     Attributes:
         prefix: the literal start of every matching key.
         is_prefix: whether every key with that prefix matches.
-        is_literal: whether the pattern has no wildcards.
         ends_in_star: whether it ends in the wildcard ``*``, so that a matching key still matches with any ending added.
     """
 
@@ -29,7 +30,6 @@ class Pattern:
             plain += 1
         self.prefix = b"".join(token[-1:] for token in tokens[:plain])
         self.is_prefix = tokens[plain:] == [b"*"]
-        self.is_literal = plain == len(tokens)
         self.ends_in_star = bool(tokens) and tokens[-1].startswith(b"*")
         parts: list[bytes] = [b""]
         for token in tokens[plain:]:
@@ -49,6 +49,15 @@ class Pattern:
     def filter(self, keys: Sequence[bytes]) -> list[bytes]:
         """Return the matches among keys that all start with :attr:`prefix`."""
         return list(keys) if self.is_prefix else [key for key in keys if self._match(key)]
+
+
+def literal_of(pattern: bytes) -> bytes | None:
+    """Return the one key that a pattern matches, or None if it has wildcards. Unlike compiling, this is quick at any length."""
+    parts = _ESCAPED.split(pattern)  # unescaped text and escaped bytes take turns
+    unescaped = b"".join(parts[::2])
+    if _WILDCARD.search(unescaped):
+        return None
+    return b"".join(parts)
 
 
 def escape(text: str) -> str:

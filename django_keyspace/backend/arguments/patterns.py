@@ -12,21 +12,44 @@ from typing import Final
 
 from django_keyspace._utils.quoting import shown
 from django_keyspace._utils.units import checked_integer
-from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.operations import KEY_BYTES_MAX
 
+PATTERN_BYTES_MAX: Final = 65_536
+"""Compiling a pattern takes seconds per megabyte. This is as long as a set's member can be, and 64 times as long as a key."""
 _GLOB: Final = re.compile(r"[*?\[]")
+_LITERAL_BRACKET: Final = "\ud800"
+"""A character that no key has."""
 
 
 def parse_glob(pattern: str) -> tuple[str, Callable[[str], bool]]:
     """Return the literal prefix of a glob pattern, and a test for whole keys."""
     if not isinstance(pattern, str):
         raise InvalidArgument(f"The pattern must be a str such as 'news:*', not {shown(pattern, 80)}.")
+    size_bytes = len(pattern.encode(errors="surrogatepass"))
+    if size_bytes > PATTERN_BYTES_MAX:
+        raise KeyTooLong(pattern_too_long(size_bytes))
     _warn_of_redis_syntax(pattern)
     special = _GLOB.search(pattern)
     prefix = pattern[: special.start()] if special else pattern
-    compiled = re.compile(fnmatch.translate(pattern))
+    compiled = re.compile(_expression(pattern))
     return prefix, lambda key: compiled.match(key) is not None
+
+
+def pattern_too_long(size_bytes: int) -> str:
+    """Return the message for a pattern above the limit."""
+    return (
+        f"The pattern has {size_bytes:,} bytes and the limit is {PATTERN_BYTES_MAX:,}. Nothing was changed. "
+        "Use a shorter pattern."
+    )
+
+
+def _expression(pattern: str) -> str:
+    """Return the regular expression for a glob pattern."""
+    # fnmatch would search the rest of the pattern for each "[" that is never closed, which takes quadratic time.
+    start, last_bracket, rest = pattern.rpartition("]")
+    hidden = start + last_bracket + rest.replace("[", _LITERAL_BRACKET)
+    return fnmatch.translate(hidden).replace(_LITERAL_BRACKET, re.escape("["))
 
 
 def _warn_of_redis_syntax(pattern: str) -> None:

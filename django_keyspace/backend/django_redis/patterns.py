@@ -9,7 +9,7 @@ from django_keyspace.backend.arguments.keys import utf8_key
 from django_keyspace.exceptions import KeyTooLong
 from django_keyspace.operations import KEY_BYTES_MAX
 from django_keyspace.operations.long_keys import stored_key
-from django_keyspace.protocol.redis_patterns import Pattern
+from django_keyspace.protocol.redis_patterns import Pattern, literal_of
 
 _SHORTENED: Final = re.compile(rb"(?P<beginning>.{949,952})#sha256-[0-9a-f]{64}", re.DOTALL)
 """What :func:`stored_key` makes of a long key."""
@@ -30,19 +30,23 @@ class KeyPattern:
 
     def __init__(self, text: str) -> None:
         encoded = utf8_key(text)
-        pattern = Pattern(encoded)
-        if len(encoded) > KEY_BYTES_MAX and not pattern.is_literal:
+        self._whole_key = literal_of(encoded)
+        if self._whole_key is not None:  # a key may have any length, so it is never compiled
+            self.prefix = stored_key(self._whole_key)
+            self.is_prefix = False
+            return
+        if len(encoded) > KEY_BYTES_MAX:
             raise KeyTooLong(
                 f"The pattern has {len(encoded):,} bytes, and one with wildcards can have {KEY_BYTES_MAX:,}, because only the "
                 "beginning of a long key is stored. Nothing was changed. Use a shorter pattern, or the whole key."
             )
-        self._pattern = pattern
-        self.prefix = stored_key(pattern.prefix)
-        self.is_prefix = pattern.is_prefix
+        self._pattern = Pattern(encoded)
+        self.prefix = self._pattern.prefix
+        self.is_prefix = self._pattern.is_prefix
 
     def matches(self, key: bytes) -> bool:
         """Return whether a stored key matches."""
-        if self._pattern.is_literal:
+        if self._whole_key is not None:
             return key == self.prefix
         shortened = _SHORTENED.fullmatch(key)
         if shortened is None:
@@ -53,6 +57,6 @@ class KeyPattern:
         """Return the matches among stored keys that all start with :attr:`prefix`."""
         if self.is_prefix:
             return keys
-        if self._pattern.is_literal:  # the pattern spells out even a long key
-            return [self._pattern.prefix] if self.prefix in keys else []
+        if self._whole_key is not None:  # the pattern spells out even a long key
+            return [self._whole_key] if self.prefix in keys else []
         return [key for key in keys if self.matches(key)]

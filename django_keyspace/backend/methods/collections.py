@@ -12,6 +12,7 @@ from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, Literal
 
+from django_keyspace.backend.arguments.patterns import PATTERN_BYTES_MAX, pattern_too_long
 from django_keyspace.backend.methods.base import CacheMethods
 from django_keyspace.backend.sync_async.twins import twins
 from django_keyspace.backend.values.codec import Unreadable
@@ -436,11 +437,14 @@ class CollectionMethods(CacheMethods):
         self, key: object, cursor: bytes, match: str | None, version: Version
     ) -> Steps[tuple[bytes, list[Any]]]:
         """Return the next cursor, which is empty at the end, and the members of one page."""
+        encoded_match = encode_field(match) if match else b""
+        if len(encoded_match) > PATTERN_BYTES_MAX:
+            raise InvalidArgument(pattern_too_long(len(encoded_match)))
         answer = yield self._command("sscan", key, version, cursor, b"COUNT", _SCAN_MEMBERS)
         cursor, page = answer or (b"0", ())  # an ignored outage ends the scan
         members = _members(page)
         if match:
-            pattern = Pattern(encode_field(match))
+            pattern = Pattern(encoded_match)
             texts = [member for member in members if type(member) is str]
             members = [text for text in texts if pattern.matches(text.encode(errors="surrogatepass"))]
         next_cursor = b"" if cursor == b"0" else cursor  # in Redis, a scan both starts and ends at 0

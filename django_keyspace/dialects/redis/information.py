@@ -24,7 +24,7 @@ from django_keyspace.dialects.redis.table import (
 )
 from django_keyspace.dialects.redis.values import EVICTABLE, integer_of
 from django_keyspace.exceptions import AuthenticationFailed
-from django_keyspace.operations import ops
+from django_keyspace.operations import KEY_BYTES_MAX, ops
 from django_keyspace.operations.results import StoreStatus
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.shared_secret import secrets_of
@@ -342,6 +342,8 @@ def config(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     """``CONFIG GET``, for the settings that tools ask about."""
     if arguments[0].upper() != b"GET" or len(arguments) < 2:
         raise ErrorReply("ERR Only CONFIG GET is supported. Configure the node with its command-line flags.")
+    if sum(map(len, arguments[1:])) > KEY_BYTES_MAX:  # compiling them would hold up the node's other clients
+        raise ErrorReply(f"ERR the patterns are longer than {KEY_BYTES_MAX:,} bytes")
     figures = yield from ops.status()
     facts: dict[str, Any] = {
         "maxmemory": str(figures["max_bytes"]),

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import fnmatch
 from itertools import product
 from random import Random
 
 import pytest
 from django_redis.cache import RedisCache
 
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend.arguments.patterns import parse_glob
+from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.protocol.redis_patterns import Pattern
 
 PIECES = ["a", "b", "7", "é", "*", "*", "**", "?", "[ab]", "[^a]", "[0-9]", "[*]", "\\*", "\\a", "\\\\", "[", "\\"]
@@ -74,3 +78,50 @@ def test_a_long_key_matches_by_its_beginning_wherever_it_is_cut(make_cache, shif
         assert len(cache.keys(pattern)) == 1, pattern
     for pattern in ("*sha256*", "*[0-9]*[0-9]*", "*🍐", "*[^n]"):
         assert cache.delete_pattern(pattern) == 0, pattern
+
+
+@pytest.fixture
+def no_compiling(monkeypatch):
+    """Fails a test that compiles a pattern, which is the part that takes long."""
+    monkeypatch.delattr(Pattern, "__init__")
+    monkeypatch.delattr(fnmatch, "translate")
+
+
+@pytest.mark.parametrize(("backend", "limit"), [(KeyspaceCache, "65,536"), (DjangoRedisCache, "1,024")])
+@pytest.mark.parametrize("method", ["keys", "iter_keys", "delete_pattern"])
+def test_a_huge_pattern_is_refused_before_it_is_compiled(make_cache, no_compiling, backend, limit, method):
+    cache = make_cache(backend)
+    with pytest.raises(KeyTooLong, match=f"{limit}.*Use a shorter pattern"):
+        list(getattr(cache, method)("é*" * 22_000))
+
+
+@pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
+def test_a_huge_pattern_for_members_is_refused(make_cache, no_compiling, backend):
+    with pytest.raises(InvalidArgument, match="65,537 bytes and the limit is 65,536"):
+        make_cache(backend).sscan("fans", match="?" * 65_537)
+
+
+def test_a_whole_key_of_any_length_is_a_pattern(make_cache, no_compiling):
+    cache = make_cache()
+    key = "a?[\\" * 30_000 + "\\"
+    pattern = "a\\?\\[\\\\" * 30_000 + "\\"
+    cache.set_many({key: 1, key + "b": 2})
+    assert cache.keys(pattern) == [key]
+    assert (cache.delete_pattern(pattern), cache.get(key), cache.get(key + "b")) == (1, None, 2)
+
+
+def test_a_pattern_can_be_much_longer_than_a_key(make_cache):
+    class Tenant(KeyspaceCache):
+        def make_key(self, key, version=None):
+            return super().make_key(f"acme|{key}", version)
+
+    cache = make_cache(Tenant)
+    cache.set("f" * 200, 1)
+    assert cache.keys("[0123456789abcdef]" * 200) == cache.keys("*" * 65_536) == ["f" * 200]
+
+
+def test_unclosed_brackets_are_literal():
+    texts = ["".join(letters) for length in range(5) for letters in product("[]!a*", repeat=length)]
+    for pattern in texts:
+        _, matches = parse_glob(pattern)
+        assert list(filter(matches, texts[:156])) == [key for key in texts[:156] if fnmatch.fnmatchcase(key, pattern)]

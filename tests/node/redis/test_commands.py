@@ -71,6 +71,11 @@ def test_a_port_whose_keys_are_not_evictable() -> None:
         assert client.config_get("maxmemory-policy") == {"maxmemory-policy": "noeviction"}
 
 
+def test_config_get_refuses_huge_patterns(client: Any) -> None:
+    with pytest.raises(redis.ResponseError, match="longer than 1,024 bytes"):
+        client.config_get("?" * 1025)
+
+
 def test_strings(client: Any) -> None:
     assert client.set("a", "1", ex=100, nx=True) is True
     assert client.set("a", "2", nx=True) is None
