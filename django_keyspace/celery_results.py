@@ -2,6 +2,7 @@
 
 Results and groups have Celery's usual keys and encoding. In format 1 of chords, ``chord-unlock-GROUP`` is a hash with the chord's
 size and a field for each finished task. A plain counter would count a redelivered task twice, and end the chord too early.
+The size is absent or 0 until Celery has counted the tasks.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from itertools import islice
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.aliases import alias_config, keyspace_cache
@@ -27,6 +28,7 @@ from django_keyspace.backend.celery_writes import (
     DirectAtomic,
     guarded,
 )
+from django_keyspace.backend.overrides import get_each, is_own, skips_get
 
 try:
     from celery import VERSION, exceptions, states
@@ -49,9 +51,20 @@ _GROUP_LIFETIMES: Final = 1.1
 """Renewing a saved group rewrites the ids of all its tasks. It gets some extra time, so that few tasks have to renew it."""
 _SIZE: Final = ""
 """The field with a chord's size. No task has an empty id."""
+_TOUCHES_PER_BLOCK: Final = 100
+"""A touch rewrites its record, so one block for a whole chord could exceed a node's limits."""
+
+
+class _Read(NamedTuple):
+    """What the backend's ``get`` has found. The revision is None if the value came through a site's own method."""
+
+    value: Any
+    revision: int | None
+
+
 _ending_group: Final[ContextVar[str | None]] = ContextVar("django_keyspace_ending_group", default=None)
-_read_revisions: Final[ContextVar[dict[str, int] | None]] = ContextVar("django_keyspace_read_revisions", default=None)
-"""The revisions that :func:`_watching_reads` collects, or None outside it."""
+_first_reads: Final[ContextVar[dict[str, _Read] | None]] = ContextVar("django_keyspace_first_reads", default=None)
+"""The reads that :func:`_watching_reads` collects, or None outside it."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -76,6 +89,15 @@ class Backend(KeyValueStoreBackend):
         return keyspace_cache(self._alias)
 
     @property
+    def _chord_lifetime_s(self) -> float | None:
+        """How long an unfinished chord keeps its records, or None for no limit."""
+        return getattr(self, "_chord_result_expires", self.expires) or None  # older releases lack result_chord_expires
+
+    @property
+    def _keeps_chords_longer(self) -> bool:
+        return bool(self._chord_lifetime_s != (self.expires or None))
+
+    @property
     def client(self) -> Backend:
         """Celery 5.3 ends a chord with ``client.delete``."""
         return self
@@ -91,25 +113,36 @@ class Backend(KeyValueStoreBackend):
         return payload if isinstance(payload, dict) else super().decode(payload)
 
     def get(self, key: str) -> Any:
-        revisions = _read_revisions.get()
-        if revisions is None:
-            return self._store.get(key)
-        value, revision = self._store.get_with_revision(key)
-        revisions.setdefault(key, revision)
-        return value
+        store = self._store
+        first_reads = _first_reads.get()
+        if first_reads is None:
+            return store.get(key)
+        if is_own(store, "get") and is_own(store, "set"):
+            read = _Read(*store.get_with_revision(key))
+        else:
+            read = _Read(store.get(key), revision=None)
+        first_reads.setdefault(key, read)
+        return read.value
 
     def mget(self, keys: list[str]) -> dict[str, Any]:
-        return self._store.get_many(keys)
+        store = self._store
+        if skips_get(store, "get_many"):
+            return get_each(store, keys)
+        return store.get_many(keys)
 
     def set(self, key: str, value: str | bytes) -> None:
         if alias_config(self._alias).evictable:
             _warn_of_eviction(self._alias)
         timeout_s = self.expires or None
-        revisions = _read_revisions.get() or {}
-        if key in revisions:  # if it has changed, the newer value stays
-            guarded(self._alias, lambda: self._store.cas(key, None, value, timeout_s, revision=revisions[key]))
-        else:
-            guarded(self._alias, lambda: self._store.set(key, value, timeout_s))
+        first_reads = _first_reads.get() or {}
+        read = first_reads.get(key)
+        if read is not None and read.revision is not None:  # if the key has changed, the newer value stays
+            guarded(self._alias, lambda: self._store.cas(key, None, value, timeout_s, revision=read.revision))
+            return
+        # cas would skip a site's own set. A last look is not atomic, but leaves little time for a change.
+        if read is not None and self._store.get(key) != read.value:
+            return
+        guarded(self._alias, lambda: self._store.set(key, value, timeout_s))
 
     def delete(self, key: str) -> None:
         guarded(self._alias, lambda: self._store.delete(key))
@@ -184,6 +217,14 @@ class Backend(KeyValueStoreBackend):
             if not pending:
                 return
 
+    def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
+        """Save a chord's group, before Celery sends its tasks."""
+        super()._apply_chord_incr(header_result_args, body, **kwargs)
+        if self._keeps_chords_longer:
+            # With a size from the start, a task that finishes early differs from one that runs again after the end.
+            group_id = header_result_args[0]
+            guarded(self._alias, lambda: self._record(group_id, _SIZE, 0, is_start=True))
+
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record how many tasks a chord waits for. Celery calls this before it sends the last one."""
         guarded(self._alias, lambda: self._record(group_id, _SIZE, chord_size))
@@ -196,6 +237,7 @@ class Backend(KeyValueStoreBackend):
         if not is_last:
             return
 
+        prolonged_keys = self._prolonged_keys(request.group)
         # The base class sends the callback when incr() returns the chord's size, so both are 1.
         last = copy.copy(request)
         last.chord = {**request.chord, "chord_size": 1}
@@ -204,6 +246,8 @@ class Backend(KeyValueStoreBackend):
             super().on_chord_part_return(last, state, result, **kwargs)
         finally:
             _ending_group.reset(token)
+            if prolonged_keys:
+                guarded(self._alias, lambda: self._expire_as_usual(prolonged_keys))
 
     def delete_group(self, group_id: str) -> None:
         """Delete a saved group. As with Redis, the end of a chord does not, since a progress bar may still read it."""
@@ -214,45 +258,82 @@ class Backend(KeyValueStoreBackend):
         """Return the count for the base class, which sees only the last task of a chord."""
         return 1
 
-    def _record(self, group_id: str, field: str, value: int) -> bool:
+    def _record(self, group_id: str, field: str, value: int, is_start: bool = False) -> bool:
         """Set a field of a chord's hash, renew what the callback needs, and return whether the callback is due."""
+        store = self._store
         chord_key = self.get_key_for_chord(group_id)
-        group_key = self.get_key_for_group(group_id)
-        lifetime_s = getattr(self, "_chord_result_expires", self.expires)  # older releases lack result_chord_expires
-        with DirectAtomic(self._store) as block:
+        result_keys = [] if field == _SIZE else [self.get_key_for_task(field)]
+        lifetime_s = self._chord_lifetime_s
+        with DirectAtomic(store) as block:
+            earlier_size = block.hget(chord_key, _SIZE)
             block.hset(chord_key, field, value)
-            block.touch(chord_key, lifetime_s or None)
-            if field != _SIZE:
-                block.touch(self.get_key_for_task(field), lifetime_s or None)
-            size = block.hget(chord_key, _SIZE)
+            block.touch(chord_key, lifetime_s)
+            self._touch(block, result_keys, lifetime_s)
             fields = block.hlen(chord_key)
-            group_ttl = block.ttl(group_key)
-        self._renew_group(group_key, group_ttl.result, lifetime_s)
+            group_ttl = block.ttl(self.get_key_for_group(group_id))
+        is_running = is_start or earlier_size.result is not None
+        if self._keeps_chords_longer and not is_running:
+            # A task was redelivered after the end, or Celery has set the size of a group inside a chord.
+            self._expire_as_usual([chord_key, *result_keys])
+            return False
+        self._renew_group(group_id, group_ttl.result)
 
+        size = value if field == _SIZE else earlier_size.result
         finished = fields.result - 1  # one field holds the size
-        return bool(size.result == finished)  # Celery deletes the hash once it has sent the callback
+        return bool(size == finished)  # Celery deletes the hash once it has sent the callback
 
-    def _renew_group(self, key: str, left_s: float | None, lifetime_s: float | None) -> None:
+    def _renew_group(self, group_id: str, left_s: float | None) -> None:
         """Make a saved group last at least as long as its chord's hash."""
+        key = self.get_key_for_group(group_id)
+        lifetime_s = self._chord_lifetime_s
         if not left_s:  # the group is absent, or never expires
             return
-        if not lifetime_s:
+        if lifetime_s is None:
             self._store.touch(key, None)
         elif left_s < lifetime_s:
             self._store.touch(key, lifetime_s * _GROUP_LIFETIMES)
+        else:
+            return
+        # Another worker may have ended the chord meanwhile.
+        if self._keeps_chords_longer and not self._store.hlen(self.get_key_for_chord(group_id)):
+            self._expire_as_usual([key])
+
+    def _prolonged_keys(self, group_id: str) -> list[str]:
+        """Return the keys to which ``result_chord_expires`` has given more time than other results have.
+
+        The base class would pass some of them to ``expire``: not the group, and not the tasks of a nested group.
+        """
+        if not self._keeps_chords_longer:
+            return []
+        chord_key = self.get_key_for_chord(group_id)  # Celery leaves the hash if it cannot read the group
+        task_ids = [field for field in self._store.hkeys(chord_key) if field != _SIZE]
+        return [chord_key, self.get_key_for_group(group_id), *map(self.get_key_for_task, task_ids)]
+
+    def _expire_as_usual(self, keys: list[str]) -> None:
+        """Give keys the lifetime of an ordinary result."""
+        for start in range(0, len(keys), _TOUCHES_PER_BLOCK):
+            with DirectAtomic(self._store) as block:
+                self._touch(block, keys[start : start + _TOUCHES_PER_BLOCK], self.expires)
+
+    def _touch(self, block: DirectAtomic, keys: list[str], timeout_s: float | None) -> None:
+        """Set the timeout of keys in a block. A block would skip a site's own ``touch``, so that is called at once."""
+        store = self._store
+        touch = block.touch if is_own(store, "touch") else store.touch
+        for key in keys:
+            touch(key, timeout_s)
 
 
 @contextmanager
 def _watching_reads() -> Iterator[None]:
-    """Make the backend's ``get`` note a key's first revision, and its ``set`` skip a key that has changed since.
+    """Make the backend's ``get`` note what it first finds under a key, and its ``set`` skip a key that has changed since.
 
     Celery passes only keys and values to these two methods, and a subclass may override them.
     """
-    token = _read_revisions.set({})
+    token = _first_reads.set({})
     try:
         yield
     finally:
-        _read_revisions.reset(token)
+        _first_reads.reset(token)
 
 
 def _polls(

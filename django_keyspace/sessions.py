@@ -6,7 +6,6 @@ Its keys and values are those of Django's engine ``cache``, so a site can switch
 from __future__ import annotations
 
 from contextlib import suppress
-from inspect import unwrap
 from typing import Any, Final
 
 from django.conf import settings
@@ -16,14 +15,13 @@ from django.core.cache import CacheKeyWarning, InvalidCacheKey
 from django.utils.module_loading import import_string
 
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.django_redis.cache import DjangoRedisCache
+from django_keyspace.backend.overrides import is_own, is_own_or_decorated
 from django_keyspace.exceptions import InvalidKey
 from django_keyspace.operations import Call
 
 __all__ = ["SessionStore"]
 
 _INVALID_COOKIE: Final = (InvalidKey, InvalidCacheKey, CacheKeyWarning)
-_OWN_SETS: Final = (KeyspaceCache.set, DjangoRedisCache.set)
 
 
 class SessionStore(cache_sessions.SessionStore):
@@ -56,13 +54,13 @@ class SessionStore(cache_sessions.SessionStore):
 
     def save(self, must_create: bool = False) -> None:
         """Store the session atomically. Raises ``UpdateError`` if it has ended, as after a logout in another tab."""
-        if must_create or not self._can_update():
+        if must_create or not self._can_update("set"):
             return super().save(must_create)
         data = dict(self.items())
         age_s = self.get_expiry_age()
         if self.session_key is None:  # loading has found no session
             raise UpdateError
-        if type(self._cache).set in _OWN_SETS:
+        if is_own(self._cache, "set"):
             is_stored = self._cache._send_operation(*self._update(data, age_s))
         else:
             is_stored = self._cache.set(self.cache_key, data, age_s, xx=True)
@@ -71,22 +69,24 @@ class SessionStore(cache_sessions.SessionStore):
 
     async def asave(self, must_create: bool = False) -> None:
         """Async version of :meth:`save`."""
-        if must_create or not self._can_update():
+        if must_create or not self._can_update("set", "aset"):
             return await super().asave(must_create)
         data = dict(await self.aitems())
         age_s = await self.aget_expiry_age()
         if self.session_key is None:
             raise UpdateError
-        if type(self._cache).set in _OWN_SETS:
+        if is_own(self._cache, "set") and is_own(self._cache, "aset"):
             is_stored = await self._cache._asend_operation(*self._update(data, age_s))
         else:
             is_stored = await self._cache.aset(self.cache_key, data, age_s, xx=True)
         if is_stored is False:
             raise UpdateError
 
-    def _can_update(self) -> bool:
-        """Return False for a new session, and if ``set`` may not know ``xx``. A decorator, as for tracing, passes that on."""
-        return self.session_key is not None and unwrap(type(self._cache).set, stop=_OWN_SETS.__contains__) in _OWN_SETS
+    def _can_update(self, *methods: str) -> bool:
+        """Return False for a new session, and if one of the cache's methods may not know ``xx``."""
+        if self.session_key is None:
+            return False
+        return all(is_own_or_decorated(self._cache, name) for name in methods)
 
     def _update(self, data: dict[str, Any], age_s: int) -> Call:
         """Return the conditional write. ``set(xx=True)`` would first check that the record is readable, as loading has."""

@@ -12,6 +12,7 @@ from kombu.transport import virtual
 from kombu.utils import json
 
 from django_keyspace.backend.celery_writes import guarded
+from django_keyspace.backend.overrides import get_each, skips_get
 from django_keyspace.celery_broker.keys import BOUND, INBOX, READY, Lane, quoted
 from django_keyspace.celery_broker.queue_client import QueueClient
 from django_keyspace.celery_broker.session import Message
@@ -90,7 +91,12 @@ class Channel(virtual.Channel):
         self.session.delete(BOUND + quoted(exchange, queue, routing_key))
 
     def get_table(self, exchange: str) -> list[Any]:
-        bindings = self.session.cache.list_key_values(BOUND + quoted(exchange, ""))
+        cache = self.session.cache
+        prefix = BOUND + quoted(exchange, "")
+        if skips_get(cache, "list_key_values"):  # the site's set has stored the bindings
+            bindings = get_each(cache, cache.list_keys(prefix))
+        else:
+            bindings = cache.list_key_values(prefix)
         return [tuple(json.loads(binding)) for binding in bindings.values()]
 
     def _put(self, queue: str, message: Message, **kwargs: Any) -> None:

@@ -206,7 +206,7 @@ class Session:
         pages = 0
         while keys := self.cache.list_keys(HELD, start, count=100):
             owners = sorted({Held.of(key).owner for key in keys})
-            leases = self.cache.get_many([LEASE + owner for owner in owners])
+            leases = self._leases_of(owners)
             for owner in owners:
                 if LEASE + owner not in leases:
                     with contextlib.suppress(ConditionFailed):
@@ -214,6 +214,12 @@ class Session:
             start = f"{HELD}{owners[-1]};"  # skips the last owner's other keys, since ";" sorts after ":"
             pages += 1
         return pages
+
+    def _leases_of(self, owners: list[str]) -> dict[str, str]:
+        """Return the leases that exist. A block has written them, so a subclass's ``get_many`` may be unable to read them."""
+        with self.cache.batch() as batch:
+            leases = batch.get_many([LEASE + owner for owner in owners])
+        return dict(leases.result)
 
     def _held_by(self, owner: str) -> list[str]:
         return self.cache.list_keys(f"{HELD}{owner}:")

@@ -37,6 +37,11 @@ class TracedCache(KeyspaceCache):
         return super().set(*arguments, **options)
 
 
+class AsyncWrappingCache(KeyspaceCache):
+    async def aset(self, key: Any, value: Any, timeout: Any = None, version: Any = None) -> None:
+        await super().aset(key, value | {"wrapped": True}, timeout, version)
+
+
 @pytest.fixture(params=["sync", "async"])
 def do(request: pytest.FixtureRequest) -> Do:
     if request.param == "sync":
@@ -122,3 +127,23 @@ def test_other_backends_save_with_their_own_set(settings: Any, store_folder: Pat
     session["cart"] = "tea"
     do(session, "save")
     assert session.load()["cart"] == "tea" and ("wrapped" in session.load()) == backend.endswith("WrappingCache")
+
+
+def test_an_async_save_calls_an_override_of_aset(settings: Any, store_folder: Path) -> None:
+    session = log_in(settings, store_folder, f"{__name__}.AsyncWrappingCache")
+    asyncio.run(session.asave())
+    assert session.load() == {"user": "ada", "wrapped": True}
+
+
+def test_a_tool_that_decorates_the_cache_object_sees_an_atomic_save(settings: Any, store_folder: Path, do: Do) -> None:
+    session, cache = log_in(settings, store_folder), caches["default"]
+    real_set = cache.set
+
+    @functools.wraps(real_set)
+    def log_out_and_set(*arguments: Any, **options: Any) -> bool:
+        cache.delete(session.cache_key)
+        return real_set(*arguments, **options)
+
+    with mock.patch.object(cache, "set", log_out_and_set), pytest.raises(UpdateError):
+        do(session, "save")
+    assert cache.keys("*") == []

@@ -158,6 +158,85 @@ def test_an_unfinished_chord_can_outlive_other_results(app: Any) -> None:
         assert caches["jobs"].ttl(key) > 600
 
 
+@pytest.fixture(params=[86_400, 0])
+def patient_app(request: pytest.FixtureRequest, app: Any) -> Any:
+    """An app that keeps results for 600 seconds, and unfinished chords for longer."""
+    app.conf.update(result_expires=600, result_chord_expires=request.param)
+    if not hasattr(app.backend, "chord_expires"):
+        pytest.skip("This release of Celery lacks the setting.")
+    return app
+
+
+def lasting_keys() -> list[str]:
+    """Return the result backend's keys that have more than 600 seconds left."""
+    cache = caches["jobs"]
+    keys = cache.list_keys("celery-task") + cache.list_keys("chord-unlock")
+    return [key for key in keys if cache.ttl(key) is None or cache.ttl(key) > 600]
+
+
+@pytest.mark.parametrize("ending", ["success", "failure", "redelivery", "lost group"])
+def test_the_records_of_a_finished_chord_expire_as_usual(patient_app: Any, ending: str) -> None:
+    backend = patient_app.backend
+    group = start_chord(patient_app, 2).parent
+    first, second = take_jobs(patient_app)
+    backend.mark_as_done(first.id, 1, first)
+    assert len(lasting_keys()) == 3
+    if ending == "lost group":
+        group.delete()
+    if ending == "failure":
+        backend.mark_as_failure(second.id, KeyError("missing"), request=second)
+    else:
+        backend.mark_as_done(second.id, 2, second)
+    if ending == "redelivery":
+        backend.mark_as_done(first.id, 1, first)
+    assert lasting_keys() == []
+    assert patient_app.AsyncResult(first.id).result == 1
+
+
+def test_the_results_of_a_nested_group_expire_as_usual(patient_app: Any) -> None:
+    from celery.app.trace import build_tracer
+
+    total = patient_app.tasks["total"]
+    nested = celery.group(total.s([]), total.s([]), app=patient_app)
+    celery.chord([total.s([]), celery.chain(total.s([]), nested, app=patient_app)], total.s(), app=patient_app).delay()
+    trace = build_tracer("total", total, app=patient_app)
+    ran = []
+    while jobs := take_jobs(patient_app):
+        for job in jobs:
+            trace(job.id, ([],), {}, vars(job))
+            ran.append(job.id)
+    assert len(ran) == 5 and lasting_keys() == []
+
+
+def test_a_task_that_ends_before_the_last_one_is_sent_keeps_its_result_longer(
+    patient_app: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = patient_app.backend
+    monkeypatch.setattr(backend, "set_chord_size", lambda *_: None)
+    start_chord(patient_app, 2)
+    first, _ = take_jobs(patient_app)
+    backend.mark_as_done(first.id, 1, first)
+    assert len(lasting_keys()) == 3 and take_jobs(patient_app) == []
+
+
+def test_a_late_renewal_does_not_keep_the_group_of_a_finished_chord(
+    patient_app: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = patient_app.backend
+    start_chord(patient_app, 2).parent.save()
+    first, second = take_jobs(patient_app)
+    renew = backend._renew_group
+
+    def end_chord_and_renew(*args: Any) -> None:
+        monkeypatch.undo()
+        backend.mark_as_done(second.id, 2, second)
+        renew(*args)
+
+    monkeypatch.setattr(backend, "_renew_group", end_chord_and_renew)
+    backend.mark_as_done(first.id, 1, first)
+    assert len(take_jobs(patient_app)) == 1 and lasting_keys() == []
+
+
 def test_a_failed_task_fails_its_chord(app: Any) -> None:
     result = start_chord(app, 1)
     (job,) = take_jobs(app)

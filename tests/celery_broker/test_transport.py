@@ -133,7 +133,7 @@ def test_a_lease_that_is_renewed_at_the_last_moment_keeps_its_messages(
     send(holder := connect(), 1)
     listen(holder)()
     receive = listen(other := connect())
-    monkeypatch.setattr(caches["Jobs"], "get_many", lambda keys: {})  # the lease was absent a moment ago
+    monkeypatch.setattr(other.transport.session, "_leases_of", lambda _: {})  # the lease was absent a moment ago
     other.transport.session._reclaim()
     assert receive() == []
 
