@@ -25,6 +25,7 @@ from django_keyspace.backend.config.entries import runs_checks
 from django_keyspace.backend.django_redis.client import Client, RedisCacheClient
 from django_keyspace.backend.django_redis.errors import as_redis_error, redis_errors
 from django_keyspace.backend.django_redis.lock import DjangoRedisLock
+from django_keyspace.backend.django_redis.locmem_view import MadeKey
 from django_keyspace.backend.django_redis.options import translate_options
 from django_keyspace.backend.django_redis.patterns import KeyPattern
 from django_keyspace.backend.locks import Seconds
@@ -121,8 +122,20 @@ class DjangoRedisCache(KeyspaceCache):
 
     def _key(self, key: object, version: Version) -> bytes:
         """Return the stored key. Like Redis, this accepts any text without warning about memcached's limits."""
+        if type(key) is MadeKey:
+            return key.stored()
         full = self.key_func(key, self.key_prefix, self.version if version is None else version)
         return stored_key(utf8_key(full))
+
+    def _made_key(self, key: object, version: Version) -> bytes:
+        if type(key) is MadeKey:
+            return key.stored()
+        return super()._made_key(key, version)
+
+    def _ordinary_keys(self, keys: list[Any], version: Version) -> list[bytes] | None:
+        if MadeKey in map(type, keys):
+            return None
+        return super()._ordinary_keys(keys, version)
 
     def _within_limit(self, key: bytes) -> bytes:
         """Shorten a long key as the Redis client does, so that both find the same record."""

@@ -15,6 +15,20 @@ if TYPE_CHECKING:
     from django_keyspace.backend.django_redis.cache import DjangoRedisCache
 
 
+class MadeKey(str):
+    """A listed key that has its prefix and version already. Helpers pass it to the cache's methods, which add nothing to it."""
+
+    __slots__ = ()
+
+    def stored(self) -> bytes:
+        """Return the key of the record."""
+        return _stored(self)
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        """Pickle it as plain text, so that no stored value names this class."""
+        return str, (str(self),)
+
+
 class LocMemView:
     """Maps the results of ``make_key`` to pickles, as the dict of ``LocMemCache`` does.
 
@@ -32,7 +46,7 @@ class LocMemView:
         for call in scan:
             page = scan.take(self._execute(call))
             found += pattern.names(page)
-        return [key.decode(errors="surrogateescape") for key in found]
+        return [MadeKey(key.decode(errors="surrogateescape")) for key in found]
 
     def copy(self) -> dict[str, bytes]:
         """Return a dict of the keys and their pickles."""

@@ -111,6 +111,19 @@ def test_helpers_for_locmem_delete_long_keys_and_collections_but_no_other_prefix
     assert (cache.keys("*"), other.keys("*")) == ([], ["a"])
 
 
+@pytest.mark.parametrize("backend", [DjangoRedisCache, Tenant])
+def test_the_cache_accepts_the_names_that_the_attribute_lists(make_cache, backend):
+    cache = make_cache(backend)
+    cache.set_many({"a": 1, "b": 2, "c": 3, "d" * 2000: 4})
+    a, b, c, long = cache._cache.keys()
+    assert (cache.get(a), cache.get_many([b, c])) == (1, {b: 2, c: 3})
+    cache.delete(a)
+    cache.delete_many([b])
+    cache.delete_many([long])
+    assert cache.keys("*") == ["c"]
+    assert type(pickle.loads(pickle.dumps(c))) is str
+
+
 def test_the_attribute_of_an_empty_cache_is_true_and_hashable(make_cache):
     cache = make_cache()
     assert cache._cache and {cache._cache}
