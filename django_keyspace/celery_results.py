@@ -2,7 +2,7 @@
 
 Results and groups have Celery's usual keys and encoding. In format 1 of chords, ``chord-unlock-GROUP`` is a hash with the chord's
 size and a field for each finished task. A plain counter would count a redelivered task twice, and end the chord too early.
-The size is absent or 0 until Celery has counted the tasks.
+With ``result_chord_expires``, the key ``chord-unlock-GROUP.ended`` tells a task that runs again that its chord is over.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from django_keyspace.backend.celery_writes import (
     DirectAtomic,
     guarded,
 )
-from django_keyspace.backend.overrides import get_each, is_own, skips_get
+from django_keyspace.backend.overrides import get_each, is_own, skips_get, takes_conditions
 
 try:
     from celery import VERSION, exceptions, states
@@ -51,12 +51,13 @@ _GROUP_LIFETIMES: Final = 1.1
 """Renewing a saved group rewrites the ids of all its tasks. It gets some extra time, so that few tasks have to renew it."""
 _SIZE: Final = ""
 """The field with a chord's size. No task has an empty id."""
+_ENDED: Final = ".ended"
 _TOUCHES_PER_BLOCK: Final = 100
 """A touch rewrites its record, so one block for a whole chord could exceed a node's limits."""
 
 
 class _Read(NamedTuple):
-    """What the backend's ``get`` has found. The revision is None if the value came through a site's own method."""
+    """What the backend's ``get`` has found. The revision is None if ``cas`` cannot stand in for the cache's ``set``."""
 
     value: Any
     revision: int | None
@@ -117,10 +118,7 @@ class Backend(KeyValueStoreBackend):
         first_reads = _first_reads.get()
         if first_reads is None:
             return store.get(key)
-        if is_own(store, "get") and is_own(store, "set"):
-            read = _Read(*store.get_with_revision(key))
-        else:
-            read = _Read(store.get(key), revision=None)
+        read = _read_for_update(store, key)
         first_reads.setdefault(key, read)
         return read.value
 
@@ -136,13 +134,15 @@ class Backend(KeyValueStoreBackend):
         timeout_s = self.expires or None
         first_reads = _first_reads.get() or {}
         read = first_reads.get(key)
-        if read is not None and read.revision is not None:  # if the key has changed, the newer value stays
+        # If the key has changed since it was read, the newer value stays.
+        if read is None:
+            guarded(self._alias, lambda: self._store.set(key, value, timeout_s))
+        elif read.revision is not None:
             guarded(self._alias, lambda: self._store.cas(key, None, value, timeout_s, revision=read.revision))
-            return
-        # cas would skip a site's own set. A last look is not atomic, but leaves little time for a change.
-        if read is not None and self._store.get(key) != read.value:
-            return
-        guarded(self._alias, lambda: self._store.set(key, value, timeout_s))
+        elif read.value is None and takes_conditions(self._store, "set"):
+            guarded(self._alias, lambda: self._store.set(key, value, timeout_s, nx=True))
+        elif self._store.get(key) == read.value:  # a last look is not atomic, but leaves little time for a change
+            guarded(self._alias, lambda: self._store.set(key, value, timeout_s))
 
     def delete(self, key: str) -> None:
         guarded(self._alias, lambda: self._store.delete(key))
@@ -217,14 +217,6 @@ class Backend(KeyValueStoreBackend):
             if not pending:
                 return
 
-    def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
-        """Save a chord's group, before Celery sends its tasks."""
-        super()._apply_chord_incr(header_result_args, body, **kwargs)
-        if self._keeps_chords_longer:
-            # With a size from the start, a task that finishes early differs from one that runs again after the end.
-            group_id = header_result_args[0]
-            guarded(self._alias, lambda: self._record(group_id, _SIZE, 0, is_start=True))
-
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record how many tasks a chord waits for. Celery calls this before it sends the last one."""
         guarded(self._alias, lambda: self._record(group_id, _SIZE, chord_size))
@@ -247,7 +239,7 @@ class Backend(KeyValueStoreBackend):
         finally:
             _ending_group.reset(token)
             if prolonged_keys:
-                guarded(self._alias, lambda: self._expire_as_usual(prolonged_keys))
+                guarded(self._alias, lambda: self._end_chord(request.group, prolonged_keys))
 
     def delete_group(self, group_id: str) -> None:
         """Delete a saved group. As with Redis, the end of a chord does not, since a progress bar may still read it."""
@@ -258,29 +250,28 @@ class Backend(KeyValueStoreBackend):
         """Return the count for the base class, which sees only the last task of a chord."""
         return 1
 
-    def _record(self, group_id: str, field: str, value: int, is_start: bool = False) -> bool:
+    def _record(self, group_id: str, field: str, value: int) -> bool:
         """Set a field of a chord's hash, renew what the callback needs, and return whether the callback is due."""
-        store = self._store
         chord_key = self.get_key_for_chord(group_id)
         result_keys = [] if field == _SIZE else [self.get_key_for_task(field)]
-        lifetime_s = self._chord_lifetime_s
-        with DirectAtomic(store) as block:
-            earlier_size = block.hget(chord_key, _SIZE)
+        with DirectAtomic(self._store) as block:
             block.hset(chord_key, field, value)
-            block.touch(chord_key, lifetime_s)
-            self._touch(block, result_keys, lifetime_s)
+            block.touch(chord_key, self._chord_lifetime_s)
+            self._touch(block, result_keys, self._chord_lifetime_s)
+            size = block.hget(chord_key, _SIZE)
             fields = block.hlen(chord_key)
             group_ttl = block.ttl(self.get_key_for_group(group_id))
-        is_running = is_start or earlier_size.result is not None
-        if self._keeps_chords_longer and not is_running:
-            # A task was redelivered after the end, or Celery has set the size of a group inside a chord.
-            self._expire_as_usual([chord_key, *result_keys])
-            return False
-        self._renew_group(group_id, group_ttl.result)
+            has_ended = block.has_key(chord_key + _ENDED)
 
-        size = value if field == _SIZE else earlier_size.result
+        # Celery also sets the size of a group inside a chord. Such a group is not saved, and never ends as a chord.
+        is_running = group_ttl.result != 0 and not has_ended.result
+        if self._keeps_chords_longer and not is_running:
+            self._expire_as_usual([chord_key, *result_keys])
+        else:
+            self._renew_group(group_id, group_ttl.result)
+
         finished = fields.result - 1  # one field holds the size
-        return bool(size == finished)  # Celery deletes the hash once it has sent the callback
+        return bool(size.result == finished)  # Celery deletes the hash once it has sent the callback
 
     def _renew_group(self, group_id: str, left_s: float | None) -> None:
         """Make a saved group last at least as long as its chord's hash."""
@@ -309,6 +300,12 @@ class Backend(KeyValueStoreBackend):
         task_ids = [field for field in self._store.hkeys(chord_key) if field != _SIZE]
         return [chord_key, self.get_key_for_group(group_id), *map(self.get_key_for_task, task_ids)]
 
+    def _end_chord(self, group_id: str, prolonged_keys: list[str]) -> None:
+        """Shorten the lifetime of a chord's records. The mark comes first, so that no redelivered task prolongs them again."""
+        with DirectAtomic(self._store) as block:
+            block.set(self.get_key_for_chord(group_id) + _ENDED, 1, self.expires)
+        self._expire_as_usual(prolonged_keys)
+
     def _expire_as_usual(self, keys: list[str]) -> None:
         """Give keys the lifetime of an ordinary result."""
         for start in range(0, len(keys), _TOUCHES_PER_BLOCK):
@@ -321,6 +318,19 @@ class Backend(KeyValueStoreBackend):
         touch = block.touch if is_own(store, "touch") else store.touch
         for key in keys:
             touch(key, timeout_s)
+
+
+def _read_for_update(store: KeyspaceCache, key: str) -> _Read:
+    """Read a key through the cache's ``get``, with its revision if the cache stores values as they are."""
+    if is_own(store, "get") and is_own(store, "set"):
+        return _Read(*store.get_with_revision(key))
+    value = store.get(key)
+    if value is not None and takes_conditions(store, "set"):
+        # A decorator may trace or encrypt. What it has stored tells which.
+        stored, revision = store.get_with_revision(key)
+        if stored == value:
+            return _Read(value, revision)
+    return _Read(value, revision=None)
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from django.core.cache import CacheKeyWarning, InvalidCacheKey
 from django.utils.module_loading import import_string
 
 from django_keyspace.backend.cache import KeyspaceCache
-from django_keyspace.backend.overrides import is_own, is_own_or_decorated
+from django_keyspace.backend.overrides import is_own, takes_conditions
 from django_keyspace.exceptions import InvalidKey
 from django_keyspace.operations import Call
 
@@ -86,7 +86,7 @@ class SessionStore(cache_sessions.SessionStore):
         """Return False for a new session, and if one of the cache's methods may not know ``xx``."""
         if self.session_key is None:
             return False
-        return all(is_own_or_decorated(self._cache, name) for name in methods)
+        return all(takes_conditions(self._cache, name) for name in methods)
 
     def _update(self, data: dict[str, Any], age_s: int) -> Call:
         """Return the conditional write. ``set(xx=True)`` would first check that the record is readable, as loading has."""

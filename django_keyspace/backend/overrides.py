@@ -7,7 +7,7 @@ They prefer calls that are atomic or take fewer round trips, such as ``cas`` and
 from __future__ import annotations
 
 from collections.abc import Sequence
-from inspect import unwrap
+from inspect import CO_VARKEYWORDS, unwrap
 from types import MethodType
 from typing import Any, Final
 
@@ -26,26 +26,43 @@ def is_own(cache: object, name: str) -> bool:
     return type(method) is MethodType and method.__func__ in _OWN_METHODS[name]
 
 
-def is_own_or_decorated(cache: object, name: str) -> bool:
-    """Like :func:`is_own`, but also accept a decorator, as for tracing. It passes on the arguments that it does not know."""
+def takes_conditions(cache: object, name: str) -> bool:
+    """Return whether ``set`` or ``aset`` is known to take ``nx`` and ``xx``.
+
+    That holds for this package's method, also behind decorators that pass these arguments on, as for tracing.
+    """
 
     def is_original(layer: object) -> bool:
         function = getattr(layer, "__func__", layer)
         return function in _OWN_METHODS[name]
 
-    return is_original(unwrap(getattr(cache, name), stop=is_original))
+    def ends_search(layer: object) -> bool:
+        return is_original(layer) or _refuses_conditions(layer)
+
+    innermost = unwrap(getattr(cache, name), stop=ends_search)
+    return is_original(innermost)
+
+
+def _refuses_conditions(decorator: object) -> bool:
+    code = getattr(decorator, "__code__", None)
+    if code is None or code.co_flags & CO_VARKEYWORDS:
+        return False
+    return not {"nx", "xx"}.issubset(code.co_varnames)
 
 
 def skips_get(cache: KeyspaceCache, reader: str) -> bool:
     """Return whether a site has replaced ``get``, but left a method that reads several values as it was."""
-    if is_own(cache, "get"):
-        return False
     for owner in (cache, *type(cache).__mro__):
-        if reader in vars(owner):
-            return False
-        if "get" in vars(owner):
+        if owner is KeyspaceCache or owner is DjangoRedisCache:
             break
-    return True
+        methods = vars(owner)
+        if reader in methods:
+            # A decorator, as for tracing, tells nothing about the classes below it.
+            if not hasattr(methods[reader], "__wrapped__"):
+                return False
+        elif "get" in methods:
+            return True
+    return False
 
 
 def get_each(cache: KeyspaceCache, keys: Sequence[str]) -> dict[str, Any]:

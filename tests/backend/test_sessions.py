@@ -147,3 +147,19 @@ def test_a_tool_that_decorates_the_cache_object_sees_an_atomic_save(settings: An
     with mock.patch.object(cache, "set", log_out_and_set), pytest.raises(UpdateError):
         do(session, "save")
     assert cache.keys("*") == []
+
+
+def test_a_decorator_that_knows_only_djangos_arguments_gets_no_others(
+    settings: Any, store_folder: Path, do: Do
+) -> None:
+    session, cache = log_in(settings, store_folder), caches["default"]
+    real_set = cache.set
+
+    @functools.wraps(real_set)
+    def narrow_set(key: Any, value: Any, timeout: Any = None, version: Any = None) -> bool:
+        return real_set(key, value, timeout, version)
+
+    session["cart"] = "tea"
+    with mock.patch.object(cache, "set", narrow_set):
+        do(session, "save")
+    assert session.load()["cart"] == "tea"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -54,6 +55,50 @@ class EncryptingObject(KeyspaceCache):
         self.get = lambda key: (token := real_get(key)) and decrypt(token)
 
 
+def traced(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return method(*args, **kwargs)
+
+    return call
+
+
+class Traced(KeyspaceCache):
+    get = traced(KeyspaceCache.get)
+    get_many = traced(KeyspaceCache.get_many)
+    set = traced(KeyspaceCache.set)
+
+
+class TracedObject(KeyspaceCache):
+    """Wraps its methods as Sentry does."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        for name in ("get", "get_many", "set"):
+            setattr(self, name, traced(getattr(self, name)))
+
+
+class TracedEncrypting(TracedObject, Encrypting):
+    pass
+
+
+class EncryptingDecorator(KeyspaceCache):
+    @functools.wraps(KeyspaceCache.set)
+    def set(self, key: Any, value: Any, *args: Any, **kwargs: Any) -> bool:
+        return super().set(key, encrypt(value), *args, **kwargs)
+
+    @functools.wraps(KeyspaceCache.get)
+    def get(self, key: Any) -> Any:
+        token = super().get(key)
+        return token and decrypt(token)
+
+
+class NarrowDecorator(EncryptingDecorator):
+    @functools.wraps(KeyspaceCache.set)
+    def set(self, key: Any, value: Any, timeout: Any) -> bool:
+        return super().set(key, value, timeout)
+
+
 class Tenant(DjangoRedisCache):
     def make_key(self, key: Any, version: Any = None) -> str:
         return super().make_key(f"acme|{key}", version)
@@ -67,7 +112,7 @@ class ShortLived(KeyspaceCache):
         return super().touch(key, 60)
 
 
-ENCRYPTING = [Encrypting, EncryptingInBulk, EncryptingObject]
+ENCRYPTING = [Encrypting, EncryptingInBulk, EncryptingObject, TracedEncrypting, EncryptingDecorator, NarrowDecorator]
 
 
 def alias_of(backend: type, folder: Path) -> dict[str, Any]:
@@ -85,10 +130,12 @@ def app_on(settings: Any, store_folder: Path, tmp_path: Path) -> Iterator[MakeAp
         yield app_on
 
 
-@pytest.mark.parametrize("backend", ENCRYPTING)
-def test_a_retried_task_keeps_its_result(app_on: MakeApp, backend: type) -> None:
+@pytest.mark.parametrize("is_tracked", [False, True])
+@pytest.mark.parametrize("backend", [*ENCRYPTING, Traced])
+def test_a_retried_task_keeps_its_result(app_on: MakeApp, backend: type, is_tracked: bool) -> None:
     app = app_on(backend)
-    app.backend.mark_as_started("id")
+    if is_tracked:
+        app.backend.mark_as_started("id")
     run_first_attempt(app)
     assert app.AsyncResult("id").state == "RETRY"
     app.backend.mark_as_done("id", 3)
@@ -111,20 +158,30 @@ def test_a_late_retry_yields_to_a_result_that_follows_the_last_read(
     assert app.AsyncResult("id").state == "FAILURE"
 
 
-def test_retry_stays_atomic_in_a_subclass_that_leaves_get_and_set(
-    app_on: MakeApp, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_tracked", [False, True])
+@pytest.mark.parametrize("backend", [Tenant, Traced, TracedObject])
+def test_retry_stays_atomic_in_a_subclass_that_leaves_values_as_they_are(
+    app_on: MakeApp, monkeypatch: pytest.MonkeyPatch, backend: type, is_tracked: bool
 ) -> None:
-    app = app_on(Tenant)
-    cache = caches["jobs"]
-    real_cas = cache.cas
+    app = app_on(backend)
+    if is_tracked:
+        app.backend.mark_as_started("id")
 
-    def fail_and_swap(key: str, old: None, value: str, *args: Any, **kwargs: Any) -> bool:
-        cache.set(key, value.replace("RETRY", "FAILURE"))
-        return real_cas(key, old, value, *args, **kwargs)
+    def finish_and_write(alias: str, write: Callable[[], Any]) -> Any:
+        caches["jobs"].set("celery-task-meta-id", '{"status": "SUCCESS", "result": 3}')
+        return write()
 
-    monkeypatch.setattr(cache, "cas", fail_and_swap)
+    monkeypatch.setattr("django_keyspace.celery_results.guarded", finish_and_write)
     run_first_attempt(app)
-    assert app.AsyncResult("id").state == "FAILURE"
+    assert app.AsyncResult("id").state == "SUCCESS"
+
+
+@pytest.mark.parametrize("backend", [Traced, TracedObject])
+def test_a_traced_cache_reads_a_group_at_once(app_on: MakeApp, monkeypatch: pytest.MonkeyPatch, backend: type) -> None:
+    app = app_on(backend)
+    app.backend.mark_as_done("id", 7)
+    monkeypatch.setattr("django_keyspace.celery_results.get_each", None)
+    assert list(app.backend.mget(["celery-task-meta-id"])) == ["celery-task-meta-id"]
 
 
 @pytest.mark.parametrize("backend", [*ENCRYPTING, Tenant])

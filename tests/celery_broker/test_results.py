@@ -219,6 +219,13 @@ def test_a_task_that_ends_before_the_last_one_is_sent_keeps_its_result_longer(
     assert len(lasting_keys()) == 3 and take_jobs(patient_app) == []
 
 
+def test_a_chord_whose_sender_only_saves_the_group_keeps_early_results_longer(patient_app: Any) -> None:
+    """Earlier releases record nothing else before they send the last task."""
+    patient_app.GroupResult("group", [patient_app.AsyncResult(name) for name in "ab"]).save()
+    patient_app.backend.on_chord_part_return(SimpleNamespace(id="a", group="group"), "SUCCESS", 1)
+    assert lasting_keys() == ["celery-taskset-meta-group", "chord-unlock-group"]
+
+
 def test_a_late_renewal_does_not_keep_the_group_of_a_finished_chord(
     patient_app: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
