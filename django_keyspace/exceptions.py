@@ -226,7 +226,7 @@ class DamagedSnapshot(StorageError):
 
 
 class ForeignStore(StorageError):
-    """The folder holds a database that this package did not create, or one in a newer format."""
+    """The folder belongs to a node, or holds a database that this package did not create, or one in a newer format."""
 
     code = "foreign-store"
 

@@ -137,4 +137,9 @@ def socket_error(
         return connection_broke(endpoint, reason)
     if isinstance(error, ssl.SSLError):
         return tls_failed(endpoint, error, security)
+    if isinstance(error, PermissionError) and endpoint.path:
+        return NoConnection(
+            f"The socket {endpoint} cannot be opened: {reason}. Run as the node's user, or use the node's address, "
+            "keyspace://HOST:PORT."
+        )
     return no_connection(endpoint, reason)

@@ -14,6 +14,7 @@ from django.core.management.base import CommandError
 
 from django_keyspace._platform import free_disk_bytes
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace._utils.volumes import folder_content
 from django_keyspace.backend.aliases import entry_config, keyspace_aliases
 from django_keyspace.client.embedded import EmbeddedEngine, Engine
@@ -188,6 +189,7 @@ def target_from(options: Mapping[str, Any], *, may_be_new: bool = False, makes_f
 
 
 def _is_missing_or_empty(path: str) -> bool:
+    require_permission(path)
     if not os.path.lexists(path):
         return True
     return os.path.isdir(path) and not folder_content(path)
@@ -239,6 +241,9 @@ def _target_of_data_folder(path: str, options: Mapping[str, Any]) -> Target:
         store = os.path.join(path, STORE_FOLDER)
         if _is_store(store):
             return _target_of_folder(store, options)
+        socket_path = os.path.join(path, SOCKET_FILE)
+        if os.path.exists(socket_path) and not os.access(socket_path, os.W_OK):
+            raise  # the member may be running, and the error names the permission
         raise ConfigurationError(
             f"{path} belongs to a cluster member that is not running. Start it, or name another member with "
             "--location keyspace://HOST:PORT. If the cluster is lost, see keyspace_recover."

@@ -266,14 +266,18 @@ def _refuse_unknown(options: Mapping[str, object], is_remote: bool) -> None:
 
 
 def _unknown(name: str) -> str:
+    problem = f"There is no option {shown(name, 80)} in OPTIONS."
+    lower_case = str(name).lower()
+    # A node has this flag. The nearest option, 'secret', would take the path for the secret itself.
+    if lower_case in ("secret_file", "secret-file"):
+        return (
+            f"{problem} To read the secret from a file, set the environment variable KEYSPACE_SECRET_FILE to its path."
+        )
     by_lower_case = {option.lower(): option for option in OPTIONS}
-    nearest = difflib.get_close_matches(str(name).lower(), by_lower_case, n=1)
-    hint = f" Did you mean {by_lower_case[nearest[0]]!r}?" if nearest else ""
-    if (
-        str(name).lower().replace("-", "_") == "secret_file"
-    ):  # a node's flag; 'secret' would take the path for the secret
-        hint = " To read the secret from a file, set the environment variable KEYSPACE_SECRET_FILE to its path."
-    return f"There is no option {shown(name, 80)} in OPTIONS.{hint}"
+    nearest = difflib.get_close_matches(lower_case, by_lower_case, n=1)
+    if nearest:
+        return f"{problem} Did you mean {by_lower_case[nearest[0]]!r}?"
+    return problem
 
 
 def _replica(place: Any, address: str) -> str | None:

@@ -153,7 +153,10 @@ def about_full_disks(statuses: list[dict[str, Any]]) -> list[str]:
 def _silent(answers: list[Answer]) -> list[str]:
     """Return each node's error. Only the last one says how to start a node."""
     errors = [f"{answer.name or answer.endpoint}: {answer.error}" for answer in answers if answer.error is not None]
-    return [*map(without_start_advice, errors[:-1]), *errors[-1:]]
+    if not errors:
+        return []
+    *earlier, last = errors
+    return [*map(without_start_advice, earlier), last]
 
 
 def without_start_advice(error: str) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from django.core.management import call_command
 from django.core.management.base import CommandError
 
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace._utils.quoting import printable, without_passwords
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.backend.aliases import keyspace_cache
@@ -256,11 +257,15 @@ def _why_nothing(source: Source, tally: Tally, strip: str) -> Iterator[str]:
 
 
 def _is_own_store(source: str) -> bool:
-    """Return whether the source is a django-keyspace node, or a folder that holds a store."""
+    """Return whether the source is a django-keyspace node, or a folder that holds a store. Raises if this user cannot tell."""
     try:
-        return is_remote(source) or holds_store(parse_store_location(source).location)
+        if is_remote(source):
+            return True
+        path = parse_store_location(source).location
     except ConfigurationError:  # the URL of another server
         return False
+    require_permission(path)
+    return holds_store(path)
 
 
 class _Mark:

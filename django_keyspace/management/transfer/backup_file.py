@@ -25,7 +25,7 @@ from django_keyspace.node.io.disk import DiskFile, HostDisk, HostFile
 from django_keyspace.node.raft import Membership
 from django_keyspace.node.state.snapshot_files import Snapshot, SnapshotReader, SnapshotWriter
 from django_keyspace.operations import MODELS_BASE
-from django_keyspace.store.files.file_ownership import give_to_owner, this_user
+from django_keyspace.store.files.file_ownership import give_to_owner
 from django_keyspace.store.repair.checksums import damaged_keys
 from django_keyspace.store.repair.damaged_file import DamagedFile, kept_counts
 
@@ -299,11 +299,6 @@ def require_target(path: str) -> None:
         raise ConfigurationError(
             f"{path} is a pipe or a device. Nothing was written. Name a regular file, so that the backup can be "
             "verified."
-        )
-    if not os.access(folder, os.W_OK):
-        raise ConfigurationError(
-            f"The folder {folder} cannot be written by {this_user()}. Nothing was written. Correct its owner or "
-            "permissions, or choose another folder."
         )
     if os.path.exists(path) and os.path.getsize(path):
         try:

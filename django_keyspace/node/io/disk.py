@@ -146,7 +146,10 @@ def _explained(what: str, path: str) -> Iterator[None]:
 def _explain(error: OSError, what: str, path: str) -> NoSpace | DiskFailed:
     if error.errno in _FULL:
         return NoSpace(f"Cannot {what} {path}: the disk is full. Free some space on it.")
-    return DiskFailed(f"Cannot {what} {path}: {error.strerror or error}. Check the disk and the system log.")
+    problem = f"Cannot {what} {path}: {error.strerror or error}."
+    if isinstance(error, PermissionError):
+        return DiskFailed(f"{problem} Run the command as the user who owns the folder, or correct the permissions.")
+    return DiskFailed(f"{problem} Check the disk and the system log.")
 
 
 class HostFile:
