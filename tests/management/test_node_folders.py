@@ -61,6 +61,15 @@ def test_an_existing_second_store_opens_and_its_backup_warns(data: Path, setting
         assert "lacks the records of the node" in ran.err and f"--location {ADDRESS}" in ran.err
 
 
+def test_a_store_whose_node_has_become_a_cluster_warns(tmp_path: Path) -> None:
+    create_store(tmp_path / "site")
+    DataFolder(str(tmp_path / "site"), "n1").release()
+    (tmp_path / "site" / "journal").mkdir()
+    ran = run("keyspace_backup", "--location", tmp_path / "site", "--to", tmp_path / "backup", "-v", "0")
+    assert ran.code == 0
+    assert "lacks the records of the node" in ran.err
+
+
 def test_a_store_that_a_node_has_served_opens_without_a_warning(tmp_path: Path) -> None:
     create_store(tmp_path / "site")
     DataFolder(str(tmp_path / "site"), "n1").release()
