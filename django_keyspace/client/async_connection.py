@@ -257,7 +257,8 @@ class LoopConnection(asyncio.Protocol):
             future, due_s, latest_s, call = self._waiting.pop(request_id)
             due_s = extended_s(due_s, latest_s, call)
             if due_s > now_s:
-                self._waiting[request_id] = (future, due_s, due_s, call)  # a deadline is extended only once
+                latest_s = due_s  # a deadline is extended only once
+                self._waiting[request_id] = (future, due_s, latest_s, call)
             elif not future.done():
                 future.set_result(Failure(error, request_id <= self._sent_id, reached=True))
         self._set_timer(min((due_s for _, due_s, _, _ in self._waiting.values()), default=math.inf))

@@ -66,8 +66,10 @@ class Router:
         leveled = with_level(cluster, name, arguments)
         level, _, _, _ = leveled
         node = cluster.leader
-        if level in ANYWHERE and (node is None or not (prefers_leader or _asks_for_changes(name, arguments))):
-            node = cluster.next_reader((), now_s)
+        if level in ANYWHERE:
+            wants_leader = prefers_leader or _asks_for_changes(name, arguments)
+            if node is None or not wants_leader:
+                node = cluster.next_reader((), now_s)
         if node is None:
             return None
         return Ask(node, "at", leveled, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s)

@@ -356,8 +356,8 @@ TABLE = [
     RuntimeMutation(
         "claim-an-expired-key",
         "hides a record provisionally, by a time that no majority knows",
-        "node.replication.reading.reads.NodeReads._require_confirmed_expiry",
-        always(None),
+        "node.replication.reading.reads.NodeReads._has_unconfirmed_expiry",
+        always(False),
         11,
         "clocks",
     ),

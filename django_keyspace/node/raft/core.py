@@ -76,7 +76,9 @@ class Raft:
         """Advance the core's clock by one tick."""
         with self._guard as state:
             state.ticks += 1
-            state.history.compact(state.log.first_index - 1)
+            compacted = state.log.first_index - 1
+            state.history.compact(compacted)
+            state.log.compact(compacted)
             if state.is_leader:
                 leadership.tick(state)
             else:
@@ -317,15 +319,17 @@ class Raft:
 
     def applied(self, index: int) -> None:
         """Report that the state machine has applied everything up to `index`."""
-        was_settled = self._is_settled
+        was_settled = self._is_settled  # the guard assumes that every call creates work
         with self._guard as state:
             state.log.applied_to(index)
             if state.is_leader and not state.is_voter and state.history.latest_index <= index:
                 replication.retire(state)
             elif state.transferee is not None:
                 replication.hand_over(state)
-            elif not state.log.can_take_committed(state.config.apply_bytes_max):
-                self._is_settled = was_settled  # no entries were waiting for room, so this call has created no work
+            else:
+                # The only other work that this can create is entries that have waited for room.
+                has_work = state.log.can_take_committed(state.config.apply_bytes_max)
+                self._is_settled = was_settled and not has_work
 
     def advance(self, ready: Ready) -> None:
         """Report a `Ready` as both persisted and applied. For drivers that work sequentially."""

@@ -6,7 +6,7 @@ The indexes are always in this order::
                                      stable = the last durable index
 
 The tail holds the entries that are not durable yet. It also keeps those of the last finished write, because they are about to
-be committed and applied, and the next append refers to their term.
+be committed and applied, and the next append refers to their term. So it begins at ``stable + 1`` or earlier.
 
 :meth:`Log.take_writes` hands out entries for writing, and :meth:`Log.persisted` learns that they are durable. A new leader may
 replace entries while they are being written. So writes are identified by the number of their `Ready`, not by index and term:
@@ -234,6 +234,12 @@ class Log:
                 del self._tail[: first_written - self._tail_first]
                 self._tail_first = first_written
                 self.stable = write.last_index
+
+    def compact(self, index: int) -> None:
+        """Drop the entries up to `index` from memory, because the storage has compacted them."""
+        if index >= self._tail_first:
+            del self._tail[: index + 1 - self._tail_first]
+            self._tail_first = index + 1
 
     def take_committed(self, bytes_max: int) -> tuple[Entry, ...]:
         """Return the next entries to apply, while fewer than `bytes_max` bytes are handed out and unapplied.

@@ -61,8 +61,9 @@ def send_append(state: State, peer: str, progress: Progress, with_entries: bool)
     """Send one append, or a snapshot if the entries that the peer needs are compacted."""
     prev_index = progress.next_index - 1
     prev_term = state.log.term(prev_index)
-    # Index 0 has a term even when the entries after it are compacted.
-    if prev_term is None or (prev_index == 0 and state.log.first_index > 1):
+    # A compacted entry has no term. Index 0 always has one, so it says nothing about the entries after it.
+    lacks_beginning = prev_index == 0 and state.log.first_index > 1
+    if prev_term is None or lacks_beginning:
         send_snapshot(state, peer, progress)
         return
     entries: tuple[Entry, ...] = ()

@@ -151,7 +151,7 @@ class RaftDriver(LogDriver):
         self.reads.check_caught_up()
         if self.is_running and self.raft.role is Role.FOLLOWER and not self._could_take_over():
             self.raft.report_behind()
-        self._carry_out_all()
+        self._pump_unguarded()
         if self._proposals.is_waiting:
             self.flush_soon()
         if self.is_running and not self._persistence.is_installing:
@@ -254,7 +254,7 @@ class RaftDriver(LogDriver):
             self._entry_builder.pack_waiting()
         if self._notices.take():
             self.raft.send_commits()
-        self._carry_out_all()
+        self._pump_unguarded()
 
     def _applied(self, entries: Sequence[Entry], results: list[list[Any]]) -> None:
         """Answer the writes and reads that were waiting for these applied entries."""
@@ -293,7 +293,7 @@ class RaftDriver(LogDriver):
             for frame in frames:
                 self._receive(sender, frame)
         finally:
-            self._carry_out_all()
+            self._pump_unguarded()
 
     def _receive(self, sender: str, frame: tuple[Any, ...]) -> None:
         kind = frame[0] if frame else None
@@ -357,11 +357,14 @@ class RaftDriver(LogDriver):
 
     @fail_stop
     def _pump(self) -> None:
-        """Carry out the core's work. A method that already stops the node on errors calls :meth:`_carry_out_all`."""
-        self._carry_out_all()
+        """Carry out the core's work, and stop the node on an error."""
+        self._pump_unguarded()
 
-    def _carry_out_all(self) -> None:
-        """Carry out each `Ready` until there is none. A nested call leaves the work to the outer one."""
+    def _pump_unguarded(self) -> None:
+        """Carry out each `Ready` until there is none. A nested call leaves the work to the outer one.
+
+        Only for methods that have :func:`fail_stop` themselves.
+        """
         if self._is_pumping or self.is_over:
             return
         self._is_pumping = True
@@ -424,7 +427,7 @@ class RaftDriver(LogDriver):
         """See :class:`persistence.Driver`."""
         self.pass_time()
         self.raft.persisted(number)
-        self._carry_out_all()
+        self._pump_unguarded()
 
     @fail_stop
     def installing(self, *, begins: bool) -> None:

@@ -174,7 +174,7 @@ def ttl(txn: Any, store: Environment, now_ms: int, database: int, key: bytes) ->
 def latest_expiry_ms(txn: Any, store: Environment, addresses: Sequence[tuple[int, bytes]], now_ms: int) -> int:
     """Return the log time at which the last of these records expired, or 0 if none has.
 
-    A lookup copies its record, so this gives up on large ones, and returns ``now_ms``.
+    A lookup copies its record, so this gives up on large ones. It then assumes the worst, and returns ``now_ms``.
     """
     latest_ms = 0
     room_bytes = PAGE_BYTES_MAX

@@ -424,6 +424,16 @@ def test_a_write_is_replicated_and_applied_without_reading_the_storage() -> None
     assert (leader.committed[-1].data, follower.committed[-1].index) == (b"write", 1)
 
 
+def test_the_last_write_leaves_memory_once_it_is_compacted() -> None:
+    bench = Bench()
+    bench.append((0, 0), [1, 1], commit=2)
+    bench.work()
+    bench.apply()
+    bench.storage.first_index = lambda: 2
+    bench.tick()
+    assert [entry.index for entry in bench.raft._state.log._tail] == [2]
+
+
 def test_a_replaced_entry_of_the_last_write_is_not_applied_before_it_is_durable() -> None:
     bench = Bench()
     bench.append((0, 0), [1, 1])

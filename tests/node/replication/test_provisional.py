@@ -117,6 +117,37 @@ def test_rule_62_an_expiry_waits_until_a_majority_knows_its_time(cluster: Cluste
     assert record is None and provisional(leader, read)
 
 
+def test_rule_62_the_latest_expiry_of_a_read_counts(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    leader.write(put(b"earlier", b"1", 1))
+    leader.write(put(b"later", b"1", 6 * TICK_MS))
+    cluster.run(3 * TICK_MS)
+    read = ("get_many", 0, (b"later", b"earlier"))
+    cluster.cut(leader.name)
+    assert provisional(leader, read)
+    cluster.run(4 * TICK_MS)
+    assert leader.leads and provisional(leader, read) is None
+
+
+def test_a_read_that_is_left_to_a_round_counts_no_hit_or_miss(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    leader.write(put(b"other", b"1"))
+    leader.write(put(b"k", b"1", 2 * TICK_MS))
+    cluster.cut(leader.name)
+    cluster.run(3 * TICK_MS)
+    usage = leader.machine.store._opened().usage
+    before = usage.hits, usage.misses
+    assert provisional(leader, ("get_many", 0, (b"other", b"k"))) is None
+    assert (usage.hits, usage.misses) == before
+
+
+def test_an_answer_has_the_index_of_the_last_write(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    leader.write(put(b"k", b"1"))
+    (_, index, _, node), _ = provisional(leader)
+    assert (index, node) == (leader.runtime.raft.status().commit, leader.name)
+
+
 def test_rule_63_a_node_reports_its_term_only_after_it_has_heard_the_leader(cluster: Cluster) -> None:
     leader = cluster.leader()
     follower, _ = cluster.followers()

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.exceptions import KeyspaceError, TooStale
+from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.io.interfaces import Scheduler
@@ -36,6 +36,8 @@ from django_keyspace.store.reads.queries import READS, at, latest_expiry_ms
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
     from django_keyspace.store.environment import Environment
+
+_NEEDS_ROUND: Final = object()
 
 
 class NodeReads(LogReads):
@@ -82,39 +84,45 @@ class NodeReads(LogReads):
             return None
         store = driver.parts.machine.store
         applied_index = store.applied_index
-        if applied_index < index:
+        if applied_index < index:  # otherwise the store has an entry of this term, and so all of the cluster's data
             return None
         now_ms = max(self._log_clock.now_ms(), store.log_ms)
         try:
             result = store.read_transaction(read[0], partial(self._read_provisionally, read, now_ms))
         except KeyspaceError:  # an error has no claim, and may be due to outdated data
             return None
+        if result is _NEEDS_ROUND:
+            return None
         claim = driver.cluster, raft.term, driver.node, raft.membership.voters
         return (result, applied_index, 0, driver.name), claim
 
     def _read_provisionally(self, read: Call, now_ms: int, txn: Any, store: Environment) -> Any:
-        """Run a read, unless it would hide a record that the next leader might still show. Then raise :class:`TooStale`."""
+        """Return the result of a read, or ``_NEEDS_ROUND`` if it hides a record that the next leader might still show."""
         name = read[0]
         if name not in LOOKUPS:
-            self._require_confirmed_expiry(txn, store, addresses_of(read), now_ms)
+            if self._has_unconfirmed_expiry(txn, store, addresses_of(read), now_ms):
+                return _NEEDS_ROUND
             result, _, _, _ = at(txn, store, now_ms, "safe", 0, None, read)
             return result
+        # A record that a lookup finds has not expired. So it runs first, and only its misses are checked.
+        usage = store.usage
+        counted = usage.hits, usage.misses
         result = READS[name](txn, store, now_ms, *read[1:])
         missed = missed_addresses(read, result)
-        if missed:
-            self._require_confirmed_expiry(txn, store, missed, now_ms)
+        if missed and self._has_unconfirmed_expiry(txn, store, missed, now_ms):
+            usage.hits, usage.misses = counted  # the read is repeated, and must count only once
+            return _NEEDS_ROUND
         return result
 
-    def _require_confirmed_expiry(
+    def _has_unconfirmed_expiry(
         self, txn: Any, store: Environment, addresses: Sequence[tuple[int, bytes]], now_ms: int
-    ) -> None:
-        """Raise :class:`TooStale` if a record has expired at a log time that no majority has heard yet (rule 62)."""
+    ) -> bool:
+        """Return whether a record has expired at a log time that no majority has heard yet (rule 62)."""
         expired_ms = latest_expiry_ms(txn, store, addresses, now_ms)
         if not expired_ms:
-            return
+            return False
         confirmed = self._confirmed_view(now_ms, self._raft_driver.raft.confirmed_log_time_ms)
-        if expired_ms > confirmed.now_ms:
-            raise TooStale("A record has expired since the last round.")
+        return expired_ms > confirmed.now_ms
 
     def term_report(self) -> TermReport | None:
         """See :meth:`Reads.term_report`. An old copy of a folder may have any term, but no leader links to it (rule 63)."""
