@@ -44,6 +44,13 @@ _STORED_PART: Final = 2**26 - 1
 _LOADED_PART: Final = 2**53 - 1 - _STORED_PART
 
 
+class _RevisionField(forms.IntegerField):
+    """The hidden version. No user edits it, and one that differs from the current version may still be up to date."""
+
+    def has_changed(self, initial: object, data: object) -> bool:
+        return False
+
+
 class PartialSaveForm(FormHooks):
     """Base of forms whose object, when it is saved, keeps concurrent changes of the fields that are not in the form."""
 
@@ -79,7 +86,7 @@ class ModelForm(PartialSaveForm):
         if REVISION_NAME not in self.fields and not self.instance._state.adding:
             # A subclass may still remove or disable fields, so the version is computed when it is needed.
             shown = functools.partial(self._version_of, self.instance._state.record)
-            self.fields[REVISION_NAME] = forms.IntegerField(required=False, widget=forms.HiddenInput, initial=shown)
+            self.fields[REVISION_NAME] = _RevisionField(required=False, widget=forms.HiddenInput, initial=shown)
             self._guards = True
         else:
             self._guards = False

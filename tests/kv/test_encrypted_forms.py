@@ -86,6 +86,21 @@ def test_unrelated_saves_cause_no_conflict(define: Define, token: object, merges
     assert model.objects.values_list("name", "token", "logins").get() == ("Ada L.", token, 2)
 
 
+def test_the_revision_never_counts_as_edited(define: Define) -> None:
+    model = accounts(define)
+    posted = edited_page(model)
+    log_in(model)  # the new stored form gives another revision
+    assert not form_of(model, posted | {"name": "Ada"}).has_changed()
+    assert form_of(model, posted | {"revision": ""}).changed_data == ["name"]
+    form = form_of(model, posted)
+    form.save(commit=False).save(update_fields=form.changed_data)
+    assert model.objects.get().name == "Ada L."
+
+    outdated = form_of(model, posted)
+    assert not outdated.has_changed()
+    assert outdated.has_error("__all__", "conflict")
+
+
 @pytest.mark.parametrize(("token", "other"), VALUES, ids=repr)
 def test_a_changed_value_is_a_conflict(define: Define, token: object, other: object) -> None:
     model = accounts(define, token)
