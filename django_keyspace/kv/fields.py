@@ -16,6 +16,7 @@ any other                       what its hooks would give a database (``field_ho
 ==============================  ========================================================================================
 
 Queries, keys and indexes work on *column values*: Python values, but for a custom field what a database would hold.
+A time of day counts without its zone (``queries/times.py``).
 
 A :class:`FieldPlan` describes one field of one model: how to clean, store, load and order its values. As with Django's
 own models, only ``full_clean`` checks validators, choices and lengths. Each save refuses what a table's column would
@@ -57,6 +58,7 @@ from django_keyspace.kv.field_hooks import (
 )
 from django_keyspace.kv.queries.functions import in_utc, text_of
 from django_keyspace.kv.queries.terms import Json
+from django_keyspace.kv.queries.times import without_zone
 from django_keyspace.operations import INT64_MAX, INT64_MIN
 
 Function = Callable[[Any], Any]
@@ -209,9 +211,11 @@ class FieldPlan:
         has_pre_save: whether the field's ``pre_save`` must run on each save.
         is_automatic: whether it has ``auto_now`` or ``auto_now_add``.
         is_volatile: whether its default differs from call to call, so that an old object has to store it.
+        loads_by_to_python: whether a custom field's ``to_python`` stands in for ``from_db_value``.
     """
 
     is_custom = False
+    loads_by_to_python = False
 
     def __new__(cls, field: models.Field[Any, Any]) -> FieldPlan:
         if cls is not FieldPlan or not _is_custom(field):
@@ -312,11 +316,21 @@ class FieldPlan:
             return self.field.get_prep_value(value)
         if type(value) is not self._exact and value is not None:
             value = self._convert(value, is_lookup=True)
+        if self.kind is datetime.time:
+            return without_zone(value)
         if value is None or self._refine is None:
             return value
         if self.kind in (int, Decimal):  # a column's range and precision do not limit what it is compared with
             return value
         return self._refine(value)
+
+    def prepared_for_derived(self, value: Any) -> Any:
+        """Like :meth:`prepared`, for a comparison with what is computed from the field, such as a sum or a JSON key."""
+        return self.prepared(value)
+
+    def prepared_part(self, value: Any) -> Any:
+        """Like :meth:`prepared`, for the part of a document that JSON's ``contains`` looks for."""
+        return self.prepared(value)
 
     def other_forms(self, value: Any) -> list[Any]:
         """Return the column values that also count as equal: what only ``get_db_prep_save`` makes, if loading undoes that."""
@@ -379,7 +393,10 @@ class FieldPlan:
 
     def column(self, stored: Any) -> Any:
         """Return the column value of a stored value."""
-        return stored if type(stored) is self.plain else self.loaded(stored)
+        if type(stored) is self.plain:
+            return stored
+        value = self.loaded(stored)
+        return without_zone(value) if self.kind is datetime.time else value
 
     def columns(self, stored: list[Any]) -> list[Any]:
         """Return :meth:`column` for each of many values."""
@@ -398,6 +415,10 @@ class FieldPlan:
     def from_column(self, value: Any) -> Any:
         """Return the Python value of a column value."""
         return value
+
+    def from_derived(self, value: Any) -> Any:
+        """Like :meth:`from_column`, for what is computed from the field, such as a sum."""
+        return self.from_column(value)
 
     def default(self) -> Any:
         """Return the value, or the expression, for an object that was stored before the field existed."""
@@ -570,7 +591,7 @@ class CustomFieldPlan(FieldPlan):
     def prepared(self, value: Any) -> Any:
         if value is None:
             return None if self.field.null and self.stored(None) is None else self._for_lookup(None)
-        return self._convert(value, self._for_lookup, is_lookup=True)
+        return without_zone(self._convert(value, self._for_lookup, is_lookup=True))
 
     def _for_lookup(self, value: Any) -> Any:
         found = self._for_column(value, self._hooks.for_lookup)
@@ -612,9 +633,10 @@ class CustomFieldPlan(FieldPlan):
     def column(self, stored: Any) -> Any:
         if stored is None or type(stored) is self.kind:
             return stored
-        if self._is_untyped and self.kind is not str:
-            return typed(type(self._hooks.prepare(self.loaded(stored))), stored)
-        return typed(self.kind, stored)
+        kind = self.kind
+        if self._is_untyped and kind is not str:
+            kind = type(self._hooks.prepare(self.loaded(stored)))
+        return without_zone(typed(kind, stored))
 
     def from_column(self, value: Any) -> Any:
         return self._python(plain_form(value))

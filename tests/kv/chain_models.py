@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import json
 from decimal import Decimal
@@ -36,6 +37,39 @@ class TagField(models.TextField):
         return None if value is None else value.removeprefix("#")
 
 
+class StarsField(models.IntegerField):
+    """Keeps a rating between 1 and 5. A sum, or a number that it is compared with, may be greater."""
+
+    def to_python(self, value: Any) -> Any:
+        return None if value is None else min(max(int(value), 1), 5)
+
+
+class LoginField(models.TextField):
+    """Text in lower case. ``TextField.get_prep_value`` calls ``to_python``, so the ORM applies it to operands, too."""
+
+    def to_python(self, value: Any) -> Any:
+        return None if value is None else str(value).lower()
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    is_public: bool
+    photos: int
+
+
+class OptionsField(models.JSONField):
+    """A document that is loaded as a dataclass. Its ``to_python`` fails on a part of a document."""
+
+    def to_python(self, value: Any) -> Any:
+        return value if isinstance(value, Options | None) else Options(**value)
+
+    def get_prep_value(self, value: Any) -> Any:
+        return dataclasses.asdict(value) if isinstance(value, Options) else value
+
+    def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
+        return self.to_python(super().from_db_value(value, expression, connection))
+
+
 class SetDecoder(json.JSONDecoder):
     """Adds a member that JSON cannot hold. Key-value models do not use a decoder, so :func:`plain` ignores the member."""
 
@@ -59,6 +93,9 @@ def define(name: str, base: Any, **options: Any) -> Any:
         "took": models.DurationField(),
         "cents": CentsField(null=True, db_index=True),
         "tag": TagField(),
+        "stars": StarsField(null=True),
+        "login": LoginField(),
+        "options": OptionsField(),
         "data": models.JSONField(encoder=DjangoJSONEncoder, decoder=SetDecoder),
     }
     meta = type("Meta", (), {"app_label": "chains", **options})
@@ -82,6 +119,8 @@ def plain(value: Any) -> Any:
         return type(value).__name__, round(float(value), 8) + 0.0
     if isinstance(value, datetime.date):  # freezegun has classes of its own
         return "date", value.isoformat()
+    if isinstance(value, datetime.time):  # PostgreSQL does not store the zone
+        return type(value).__name__, value.replace(tzinfo=None)
     return type(value).__name__, value
 
 
@@ -96,7 +135,8 @@ def counted(results: Any) -> int:
 
 
 NAMES = vars(lookups) | vars(models) | vars(functions)
-NAMES |= {"Decimal": Decimal, "KT": KT, "ZoneInfo": ZoneInfo, "CentsField": CentsField, "bag": bag, "counted": counted}
+NAMES |= {"Decimal": Decimal, "KT": KT, "ZoneInfo": ZoneInfo, "bag": bag, "counted": counted}
+NAMES |= {"CentsField": CentsField, "StarsField": StarsField, "Options": Options}
 
 
 def outcome(model: Any, statement: str) -> Any:

@@ -2,6 +2,9 @@
 
 The rules avoid what the manual lists as differing from PostgreSQL. Orders say where None goes, no divisor is zero, and
 ``Greatest`` gets no None. A ``Trunc`` of a datetime is never compared with another datetime.
+
+Without ``orm_hooks``, a field's ``to_python`` converts what the field itself is compared with. So ``stars`` meets only numbers
+that it would keep. A ``score`` and a ``label`` are computed from ``stars`` and ``login``, and meet any value.
 """
 
 from __future__ import annotations
@@ -21,6 +24,9 @@ FIELDS: dict[str, list[str]] = {
     "cents": ["cents"],
     "tag": ["tag"],
     "json": ["data"],
+    "stars": ["stars"],
+    "login": ["login"],
+    "options": ["options"],
 }
 """The model's fields, by the type of their values."""
 
@@ -39,7 +45,12 @@ LITERALS: dict[str, list[str]] = {
     "json": [
         "{}", "{'amount': <a int>, 'theme': None}", "{'amount': None, 'theme': <a text>}",
         "{'amount': <a int>, 'due': <a day>, 'in': {'due': <a day>}}", "{'theme': <a text>, 'cost': <a money>}",
+        "{'tags': [<a tag>, <a int>, [<a tag>], {'b': 1}]}", "{'tags': <a tag>}", "{'tags': {<a tag>: 1}}",
     ],
+    "stars": ["1", "2", "4", "5"],
+    "score": ["-1", "0", "3", "5", "6", "9"],
+    "login": ["'ada'", "'Bob'", "' eve'"],
+    "options": ["Options(<a bool>, <a int>)"],
     "item": ["<a int>", "<a text>", "<a day>", "<a money>"],
 }  # fmt: skip
 """Plain values, by their type. ``<a day>`` stands for one, and ``<maybe day>`` for one or None."""
@@ -82,6 +93,18 @@ EXPRESSIONS: dict[str, list[str]] = {
     ],
     "tag": ["Lower(<tag>)", "RTrim(<tag>)", "Coalesce(<tag>, <tag>)", "Concat(<tag>, <tag>)", "Case(When(<q>, then=<tag>))"],
     "json": ["Coalesce(<json>, <json>)", "Case(When(<q>, then=<json>), default=<json>)"],
+    "parsed": [
+        "Cast(Cast('data', TextField()), JSONField())", "Cast(Cast(<int>, TextField()), JSONField())",
+        "Cast(Concat(Value('[\"'), 's', Value('\", null]'), output_field=TextField()), JSONField())",
+    ],
+    "score": [
+        "Coalesce('stars', <a score>)", "Abs(<score>)", "Sign(<score>)", "Greatest(Coalesce('stars', 0), <a score>)",
+        "Case(When(<q>, then='stars'), default=<a score>)", "ExpressionWrapper(F('stars') * 2, StarsField())",
+    ],
+    "label": [
+        "Upper('login')", "Concat(<label>, Value(' in Rome', TextField()))", "LTrim(<label>)", "Reverse(<label>)",
+        "Replace('login', Value('a', TextField()), Value('A', TextField()))", "Coalesce(<label>, 't')",
+    ],
     "item": ["F('data__amount')", "F('data__theme')", "F('data__due')", "F('data__in__due')", "F('data__cost')"],
 }  # fmt: skip
 """By the type of their values. ``<day>`` stands for a field, an annotation or another expression."""
@@ -100,6 +123,8 @@ AGGREGATES: dict[str, list[str]] = {
     "span": ["Sum(<span>)", "Max(<span>)"],
     "cents": ["Sum(<cents>)", "Max(<cents>)", "Sum(<cents>, filter=<q>, default=<a cents>)"],
     "tag": ["Min(<tag>)", "Max(<tag>, filter=<q>, default=<a tag>)"],
+    "score": ["Sum('stars')", "Max('stars')", "Sum(<score>)", "Min('stars', filter=<q>, default=<a score>)"],
+    "label": ["Max('login')", "Min(<label>)"],
 }  # fmt: skip
 
 LOOKUPS: dict[str, list[str]] = {
@@ -120,6 +145,16 @@ LOOKUPS: dict[str, list[str]] = {
     "json": [
         "=<a json>", "__due=<a day>", "__in__due__in=[<a day>, <a day>]", "__cost=<a money>", "__contains={'due': <a day>}",
         "__theme=None", "__theme=Value(None, JSONField())", "__theme__icontains='U'", "__has_key='due'", "__amount=<a int>",
+        "__tags__has_key=<a tag>", "__tags__has_keys=[<a tag>, <a tag>]", "__tags__has_any_keys=[<a tag>, '1']",
+    ],
+    "parsed": ["=<a int>", "__amount=<a int>", "__has_key=<a text>"],
+    "stars": ["__<cmp>=<a stars>"],
+    "score": ["__<cmp>=<a score>", "__<cmp>=str(<a score>)", "__in=[<a score>, <a score>]", "__range=(0, <a score>)"],
+    "login": ["__<cmp>=<a login>"],
+    "label": ["__<cmp>=<a login>", "__contains='R'"],
+    "options": [
+        "=<a options>", "__is_public=<a bool>", "__photos__<cmp>=<a int>", "__photos__in=[<a int>, <a int>]",
+        "__has_key='photos'", "__contains={'photos': <a int>}",
     ],
     "item": ["=<a item>", "__in=[<a item>, <a item>]", "=Value(None, JSONField())"],
 }  # fmt: skip
@@ -134,9 +169,13 @@ WORDS: dict[str, list[str]] = {
 VALUES = (
     "n=<a int>, m=<maybe int>, price=<a money>, fee=<maybe money>, s=<a text>, t=<maybe tag>, "
     "on=<a bool>, day=<a day>, at=<maybe moment>, start=<a clock>, end=<maybe clock>, took=<a span>, "
-    "cents=<maybe cents>, tag=<a tag>, data=<a json>"
+    "cents=<maybe cents>, tag=<a tag>, data=<a json>, stars=<maybe stars>, login=<a login>, options=<a options>"
 )
-UNORDERED = ("json", "item")
+ADD_ZONES = (
+    "M.objects.filter(pk__lte=3).update(start=time(9, tzinfo=UTC), end=time(1, tzinfo=timezone(timedelta(hours=5))))"
+)
+"""A statement that gives some times of day a zone, which SQLite would refuse."""
+UNORDERED = ("json", "item", "parsed", "options")
 """Databases have their own ways to sort JSON."""
 
 Names = dict[str, str]

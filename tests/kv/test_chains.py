@@ -55,6 +55,7 @@ def differences(model: Any, seed: int) -> Iterator[str]:
     """Run a seed's program, and describe each statement with another result than the ORM's."""
     chance = random.Random(seed)
     program = [chains.creation(chance, pk) for pk in range(1, OBJECTS + 1)]
+    program.append(chains.ADD_ZONES)
     program += [chains.statement(chance) for _ in range(STATEMENTS)]
     refused = 0
     for statement in program:

@@ -219,6 +219,39 @@ def test_json_null_as_on_postgresql(objects: None) -> None:
     assert not first.filter(data__theme__startswith="n").exists()
 
 
+def test_key_lookups_find_strings_as_on_postgresql(define: Define) -> None:
+    model = define(data=models.JSONField())
+    for data in (["tea", "jam"], "tea", {"tea": 1}, [["tea"], {"tea": 1}, 1], "teapot"):
+        model.objects.create(data=data)
+    keys = model.objects.values_list("pk", flat=True)
+    assert list(keys.filter(data__has_key="tea")) == list(keys.filter(data__has_any_keys=["tea", 1])) == [1, 2, 3]
+    assert list(keys.filter(data__has_keys=["tea", "jam"])) == [1]
+
+
+def test_a_cast_to_json_parses_text(define: Define) -> None:
+    model = define(text=models.TextField(null=True), data=models.JSONField(null=True))
+    for text in ('{"a": [1]}', '"12"', "12", "null", None):
+        model.objects.create(text=text)
+    parsed = Cast("text", models.JSONField())
+    assert model.objects.annotate(x=parsed).get(x__a__0=1).pk == 1
+    assert model.objects.annotate(x=parsed).get(x__isnull=True).pk == 5
+    model.objects.update(data=parsed)
+    assert [thing.data for thing in model.objects.all()] == [{"a": [1]}, "12", 12, None, None]
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [("", "takes valid JSON"), ("{'a': 1}", "double quotes"), ("[NaN]", "has no NaN"), ("[" * 200_000, "too deeply")],
+    ids=["empty", "quotes", "NaN", "deep"],
+)
+def test_a_cast_to_json_refuses_other_text(define: Define, text: str, cause: str) -> None:
+    model = define(text=models.TextField(), data=models.JSONField(null=True))
+    model.objects.create(text=text)
+    with pytest.raises(kv.QueryError, match=cause):
+        model.objects.update(data=Cast("text", models.JSONField()))
+    assert model.objects.get().data is None
+
+
 def test_casts_apply_precision_and_length_as_on_postgresql(objects: None) -> None:
     Lenient.objects.update(price="0.25", s="abc")
     casts = (

@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import datetime
 import functools
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Final
 
 from django_keyspace._utils.interrupts import reraise_interrupt
+from django_keyspace.kv import fields
 from django_keyspace.kv.earlier_releases.code_inspection import parses_json
 from django_keyspace.kv.earlier_releases.hooks import LenientHooks
-from django_keyspace.kv.errors import ModelChanged
-from django_keyspace.kv.field_hooks import HOOK_ERRORS
+from django_keyspace.kv.errors import InvalidValue, ModelChanged
+from django_keyspace.kv.field_hooks import HOOK_ERRORS, FieldHooks
 from django_keyspace.kv.fields import CustomFieldPlan, plain_form, typed
+from django_keyspace.kv.queries.lookups import JSON_LOOKUPS
 from django_keyspace.kv.queries.terms import Json
+
+_REFUSED: Final = object()
 
 
 class LenientFieldPlan(CustomFieldPlan):
     """The plan of a custom field without ``Meta.orm_hooks``: the ORM's rules, with exceptions for earlier releases."""
 
-    _hooks_class = LenientHooks
+    _hooks_class: type[FieldHooks] = LenientHooks
 
     def _for_saving(self, value: Any) -> Any:
         stored = super()._for_saving(value)
@@ -61,6 +66,76 @@ class LenientFieldPlan(CustomFieldPlan):
     def _parses_json(self) -> bool:
         return parses_json(getattr(self.field, "from_db_value", None))
 
+    # ------------------------------------------------------------------------------------------- derived values
+
+    @functools.cached_property
+    def _uncleaned(self) -> _UncleanedPlan:
+        return _UncleanedPlan(self.field)
+
+    def prepared_for_derived(self, value: Any) -> Any:
+        """Convert an operand as the ORM does, since ``to_python`` is meant for whole values of the field."""
+        try:
+            prepared = self._uncleaned.prepared(value)
+        except InvalidValue:
+            return self._prepared_as_earlier(value)
+        unconverted = _unless_refused(self._prepared_without_hooks, value)
+        if unconverted is _REFUSED or unconverted == prepared:
+            return prepared
+        # The field's hooks have changed the operand, but may have misread it, since they expect to_python() to parse it.
+        is_unparsed_text = isinstance(value, str) and not isinstance(unconverted, str)
+        if is_unparsed_text:  # value * 100 would repeat the digits
+            return self._prepared_as_earlier(value)
+        # In the same way, " ".join(value) would get the stored form of a list of words, and join its letters.
+        is_stored_form = _unless_refused(self.prepared, value) == unconverted
+        return unconverted if is_stored_form else prepared
+
+    def _prepared_as_earlier(self, value: Any) -> Any:
+        """Convert an operand for which the ORM's way fails. Release 0.12.0 ran ``to_python`` first, and 0.11.0 no hook."""
+        conversions = [self.prepared, self._prepared_without_hooks]
+        if self.kind is Json:  # to_python() might make a whole document of a key's value
+            conversions.reverse()
+        for convert in conversions:
+            prepared = _unless_refused(convert, value)
+            if prepared is not _REFUSED:
+                return prepared
+        return self.prepared(value)  # raises the field's own error
+
+    def _prepared_without_hooks(self, value: Any) -> Any:
+        return fields.STOCK_PLANS[self.kind].prepared(value)  # this module is imported while that table is made
+
+    def prepared_part(self, value: Any) -> Any:
+        """``to_python`` may normalize a part, as it did the stored documents, but must not refuse or complete it."""
+        cleaned = _unless_refused(self.prepared, value)
+        if cleaned is _REFUSED:
+            return self.prepared_for_derived(value)
+        given = _unless_refused(self._uncleaned.prepared, value)
+        only_adds_defaults = given is not _REFUSED and JSON_LOOKUPS["contains"](cleaned, given)
+        return given if only_adds_defaults else cleaned
+
+    @property
+    def loads_by_to_python(self) -> bool:  # type: ignore[override]
+        return not self._hooks.converters
+
+    def from_derived(self, value: Any) -> Any:
+        """``to_python`` may load a result, such as cents into an amount of money, but must not refuse or normalize it."""
+        if not self.loads_by_to_python:
+            return self.from_column(value)
+        stored = plain_form(value)
+        try:
+            loaded = self._python(stored)
+            # A value that would be stored as it is needs no loading, so to_python() has only replaced the result.
+            is_normalized = not self._is_form_of(loaded, stored) and self._is_stored_as_it_is(loaded)
+            if not is_normalized:
+                return loaded
+        except HOOK_ERRORS as error:
+            reraise_interrupt(error)
+        return self._as_from_database(stored)
+
+    def _is_stored_as_it_is(self, value: Any) -> bool:
+        return (_unless_refused(self._hooks.prepare, value) == value) is True  # an array compares to another array
+
+    # ------------------------------------------------------------------------------------------- former stored forms
+
     def column(self, stored: Any) -> Any:
         return None if stored is None else super().column(self._adapted(stored))
 
@@ -95,7 +170,8 @@ class LenientFieldPlan(CustomFieldPlan):
         """Return the saved form of a value that was stored before 0.3.0, if both forms load as the same value.
 
         Arguments:
-            may_narrow: also apply one that normalizes values, such as to lower case.
+            may_narrow: also return a saved form that loads as another value, because the field's hook normalizes it, such as
+                to lower case. That loses information, so only ``keyspace_reindex`` asks for it, and then needs ``--narrow``.
         """
         hooks = self._hooks
         if not hooks.adapts:
@@ -148,3 +224,18 @@ class LenientFieldPlan(CustomFieldPlan):
         loaded = self._python(saved)
         is_alike = not isinstance(sought, int | float) or self._python(sought) == loaded  # text may be unsafe to load
         return [self.column(saved)] if is_alike and self._is_form_of(loaded, sought) else []
+
+
+class _UncleanedPlan(LenientFieldPlan):
+    """Prepares operands without ``to_python``. Unlike ``OrmFieldPlan``, it gives them the type of the lenient column."""
+
+    _hooks_class = FieldHooks
+
+
+def _unless_refused(convert: Callable[[Any], Any], value: Any) -> Any:
+    """Return the result of a conversion, or ``_REFUSED``. A site's hook may refuse a value with any exception."""
+    try:
+        return convert(value)
+    except Exception as error:
+        reraise_interrupt(error, lambda: convert(value))
+        return _REFUSED

@@ -11,7 +11,7 @@ import random
 import uuid
 from collections.abc import Callable, Iterable
 from decimal import ROUND_HALF_UP, Context, Decimal
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
 from django.conf import settings
@@ -53,6 +53,21 @@ def json_item(key: str, document: object) -> object:
     except (LookupError, ValueError):
         return None
     return Json.NULL if item is None else item
+
+
+def parse_json(text: str) -> object:
+    """``Cast`` of text to a ``JSONField``."""
+    try:
+        document = json.loads(text, parse_constant=_refuse_constant)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"a Cast to a JSONField takes valid JSON, with strings in double quotes ({error})") from error
+    except RecursionError:
+        raise ValueError("the JSON is nested too deeply") from None
+    return Json.NULL if document is None else document
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"a Cast to a JSONField takes valid JSON, which has no {name}")
 
 
 def cast(kind: type, value: Any) -> object:

@@ -94,7 +94,10 @@ def _json_contained_by(part: object, whole: object) -> bool:
 
 
 def _has_key(value: object, key: object) -> bool:
-    return isinstance(value, dict) and str(key) in value
+    """As in PostgreSQL, the strings of a list count as its keys, and a string as its own key."""
+    if isinstance(value, dict | list):
+        return str(key) in value
+    return value == str(key)
 
 
 def _has_keys(combine: Callable[[Iterable[bool]], bool], value: object, keys: Iterable[object]) -> bool:

@@ -28,7 +28,7 @@ from django_keyspace.kv.aggregates import Reduction, reductions_of
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.expressions import is_expression
 from django_keyspace.kv.fields import STOCK_PLANS, Computed, FieldPlan, make_plan
-from django_keyspace.kv.queries import functions, limits
+from django_keyspace.kv.queries import functions, limits, times
 from django_keyspace.kv.queries.functions import DATES, common_kind
 from django_keyspace.kv.queries.lookups import (
     COMPARISONS,
@@ -63,11 +63,12 @@ _ROUNDING: Final = {"gt": math.floor, "lte": math.floor, "gte": math.ceil, "lt":
 """For a fraction as a bound of integers: ``n > 1.5`` is ``n > 1``, and ``n >= 1.5`` is ``n >= 2``."""
 _HUGE: Final = 2**200
 """Far beyond the 64 bits of a stored integer."""
-_KEEP_FIELD: Final = frozenset(
-    {"Coalesce", "NullIf", "Greatest", "Least"}
-    | {"Abs", "Ceil", "Floor", "Round", "Sign"}
-    | {"Lower", "Upper", "Trim", "LTrim", "RTrim", "Concat", "Replace", "Reverse"}
+_KEEP_TO_PYTHON: Final = frozenset(
+    {"Coalesce", "NullIf", "Greatest", "Least", "Abs", "Round", "Lower", "Upper", "Trim"}
 )
+"""The functions whose result is loaded by ``to_python`` if that loads their first argument. The ORM never does this, so the
+list has only those on which earlier programs rely."""
+_KEEP_FIELD: Final = _KEEP_TO_PYTHON | {"Ceil", "Floor", "Sign", "LTrim", "RTrim", "Concat", "Replace", "Reverse"}
 """The functions whose result has the field of their first argument."""
 _FIELDS_WITH_OPTIONS: Final = (models.DecimalField, models.JSONField, models.GenericIPAddressField)
 """Django's fields that convert an operand in their own way, such as by ``max_digits`` or an ``encoder``."""
@@ -145,14 +146,26 @@ class Resolver:
 
     def output(self, term: Term) -> Term:
         """Return a term for the value that users see, after a custom field's ``from_db_value``."""
-        plan = self._output_plan(term)
-        if term.kind is Json and _is_key(term):
-            plan = None  # from_db_value() could not tell a part of a document from a whole one
-        if plan is not None and plan.is_custom:
-            return Function("load", plan.from_column, object, _without_json_null(term), strict=False)
+        plan = self._loading_plan(term)
+        if plan is not None:
+            load = plan.from_column if _is_stored_value(term) else plan.from_derived
+            return Function("load", load, object, _shown_time(_without_json_null(term)), strict=False)
         if term.kind is Json:
             return _without_json_null(term)
-        return _converted(term, _output_kind(term))
+        return _shown_time(_converted(term, _output_kind(term)))
+
+    def _loading_plan(self, term: Term) -> FieldPlan | None:
+        """Return the plan of the custom field that loads the results of a term, if there is one."""
+        plan = self._output_plan(term)
+        if plan is None or not plan.is_custom:
+            return None
+        sources = _field_sources(term)
+        if any(map(_is_key, sources)):
+            return None  # from_db_value() could not tell a part of a document from a whole one
+        applied = {source.name for source in sources if isinstance(source, Function)}
+        if plan.loads_by_to_python and not applied <= _KEEP_TO_PYTHON:
+            return None
+        return plan
 
     def _output_plan(self, term: Term) -> FieldPlan | None:
         """Return the plan of the ORM's ``output_field`` for a term; None if that field has no conversion of its own.
@@ -289,7 +302,7 @@ class Resolver:
             return total
         if not is_expression(item.default):
             plan = plan or self._plan(total)
-            default = Constant(plan.prepared(item.default), plan.kind)
+            default = Constant(plan.prepared_for_derived(item.default), plan.kind)
         are_numbers = total.kind in NUMBERS and default.kind in NUMBERS
         if not are_numbers:  # Coalesce finds the common kind of numbers itself
             default = _converted(default, total.kind)
@@ -478,6 +491,8 @@ class Resolver:
             text = str(value)
             return _pattern(left, lookup, text) if "regex" in lookup else text
         plan = self._plan(left)
+        if lookup == "has_key" and plan.is_custom:  # the name of a key is no value of the field
+            return _constant(value).value
         if not plan.is_custom:
             # A text field would take the row of values() or values_list() by its repr, and silently match nothing.
             is_row = lookup == "in" and isinstance(value, dict | tuple)
@@ -488,7 +503,9 @@ class Resolver:
         elif isinstance(plan.field, models.IntegerField) and isinstance(value, float):
             if lookup in ("gte", "lt") and math.isfinite(value):
                 value = math.ceil(value)  # the ORM does this before a custom field's hooks
-        return plan.prepared(value)
+        if not isinstance(left, Column):
+            return plan.prepared_for_derived(value)
+        return plan.prepared_part(value) if lookup == "contains" else plan.prepared(value)
 
     def _prepared_none(self, left: Term) -> Any:
         """Return what ``exact=None`` looks for: None, what a custom field makes of it, or a null inside a document."""
@@ -570,6 +587,31 @@ def _field_source(term: Term) -> Term | None:
     return None
 
 
+def _field_sources(term: Term) -> list[Term]:
+    """Return the terms through which a term inherits its ``output_field``, beginning with itself. Empty if it names one."""
+    sources = []
+    source: Term | None = term
+    while source is not None and not isinstance(source, Declared):
+        sources.append(source)
+        source = _field_source(source)
+    return sources
+
+
+def _is_stored_value(term: Term) -> bool:
+    """Return True for a field, and for its ``Min`` or ``Max``, which is the value of one of the objects."""
+    if isinstance(term, Reduction) and isinstance(term.aggregate, aggregates.Min | aggregates.Max):
+        return isinstance(term.children[0], Column)
+    return isinstance(term, Column)
+
+
+def _shown_time(term: Term) -> Term:
+    """Return a term that gives an object's time of day with its zone. An aggregate has none, as it has compared without."""
+    if term.kind not in (datetime.time, object):  # a custom field of an unknown kind may hold times, too
+        return term
+    show = times.plain_time if reductions_of([term]) else times.with_zone
+    return Function("shown", show, term.kind, term, strict=False)
+
+
 def _first_with_field(terms: Iterable[Term]) -> Term | None:
     """Return the first term that has a field. Only a plain None has none."""
     for term in terms:
@@ -636,6 +678,8 @@ def _converted(term: Term, kind: type) -> Term:
 
 
 def _cast(term: Term, plan: FieldPlan) -> Term:
+    if plan.kind is Json and term.kind is str:
+        return Function("Cast", functions.parse_json, Json, term)
     term = _converted(term, plan.kind)
     limit: int | None = None
     if plan.kind is Decimal and isinstance(plan.field, models.DecimalField):
@@ -761,6 +805,7 @@ def _assigned(plan: FieldPlan, value: Any) -> object:
             raise plan.refusal(value, "it is not an integer; use Round() or Cast()")
     if value is Json.NULL:
         return None
+    value = times.with_zone(value)
     if plan.kind in (str, *DATES) and not (plan.is_custom and isinstance(value, bytes)):
         value = functions.cast(plan.kind, value)
     return Computed(value) if plan.is_custom else value

@@ -1,0 +1,82 @@
+"""A time of day is compared and ordered without its zone, and loaded with it."""
+
+from __future__ import annotations
+
+import datetime
+import io
+import pickle
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import models as f
+from django.db.models import Count, F, Max, Min, Value
+from django.db.models.functions import Coalesce, Greatest
+
+from django_keyspace import kv
+from tests.kv.chain_models import Lenient
+from tests.kv.conftest import Define
+
+EIGHT = datetime.time(8)
+NINE = datetime.time(9)
+NINE_IN_DELHI = datetime.time(9, tzinfo=datetime.timezone(datetime.timedelta(hours=5, minutes=30)))
+
+
+class OwnTimeField(f.TimeField):
+    def from_db_value(self, value: Any, *_: Any) -> Any:
+        return value
+
+
+@pytest.fixture(
+    params=[(f.TimeField, False), (OwnTimeField, False), (OwnTimeField, True)], ids=["stock", "own", "hooks"]
+)
+def shops(request: pytest.FixtureRequest, define: Define) -> Any:
+    """Returns a function that defines the model, with options for its field ``opens``."""
+    field, orm_hooks = request.param
+    return lambda **options: define(meta={"orm_hooks": orm_hooks}, opens=field(**options), closes=field(null=True))
+
+
+@pytest.mark.parametrize("option", ["null", "db_index", "unique", "primary_key"])
+def test_queries_ignore_the_zone(shops: Any, option: str) -> None:
+    objects = shops(**{option: True}).objects
+    objects.create(opens=NINE_IN_DELHI, closes=NINE)
+    objects.create(opens=EIGHT)
+
+    assert [shop.opens for shop in objects.order_by("opens")] == [EIGHT, NINE_IN_DELHI]
+    for value in (NINE, "09:00", NINE_IN_DELHI, NINE.replace(tzinfo=datetime.UTC), Value(NINE_IN_DELHI), F("closes")):
+        for lookup, operand in (("exact", value), ("gte", value), ("in", [value]), ("range", (value, value))):
+            assert objects.get(**{f"opens__{lookup}": operand}).opens == NINE_IN_DELHI
+    assert objects.aggregate(first=Min("opens"), last=Max("opens")) == {"first": EIGHT, "last": NINE}
+    assert type(objects.aggregate(last=Max("opens"))["last"]) is datetime.time
+    spans = objects.values_list(F("closes") - F("opens"), Greatest("opens", EIGHT))
+    assert spans.get(closes=NINE) == (datetime.timedelta(0), NINE_IN_DELHI)
+    assert objects.filter(opens=NINE).delete()[0] == 1
+
+
+def test_values_and_copies_keep_the_zone(shops: Any) -> None:
+    objects = shops().objects
+    objects.create(opens=NINE_IN_DELHI)
+    assert objects.values_list("opens", Coalesce("closes", "opens")).get() == (NINE_IN_DELHI, NINE_IN_DELHI)
+    for copy in (F("opens"), kv.F("opens"), Value(NINE_IN_DELHI), Value(NINE_IN_DELHI, OwnTimeField())):
+        objects.update(closes=None)
+        objects.update(closes=copy)
+        assert objects.get().closes == NINE_IN_DELHI
+
+
+def test_stored_times_can_be_grouped_and_indexed(shops: Any, only_models: Any, no_waiting_for_readers: None) -> None:
+    only_models("like_orm")
+    objects = shops().objects
+    for opens in (NINE, NINE_IN_DELHI):
+        objects.create(opens=opens)
+    assert objects.values("opens").annotate(n=Count("pk")).get() == {"opens": NINE, "n": 2}
+
+    objects = shops(db_index=True).objects
+    call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO())
+    assert "index opens" in objects.filter(opens=NINE).explain()
+    assert [shop.opens for shop in objects.filter(opens=NINE)] == [NINE, NINE_IN_DELHI]
+
+
+def test_a_pickled_query_keeps_the_zone_of_a_constant(embedded_alias: None) -> None:
+    query = Lenient.objects.annotate(x=Value(NINE_IN_DELHI)).query
+    loaded = pickle.loads(pickle.dumps(query))
+    assert loaded.resolver.output(loaded.annotations["x"]).evaluate({}) == NINE_IN_DELHI
