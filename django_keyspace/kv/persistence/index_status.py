@@ -145,7 +145,9 @@ class Schema:
         states = schema.get("indexes", {}) if schema.get("version", 1) == meta.version else {}
         ready = frozenset(name for name in meta.indexes if states.get(name) == READY)
         if layout.get("format") != LAYOUT_FORMAT:
-            if not schema and (yield from index_repair.is_empty(self._storage)):
+            # The model is new, or release 0.1.0 has stored it, or a later release whose layout this one cannot read.
+            # Nothing tells by which definitions keys and entries were made, so a sample of the objects has to.
+            if not schema and (yield from index_repair.is_empty(self._storage)):  # a new model has nothing to repair
                 return self.complete
             sound, faults, is_whole = yield from index_repair.survey(self._storage, ready)
             unfilled = meta.volatile_names if index_repair.UNFILLED in faults or not is_whole else frozenset()
