@@ -77,7 +77,11 @@ EXPRESSIONS: dict[str, list[str]] = {
         "Cast(<period>, TextField())", "Left(Cast(<moment>, TextField()), 19)", "Cast(KT('data__theme'), TextField())",
         "Cast(<text>, CharField(max_length=1))", "Cast(<tag>, TextField())",
     ],
-    "bool": ["ExpressionWrapper(<q>, BooleanField())", "GreaterThan(<int>, <a int>)", "LessThanOrEqual(<money>, 19.99)"],
+    "bool": [
+        "ExpressionWrapper(<q>, BooleanField())",
+        "GreaterThan(<int> + 0, <a int>)",  # the ORM would not group by a comparison of two plain values
+        "LessThanOrEqual(<money>, 19.99)",
+    ],
     "day": [
         "TruncDate(<moment>)", "Cast(<moment>, DateField())", "Cast(<period>, DateField())", "Coalesce(<day>, <a day>)",
         # Without Cast, these two are datetimes inside PostgreSQL.
