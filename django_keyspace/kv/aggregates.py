@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final
 from django_keyspace.kv.errors import QueryError
 from django_keyspace.kv.queries.batches import Batch
 from django_keyspace.kv.queries.terms import NUMBERS, Json, Row, Term, identity
+from django_keyspace.kv.queries.times import plain_time
 
 ANY: Final = "*"
 """The name that stands for the object itself: ``Count("*")``."""
@@ -56,20 +57,23 @@ class Aggregate:
 
 
 class Accumulator:
-    """The running result of an aggregate."""
+    """The running result of an aggregate. A time of day keeps its zone only if all values have one."""
 
-    __slots__ = ("_aggregate", "_count", "_seen", "_total")
+    __slots__ = ("_aggregate", "_count", "_has_plain_time", "_seen", "_total")
 
     def __init__(self, aggregate: Aggregate) -> None:
         self._aggregate = aggregate
         self._count = 0
         self._total: Any = None
+        self._has_plain_time = False
         self._seen: set[Hashable] | None = set() if aggregate.distinct else None
 
     def add(self, value: Any) -> None:
         """Add a value."""
         if value is None:
             return
+        if type(value) is datetime.time:
+            self._has_plain_time = True
         if self._seen is not None:
             if (key := identity(value)) in self._seen:
                 return
@@ -85,6 +89,8 @@ class Accumulator:
         elif known := [value for value in values if value is not None]:
             self._total = functools.reduce(self._aggregate.add, [self._total, *known] if self._count else known)
             self._count += len(known)
+            if isinstance(known[0], datetime.time) and datetime.time in map(type, known):
+                self._has_plain_time = True
 
     def result(self) -> Any:
         """The result."""
@@ -92,7 +98,8 @@ class Accumulator:
             return self._count
         if not self._count:
             return self._aggregate.default
-        return self._aggregate.finish(self._total, self._count)
+        result = self._aggregate.finish(self._total, self._count)
+        return plain_time(result) if self._has_plain_time else result
 
 
 class Count(Aggregate):

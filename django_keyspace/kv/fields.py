@@ -16,7 +16,7 @@ any other                       what its hooks would give a database (``field_ho
 ==============================  ========================================================================================
 
 Queries, keys and indexes work on *column values*: Python values, but for a custom field what a database would hold.
-A time of day counts without its zone (``queries/times.py``).
+In queries, a time of day counts without its zone (``queries/times.py``).
 
 A :class:`FieldPlan` describes one field of one model: how to clean, store, load and order its values. As with Django's
 own models, only ``full_clean`` checks validators, choices and lengths. Each save refuses what a table's column would
@@ -334,6 +334,10 @@ class FieldPlan:
 
     def other_forms(self, value: Any) -> list[Any]:
         """Return the column values that also count as equal: what only ``get_db_prep_save`` makes, if loading undoes that."""
+        return []
+
+    def normalized_forms(self, value: Any) -> list[Any]:
+        """Return the text that ``to_python`` would have stored for a value, if it runs before a save."""
         return []
 
     def _convert(self, value: Any, convert: Function | None = None, is_lookup: bool = False) -> Any:

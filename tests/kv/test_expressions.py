@@ -252,6 +252,28 @@ def test_a_cast_to_json_refuses_other_text(define: Define, text: str, cause: str
     assert model.objects.get().data is None
 
 
+@pytest.mark.parametrize(("text", "document"), [("{}", {}), ("[1]", [1]), ('"a"', "a"), ("light", "light")])
+def test_text_among_json_results_is_parsed_as_in_a_database(define: Define, text: str, document: Any) -> None:
+    model = define(data=models.JSONField(null=True))
+    model.objects.create()
+    filled = Coalesce("data", Value(text), output_field=models.JSONField())
+    chosen = models.Case(models.When(data__isnull=True, then=Value(text)), output_field=models.JSONField())
+    string = Coalesce("data", Value(text, models.JSONField()))
+    assert model.objects.values_list(filled, chosen, string).get() == (document, document, text)
+    model.objects.update(data=filled)
+    assert model.objects.get().data == document
+
+
+@pytest.mark.parametrize("text", ["09:00", "9:00", "09:00:00+02:00", "2024-01-31 09:00"])
+def test_a_cast_to_a_time_parses_text(define: Define, text: str) -> None:
+    model = define(text=models.TextField(), opens=models.TimeField(null=True))
+    model.objects.create(text=text)
+    filled = Coalesce("opens", Value(text), output_field=models.TimeField())
+    assert model.objects.values_list(Cast("text", models.TimeField()), filled).get() == (datetime.time(9),) * 2
+    with pytest.raises(kv.QueryError, match="not a time of day"):
+        model.objects.update(opens=Cast(Value("noon"), models.TimeField()))
+
+
 def test_casts_apply_precision_and_length_as_on_postgresql(objects: None) -> None:
     Lenient.objects.update(price="0.25", s="abc")
     casts = (

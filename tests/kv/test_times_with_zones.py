@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import datetime
-import io
 import pickle
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import models as f
 from django.db.models import Count, F, Max, Min, Value
 from django.db.models.functions import Coalesce, Greatest
@@ -36,9 +34,18 @@ def shops(request: pytest.FixtureRequest, define: Define) -> Any:
     return lambda **options: define(meta={"orm_hooks": orm_hooks}, opens=field(**options), closes=field(null=True))
 
 
-@pytest.mark.parametrize("option", ["null", "db_index", "unique", "primary_key"])
-def test_queries_ignore_the_zone(shops: Any, option: str) -> None:
+@pytest.mark.parametrize("option", ["db_index", "unique", "primary_key"])
+def test_keys_and_indexes_refuse_a_zone(shops: Any, option: str) -> None:
+    """A worker of 0.12.0 would delete such an object, but leave its entry in the index."""
     objects = shops(**{option: True}).objects
+    with pytest.raises(kv.InvalidValue, match=r"opens cannot store .* replace\(tzinfo=None\)"):
+        objects.create(opens=NINE_IN_DELHI)
+    objects.create(opens=NINE)
+    assert objects.get(opens=NINE_IN_DELHI).opens == NINE
+
+
+def test_queries_ignore_the_zone(shops: Any) -> None:
+    objects = shops().objects
     objects.create(opens=NINE_IN_DELHI, closes=NINE)
     objects.create(opens=EIGHT)
 
@@ -63,17 +70,22 @@ def test_values_and_copies_keep_the_zone(shops: Any) -> None:
         assert objects.get().closes == NINE_IN_DELHI
 
 
-def test_stored_times_can_be_grouped_and_indexed(shops: Any, only_models: Any, no_waiting_for_readers: None) -> None:
-    only_models("like_orm")
+def test_groups_ignore_the_zone(shops: Any) -> None:
     objects = shops().objects
     for opens in (NINE, NINE_IN_DELHI):
         objects.create(opens=opens)
     assert objects.values("opens").annotate(n=Count("pk")).get() == {"opens": NINE, "n": 2}
 
-    objects = shops(db_index=True).objects
-    call_command("keyspace_reindex", verbosity=0, stdout=io.StringIO())
-    assert "index opens" in objects.filter(opens=NINE).explain()
-    assert [shop.opens for shop in objects.filter(opens=NINE)] == [NINE, NINE_IN_DELHI]
+
+@pytest.mark.parametrize("aggregate", [Max("opens"), kv.Max("opens"), kv.Max("opens", distinct=True)], ids=repr)
+def test_the_latest_time_keeps_its_zone_if_all_times_have_one(shops: Any, aggregate: Any) -> None:
+    objects = shops().objects
+    for hour in (9, 7):
+        objects.create(opens=NINE_IN_DELHI.replace(hour=hour))
+    by_closing = objects.values("closes").annotate(last=aggregate)
+    assert objects.aggregate(last=aggregate)["last"] == by_closing.get()["last"] == NINE_IN_DELHI
+    objects.create(opens=EIGHT)
+    assert objects.aggregate(last=aggregate)["last"] == by_closing.get()["last"] == NINE
 
 
 def test_a_pickled_query_keeps_the_zone_of_a_constant(embedded_alias: None) -> None:

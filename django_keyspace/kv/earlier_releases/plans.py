@@ -81,11 +81,12 @@ class LenientFieldPlan(CustomFieldPlan):
         unconverted = _unless_refused(self._prepared_without_hooks, value)
         if unconverted is _REFUSED or unconverted == prepared:
             return prepared
-        # The field's hooks have changed the operand, but may have misread it, since they expect to_python() to parse it.
+        # The hooks have changed the operand. If they expect to_python() to run first, they misread two kinds of it.
+        # One is a number as text: value * 100 would repeat its digits.
         is_unparsed_text = isinstance(value, str) and not isinstance(unconverted, str)
-        if is_unparsed_text:  # value * 100 would repeat the digits
+        if is_unparsed_text:
             return self._prepared_as_earlier(value)
-        # In the same way, " ".join(value) would get the stored form of a list of words, and join its letters.
+        # The other is the stored form: " ".join(value) expects a list of words, and would join the letters of "ab c".
         is_stored_form = _unless_refused(self.prepared, value) == unconverted
         return unconverted if is_stored_form else prepared
 
@@ -102,6 +103,12 @@ class LenientFieldPlan(CustomFieldPlan):
 
     def _prepared_without_hooks(self, value: Any) -> Any:
         return fields.STOCK_PLANS[self.kind].prepared(value)  # this module is imported while that table is made
+
+    def normalized_forms(self, value: Any) -> list[Any]:
+        """Numbers are left out: a bound that ``to_python`` has clamped would match the wrong objects."""
+        cleaned = _unless_refused(self.prepared, value)
+        is_text = isinstance(cleaned, str) and self.kind is not Json
+        return [cleaned] if is_text else []
 
     def prepared_part(self, value: Any) -> Any:
         """``to_python`` may normalize a part, as it did the stored documents, but must not refuse or complete it."""
@@ -123,16 +130,18 @@ class LenientFieldPlan(CustomFieldPlan):
         stored = plain_form(value)
         try:
             loaded = self._python(stored)
-            # A value that would be stored as it is needs no loading, so to_python() has only replaced the result.
-            is_normalized = not self._is_form_of(loaded, stored) and self._is_stored_as_it_is(loaded)
-            if not is_normalized:
-                return loaded
         except HOOK_ERRORS as error:
             reraise_interrupt(error)
-        return self._as_from_database(stored)
+            return self._as_from_database(stored)
+        return self._as_from_database(stored) if self._is_only_normalized(loaded, stored) else loaded
 
-    def _is_stored_as_it_is(self, value: Any) -> bool:
-        return (_unless_refused(self._hooks.prepare, value) == value) is True  # an array compares to another array
+    def _is_only_normalized(self, loaded: Any, stored: Any) -> bool:
+        """Return True if ``to_python`` has replaced a result with another value, rather than decoded it."""
+        if self._is_form_of(loaded, stored):
+            return False
+        # A value that would be saved as it is needs no decoding.
+        saved = _unless_refused(self._hooks.for_saving if self._hooks.adapts else self._hooks.prepare, loaded)
+        return (saved == loaded) is True  # an array compares to another array
 
     # ------------------------------------------------------------------------------------------- former stored forms
 

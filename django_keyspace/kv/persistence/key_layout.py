@@ -33,6 +33,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.kv.fields import FieldPlan
+from django_keyspace.kv.queries.times import has_zone
 from django_keyspace.operations import KEY_BYTES_MAX
 from django_keyspace.operations.ordered_encoding import ENCODERS, ordered, short_entry
 
@@ -113,8 +114,11 @@ def ordered_of(plan: FieldPlan, value: Any) -> bytes:
     Raises:
         InvalidValue: the value cannot be ordered.
     """
+    column = plan.column(value)
+    if has_zone(column):  # workers of 0.12.0 and earlier could not remove its entry, and would leave that behind
+        raise plan.refusal(value, "a key or an index takes no time with a zone; use replace(tzinfo=None)")
     try:
-        return ordered(plan.column(value))
+        return ordered(column)
     except InvalidArgument as error:
         raise plan.refusal(value, f"as part of a key or an index it must have an order: {error}") from error
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import functools
 import json
@@ -17,6 +18,7 @@ from zoneinfo import ZoneInfo
 from django.conf import settings
 from django.db.models import functions as db
 from django.utils import timezone
+from django.utils.dateparse import parse_time
 
 from django_keyspace._utils.real_dates import REAL, real_value
 from django_keyspace.kv.errors import QueryError
@@ -82,12 +84,24 @@ def cast(kind: type, value: Any) -> object:
         return kind(str(value))
     if kind in (int, float) or (kind is bool and type(value) in NUMBERS):
         return kind(limits.convertible(value) if kind is int else value)
-    if kind in DATES or kind is datetime.time:
+    if kind is datetime.time:
+        return _time_of(text_of(value))
+    if kind in DATES:
         moment = REAL.datetime.fromisoformat(text_of(value))
         if kind is REAL.datetime:
             return in_utc(moment) if moment.tzinfo else clock_as_utc(moment)
-        return moment.date() if kind is REAL.date else moment.time()
+        return moment.date()
     raise TypeError(f"it cannot be converted to {kind.__name__}")
+
+
+def _time_of(text: str) -> datetime.time:
+    """Parse a time of day, with or without a date before it. As in a database, the result has no zone."""
+    with contextlib.suppress(ValueError):
+        return REAL.datetime.fromisoformat(text).time()
+    parsed = parse_time(text)
+    if parsed is None:
+        raise ValueError("it is not a time of day, such as 09:30")
+    return parsed
 
 
 def fitted(limit: int, value: Decimal | str) -> Decimal | str:

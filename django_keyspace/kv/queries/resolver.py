@@ -5,6 +5,7 @@ Anything unknown raises an error that names it.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import math
 import operator
@@ -63,9 +64,9 @@ _ROUNDING: Final = {"gt": math.floor, "lte": math.floor, "gte": math.ceil, "lt":
 """For a fraction as a bound of integers: ``n > 1.5`` is ``n > 1``, and ``n >= 1.5`` is ``n >= 2``."""
 _HUGE: Final = 2**200
 """Far beyond the 64 bits of a stored integer."""
-_KEEP_TO_PYTHON: Final = frozenset(
-    {"Coalesce", "NullIf", "Greatest", "Least", "Abs", "Round", "Lower", "Upper", "Trim"}
-)
+_PICKING: Final = frozenset({"Coalesce", "NullIf", "Greatest", "Least"})
+"""The functions whose result is one of their arguments."""
+_KEEP_TO_PYTHON: Final = _PICKING | {"Abs", "Round", "Lower", "Upper", "Trim"}
 """The functions whose result is loaded by ``to_python`` if that loads their first argument. The ORM never does this, so the
 list has only those on which earlier programs rely."""
 _KEEP_FIELD: Final = _KEEP_TO_PYTHON | {"Ceil", "Floor", "Sign", "LTrim", "RTrim", "Concat", "Replace", "Reverse"}
@@ -479,7 +480,10 @@ class Resolver:
         plan = self._plan(left)
         if not plan.is_custom or value is None or is_expression(value):
             return []
-        return plan.other_forms(value)
+        forms = plan.other_forms(value)
+        if not isinstance(left, Column) and _may_pick_a_stored_value(left):
+            forms += plan.normalized_forms(value)
+        return forms
 
     def _prepared(self, left: Term, lookup: str, value: Any) -> Any:
         """Convert the plain value of a lookup to what the values of ``left`` are compared with."""
@@ -604,12 +608,22 @@ def _is_stored_value(term: Term) -> bool:
     return isinstance(term, Column)
 
 
+def _may_pick_a_stored_value(term: Term) -> bool:
+    """Return True if a term passes a field's values on unchanged, perhaps among others, as ``Coalesce`` does."""
+    if isinstance(term, Column):
+        return True
+    if isinstance(term, Reduction):
+        picks = isinstance(term.aggregate, aggregates.Min | aggregates.Max)
+    else:
+        picks = isinstance(term, Choice | Wrapper) or (isinstance(term, Function) and term.name in _PICKING)
+    return picks and any(map(_may_pick_a_stored_value, term.children))
+
+
 def _shown_time(term: Term) -> Term:
-    """Return a term that gives an object's time of day with its zone. An aggregate has none, as it has compared without."""
+    """Return a term that gives a time of day with its zone."""
     if term.kind not in (datetime.time, object):  # a custom field of an unknown kind may hold times, too
         return term
-    show = times.plain_time if reductions_of([term]) else times.with_zone
-    return Function("shown", show, term.kind, term, strict=False)
+    return Function("shown", times.with_zone, term.kind, term, strict=False)
 
 
 def _first_with_field(terms: Iterable[Term]) -> Term | None:
@@ -674,6 +688,10 @@ def _boolean(term: Term) -> Term:
 
 
 def _converted(term: Term, kind: type) -> Term:
+    if kind is Json and term.kind is str and isinstance(term, Constant):
+        # A database parses the text of Value("{}") where it expects JSON. Other text stays a string, as on SQLite.
+        with contextlib.suppress(ValueError):
+            return Constant(None if term.value is None else functions.parse_json(term.value), Json)
     return term if kind in (term.kind, object) else Function(kind.__name__, partial(functions.cast, kind), kind, term)
 
 

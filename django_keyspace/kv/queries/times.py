@@ -1,7 +1,7 @@
 """Times of day that have a zone.
 
-Python cannot compare such a time with one that has no zone, and a database's column has only the latter. So queries, keys and
-indexes leave the zone out. A column value still remembers it, so that ``values()`` and ``F()`` give what was stored.
+Python cannot compare such a time with one that has no zone, and a database's column has only the latter. So queries leave the
+zone out. A column value still remembers it, so that ``values()`` and ``F()`` give what was stored.
 """
 
 from __future__ import annotations
@@ -28,11 +28,16 @@ def without_zone(value: Any) -> Any:
     return zoneless
 
 
+def has_zone(value: object) -> bool:
+    """Return True for the column value of a time that has a zone."""
+    return type(value) is _ZonelessTime
+
+
 def with_zone(value: Any) -> Any:
     """Undo :func:`without_zone`."""
-    return value.original if type(value) is _ZonelessTime else value
+    return value.original if has_zone(value) else value
 
 
 def plain_time(value: Any) -> Any:
     """Turn the result of :func:`without_zone` into an ordinary time that has no zone."""
-    return value.original.replace(tzinfo=None) if type(value) is _ZonelessTime else value
+    return value.original.replace(tzinfo=None) if has_zone(value) else value

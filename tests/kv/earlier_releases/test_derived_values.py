@@ -138,6 +138,22 @@ def test_to_python_still_decodes_text(define: Define) -> None:
     assert holding(define, field(), "ada").values_list(Coalesce("x", "x"), flat=True).get() == "ada"
 
 
+@pytest.mark.parametrize("hook", ["get_db_prep_value", "get_db_prep_save"])
+def test_to_python_still_decodes_what_a_database_hook_has_encoded(define: Define, hook: str) -> None:
+    encodes = {hook: lambda self, text, connection, prepared=False: f"#{text}"}
+    field = custom(f.TextField, to_python=lambda self, text: text.removeprefix("#"), **encodes)
+    assert holding(define, field(), "ada").values_list(Coalesce("x", "x"), flat=True).get() == "ada"
+
+
+def test_normalized_text_is_still_found_where_an_expression_only_picks_it(define: Define) -> None:
+    field = custom(f.TextField, str, to_python=lambda self, text: text.lower())
+    objects = holding(define, field(), "Ada")
+    for picked in (Coalesce("x", "town"), Coalesce("x", "town", output_field=field()), Max("x")):
+        assert totals(objects, picked).get(y="Ada") == totals(objects, picked).get(y__in=["ADA"]) == "ada"
+    assert totals(objects, Max("x", filter=Q(town="Oslo"), default="Nobody")).filter(y="Nobody").exists()
+    assert not objects.annotate(y=f.functions.Lower("x")).filter(y="Ada")
+
+
 def test_the_greatest_value_is_loaded_as_its_object_is(define: Define) -> None:
     objects = holding(define, StarsField(), 5)
     objects.update(x=f.F("x") + 4)
