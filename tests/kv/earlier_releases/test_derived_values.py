@@ -175,7 +175,8 @@ def test_the_greatest_value_is_loaded_as_its_object_is(define: Define) -> None:
 )
 def test_to_python_still_parses_for_get_prep_value(define: Define, field: Any, value: Any, operands: list[Any]) -> None:
     greatest = totals(holding(define, field(), value), Max("x"))
-    assert [greatest.filter(y=operand).count() for operand in operands] == [1] * len(operands)
+    for operand in operands:
+        assert greatest.filter(y=operand).count() == greatest.filter(y__range=(operand, operand)).count() == 1
 
 
 def test_to_python_still_normalizes_a_part_of_a_document(define: Define) -> None:
