@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import functools
 import json
@@ -11,12 +12,13 @@ import random
 import uuid
 from collections.abc import Callable, Iterable
 from decimal import ROUND_HALF_UP, Context, Decimal
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
 from django.conf import settings
 from django.db.models import functions as db
 from django.utils import timezone
+from django.utils.dateparse import parse_time
 
 from django_keyspace._utils.real_dates import REAL, real_value
 from django_keyspace.kv.errors import QueryError
@@ -55,6 +57,21 @@ def json_item(key: str, document: object) -> object:
     return Json.NULL if item is None else item
 
 
+def parse_json(text: str) -> object:
+    """``Cast`` of text to a ``JSONField``."""
+    try:
+        document = json.loads(text, parse_constant=_refuse_constant)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"a Cast to a JSONField takes valid JSON, with strings in double quotes ({error})") from error
+    except RecursionError:
+        raise ValueError("the JSON is nested too deeply") from None
+    return Json.NULL if document is None else document
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"a Cast to a JSONField takes valid JSON, which has no {name}")
+
+
 def cast(kind: type, value: Any) -> object:
     """Convert a value to another kind."""
     if type(value) is kind or kind in (Json, object):
@@ -67,12 +84,24 @@ def cast(kind: type, value: Any) -> object:
         return kind(str(value))
     if kind in (int, float) or (kind is bool and type(value) in NUMBERS):
         return kind(limits.convertible(value) if kind is int else value)
-    if kind in DATES or kind is datetime.time:
+    if kind is datetime.time:
+        return _time_of(text_of(value))
+    if kind in DATES:
         moment = REAL.datetime.fromisoformat(text_of(value))
         if kind is REAL.datetime:
             return in_utc(moment) if moment.tzinfo else clock_as_utc(moment)
-        return moment.date() if kind is REAL.date else moment.time()
+        return moment.date()
     raise TypeError(f"it cannot be converted to {kind.__name__}")
+
+
+def _time_of(text: str) -> datetime.time:
+    """Parse a time of day, with or without a date before it. As in a database, the result has no zone."""
+    with contextlib.suppress(ValueError):
+        return REAL.datetime.fromisoformat(text).time()
+    parsed = parse_time(text)
+    if parsed is None:
+        raise ValueError("it is not a time of day, such as 09:30")
+    return parsed
 
 
 def fitted(limit: int, value: Decimal | str) -> Decimal | str:
