@@ -637,6 +637,7 @@ class Environment:
         info = self.lmdb.info()
         entries = {number: int(txn.stat(handle)["entries"]) for number, handle in self.databases.items()}
         numbers = range(self.options.databases)
+        # Records that a recovery has dropped count until they are deleted, so the mask would only slow the count down.
         raw = txn.raw if isinstance(txn, MaskedTransaction) else txn
         records: list[int] = []
         for number in numbers:

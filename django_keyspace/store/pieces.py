@@ -154,6 +154,7 @@ def _needs_pieces(value: Value) -> bool:
     value_type, flags, payload = value
     if len(payload) <= WHOLE_BYTES_MAX:
         return False
+    # A collection's record stays whole: it holds the roots that each command reads, and its id already names its pages.
     return flags & _KINDS == _EVICTABLE and value_type not in COLLECTION_TYPES
 
 
