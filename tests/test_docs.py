@@ -204,7 +204,18 @@ def outage_answers() -> dict[str, str]:
 
 
 def test_every_operation_documents_its_outage_behavior() -> None:
-    internal = {"cull", "sweep", "evict", "once", "expire_sessions", "revisions_at", "changes", "set_tagged", "scan"}
+    internal = {
+        "clear_slice",
+        "cull",
+        "sweep",
+        "evict",
+        "once",
+        "expire_sessions",
+        "revisions_at",
+        "changes",
+        "set_tagged",
+        "scan",
+    }
     assert set(OUTAGE_CALLS) == set(operations.OPERATIONS) - internal
     answers = outage_answers()
     assert set(answers) == {call[0] for call in OUTAGE_CALLS.values()}

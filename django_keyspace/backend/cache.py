@@ -65,6 +65,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import INT64_MAX, INT64_MIN, UNCHANGED, Call, Expire, ops
 from django_keyspace.operations.results import Members
+from django_keyspace.operations.sliced_clear import clear_in_slices
 from django_keyspace.operations.status_codes import Status, status_of_answer, status_of_error
 from django_keyspace.operations.steps import Steps, arun_steps, run_steps
 from django_keyspace.store.records.record import FINGERPRINT_BYTES, TYPE_AT, ValueType
@@ -73,7 +74,7 @@ from django_keyspace.store.records.tag_records import CHECK_TAGS, TAGGED, Curren
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED
 _MISSING: Final = object()
 _PICKLE: Final = int(ValueType.PICKLE)
-_PLANNED: Final = PLANNED | {"remove"}
+_PLANNED: Final = PLANNED | {"remove", "clear"}
 _old_nodes: Final = OldNodes(retry_s=600)
 """The refusals of conditional reads, by the alias's state."""
 
@@ -209,6 +210,9 @@ class KeyspaceCache(FormerBases, KeyspaceMethods, KyotoMethods, DjangoRedisMetho
         plan = Planner(state, state.codec, self._database, entry_limit, state.config.node_level, state.add_hints).steps
         if call[0] in ("delete_range", "invalidate"):
             return state.pending.overtaking(plan(call))
+        if call[0] == "clear":
+            _, database, everything = call
+            return clear_in_slices(database) if self._is_remote and not everything else ops.clear(database, everything)
         return DestructiveReads(state.codec, self._database, plan).steps(call) if has_pops(call) else plan(call)
 
     def _checked(self, call: Call, answer: Any) -> Steps[Any]:

@@ -13,7 +13,7 @@ _WORD_S: Final = 100e-6
 """For each name of an operation, a command or an option. Keys and values are bytes."""
 _ITEM_S: Final = 5e-6
 _BYTES_PER_S: Final = 5_000_000
-_BULK: Final = COMBINING | {"clear", "clear_expiries", "prune"}
+_BULK: Final = COMBINING | {"clear", "clear_slice", "clear_expiries", "prune"}
 """Writes whose time depends on what is stored, however small the request is."""
 _BULK_S: Final = 2.0
 """Added once per call. Most such writes are quick, and a few of them must leave time for another attempt."""

@@ -112,7 +112,7 @@ class Operation:
         grows: True for an operation that may need new space: a full store refuses it.
         overlay: see the module's docstring.
         runs: True for an operation that is neither in ``apply.py`` nor in ``queries.py``: it runs outside the store
-            (``scripting/``), and what it writes is proposed as one ``atomic``.
+            (``scripting/``, ``clearing.py``), and what it writes is proposed as one ``atomic``.
         since: the first version of log entries that may contain it (``node/state/entries.py``). A leader refuses it until
             all members read that version.
     """
@@ -640,6 +640,16 @@ _OPERATIONS: Sequence[Operation] = (
         record_deadline="none",
         summary="Run a Lua function on a snapshot, and store what it wrote, all or nothing. Its encoded result.",
         bounds=_PARTS,
+        runs=True,
+    ),
+    Operation(
+        "clear_slice",
+        (_DATABASE, ("start_key", arguments.check_prefix)),
+        writes=False,
+        record_deadline="none",
+        summary="Delete the next evictable records of a database that clear cannot drop as a whole. "
+        "Their number and the key to continue at, packed.",
+        bounds=Bounds("slice", "nothing", "summary"),
         runs=True,
     ),
 )

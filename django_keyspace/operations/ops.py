@@ -181,6 +181,11 @@ def clear(database: int, everything: bool) -> Steps[int]:
     return answer
 
 
+def clear_slice(database: int, start_key: bytes) -> Steps[bytes]:
+    answer: bytes = yield "clear_slice", database, start_key
+    return answer
+
+
 def set_expiry(database: int, key: bytes, expiry: Expire) -> Steps[bool]:
     answer: bool = yield "set_expiry", database, key, expiry
     return answer

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.exceptions import UnknownOperation
+from django_keyspace.operations.sliced_clear import pack_slice
 from django_keyspace.store.records.record import revision_of
 from tests.contract.engines import Place
 from tests.contract.records import DB, OTHER, Do, put, put_expired, val
@@ -32,6 +33,16 @@ def test_status(do: Do) -> None:
     do("clear", OTHER, True)
     assert do("status")["used_bytes"] <= after["used_bytes"] - 100_000, "figures tell what is used now"
     assert type(after["records_by_database"]) is list
+
+
+@covers("clear_slice")
+def test_clear_slice_deletes_the_evictable_records_among_the_next_thousand(do: Do) -> None:
+    do("set_many", DB, [(b"%04d" % number, val(b"v")) for number in range(1_200)], None)
+    assert do("clear_slice", DB, b"") == pack_slice(0, None), "one clear can drop them all"
+    put(do, b"0007", flags=0)
+    assert do("clear_slice", DB, b"") == pack_slice(999, b"1000")
+    assert do("clear_slice", DB, b"1000") == pack_slice(200, None)
+    assert do("status")["records"] == 1
 
 
 @covers("sweep")

@@ -37,7 +37,7 @@ LISTS: dict[str, Collection[str]] = {
 
 
 def test_a_new_operation_has_a_new_entry_version() -> None:
-    logged = {name: row for name, row in OPERATIONS.items() if name != "scan"}
+    logged = {name: row for name, row in OPERATIONS.items() if name not in ("scan", "clear_slice")}
     added = Counter(
         row.since for table in (logged, collections.COMMANDS, collections.OWN_COMMANDS) for row in table.values()
     )
@@ -74,6 +74,7 @@ OUTDATE_NOTHING = {
     *("touch", "set_expiry", "remove_expiry", "clear_expiries"),  # the value is still right
     *("incr", "incr_float", "collection_write"),  # a delete would reset a rate limit, or empty a queue
     "script",  # it always raises, and its keys are unknown
+    "clear_slice",  # the call fails as the clear that it prepares
     *("set_tagged", "cull", "once", "expire_sessions", "sweep", "evict"),  # no cache method fails as one of these
 }
 

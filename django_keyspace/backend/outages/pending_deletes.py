@@ -235,7 +235,7 @@ class InvalidatingEngine(EffectRunner):
     def _catch_up(self, name: str, arguments: Call, *, is_blocking: bool) -> Steps[tuple[str, Call]]:
         """Send pending deletes before an operation, and return it. Raises KeyspaceError if some that affect it are left."""
         self._check_fork()
-        overtakes = name in (_OVERTAKE, "clear")
+        overtakes = name in (_OVERTAKE, "clear", "clear_slice")
         if name is _OVERTAKE:  # the real call follows the marker
             name, arguments = arguments[0], arguments[1:]
         level = self._config.consistency

@@ -25,7 +25,7 @@ from django_keyspace.operations import Call, expands, is_retry, may_take_long, u
 from django_keyspace.scripting import ScriptRunner, Source, read_sources, script_call
 from django_keyspace.scripting.threads import ScriptThreads, threads
 from django_keyspace.store import WritableStore
-from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries
+from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries, run_clear_slice
 from django_keyspace.store.retention.large_prunes import read_ahead_prune
 from django_keyspace.store.writes.capacity import incoming_bytes
 from django_keyspace.store.writes.costs import Estimate
@@ -76,7 +76,7 @@ class ScriptService:
         """Run a script, or delete in bulk. A retry of a running call waits for the same result.
 
         Arguments:
-            call: the operation ``script``, a large ``prune`` or one of :data:`SLICED`, or ``once`` with it, already validated.
+            call: ``script``, ``clear_slice``, a large ``prune`` or one of :data:`SLICED`, or ``once`` with it, validated.
             done: gets a list of one result or :class:`KeyspaceError`, on the loop's thread.
             writer: identifies the connection, whose earlier writes go first.
         Raises:
@@ -131,6 +131,8 @@ class ScriptService:
             orderer = _LogOrderer(self._log, self._loop, writer)
             if unwrap_once(call)[0] == "clear":
                 return self._clear(call, store, orderer)
+            if unwrap_once(call)[0] == "clear_slice":
+                return run_clear_slice(store, orderer, call, CLEAR_WAIT_S)
             if unwrap_once(call)[0] == "clear_expiries":
                 return self._clear_expiries(call, store, orderer)
             return ScriptRunner(store, orderer, self._sources, hosts={LIBRARY: RedisDatabase}).run(call)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace
+from django_keyspace.operations import Call, WriteId, is_retry, unwrap_once, wrap_once, write_id_of
 from django_keyspace.operations.partial_writes import PartialWrite
 from django_keyspace.operations.range_scans import shorter_slice
+from django_keyspace.operations.sliced_clear import pack_slice
 from django_keyspace.store.pieces import size_of
 from django_keyspace.store.records.record import Flag, flags_and_bucket
 from django_keyspace.store.retention import expiry_by_name
@@ -75,9 +77,7 @@ def delete_evictable(
     Returns:
         The number of records deleted. None if one ``clear`` would do as well.
     """
-    if not always and not store.read_transaction(
-        "clear", lambda txn, environment: _needs_slices(txn, environment, database)
-    ):
+    if not always and not _needs_slices(store, database):
         return None
     store.read_ahead(database)
     key = b""
@@ -95,6 +95,41 @@ def delete_evictable(
             if next_key is None:
                 return progress.done
             key = next_key
+
+
+def run_clear_slice(store: WritableStore, orderer: Orderer, call: Call, wait_s: float) -> bytes:
+    """Run the operation ``clear_slice``, or ``once`` with it, and return its result."""
+    _, database, start_key = unwrap_once(call)
+    if not is_retry(call):  # the result of a retry may be saved already, and only a write finds that out
+        if not start_key and not _needs_slices(store, database):
+            return pack_slice(0, None)
+        # Read the slice first, so that other writers do not wait for a cold file.
+        found, next_key = _evictable_from(store, database, start_key, SLICE_RECORDS, SLICE_RECORDS)
+        if not found:
+            return pack_slice(0, next_key)
+    write_id = write_id_of(call)
+    most = SLICE_RECORDS
+    while True:
+        try:
+            if write_id is None:
+                return pack_slice(*_delete_slice(store, orderer, database, start_key, wait_s, most))
+            with orderer.exclusive(wait_s) as write_many:
+                (answer,) = write_many([_slice_write(store, write_id, database, start_key, most)])
+            if isinstance(answer, KeyspaceError):
+                raise answer
+            return cast("bytes", answer)
+        except NoSpace as error:
+            most = shorter_slice(most, error)
+
+
+def _slice_write(store: WritableStore, write_id: WriteId, database: int, start_key: bytes, most: int) -> Call:
+    """Return the write that deletes a slice, and saves the result of ``clear_slice`` for retries."""
+    found: list[bytes] = []
+    next_key = None
+    if start_key or _needs_slices(store, database):
+        found, next_key = _evictable_from(store, database, start_key, most, SLICE_RECORDS)
+    block = ("atomic", (), (("delete_many", database, found),))
+    return wrap_once(write_id, block, pack_slice(len(found), next_key))
 
 
 def remove_expiries(store: WritableStore, orderer: Orderer, database: int) -> int:
@@ -122,9 +157,14 @@ def remove_expiries(store: WritableStore, orderer: Orderer, database: int) -> in
     return progress.done
 
 
-def _needs_slices(txn: Any, environment: Environment, database: int) -> bool:
-    records: int = txn.stat(environment.databases[database])["entries"]
-    return records > SLICE_RECORDS and environment.kept_records(txn, database) > 0
+def _needs_slices(store: WritableStore, database: int) -> bool:
+    """Return whether a database is large, and has both evictable and non-evictable records."""
+
+    def check(txn: Any, environment: Environment) -> bool:
+        records: int = txn.stat(environment.databases[database])["entries"]
+        return records > SLICE_RECORDS and 0 < environment.kept_records(txn, database) < records
+
+    return store.read_transaction("clear", check)
 
 
 def _delete_slice(

@@ -1,0 +1,39 @@
+"""Clears a database on a node in many requests, so that each one is answered within the caller's timeout.
+
+A ``clear`` that has to keep non-evictable records visits every key. So the client first sends ``clear_slice`` until the
+node has reached the last key. The ``clear`` that follows finds little to do.
+"""
+
+from __future__ import annotations
+
+import struct
+from contextlib import suppress
+from typing import Final
+
+from django_keyspace.exceptions import UnknownOperation
+from django_keyspace.operations import ops
+from django_keyspace.operations.partial_writes import PartialWrite
+from django_keyspace.operations.steps import Steps
+
+_DELETED: Final = struct.Struct(">Q")
+
+
+def pack_slice(deleted: int, next_key: bytes | None) -> bytes:
+    """Return the result of ``clear_slice``. It is bytes, as a script's is, so that the node can save it for retries."""
+    return _DELETED.pack(deleted) + (next_key or b"")
+
+
+def clear_in_slices(database: int) -> Steps[int]:
+    """Delete the evictable records of a database, and return their number."""
+    with PartialWrite("Keys deleted") as progress:
+        with suppress(UnknownOperation):  # a node of an earlier release runs all slices within the clear
+            start_key = b""
+            while True:
+                answer = yield from ops.clear_slice(database, start_key)
+                (deleted,) = _DELETED.unpack_from(answer)
+                progress.done += deleted
+                start_key = answer[_DELETED.size :]
+                if not start_key:
+                    break
+        progress.done += yield from ops.clear(database, False)
+    return progress.done
