@@ -26,6 +26,8 @@ SLICE_KEYS: Final = 1000
 _SLICE_DIVISOR: Final = 40
 """After a full disk has refused a slice, the next one is this many times shorter."""
 _FIRST_PAGE_ROWS: Final = 64
+_AHEAD_KEYS: Final = 250
+"""Few, because each record of a cold file may be a disk read, during which a node answers no other call."""
 
 
 def first_key_call(database: int, prefix: bytes, start_key: bytes = b"") -> Call:
@@ -227,11 +229,13 @@ def delete_range(
         atomic: True for one transaction, False for slices. None: one transaction, up to the size of an atomic block.
     """
     if matches is None and atomic is not False:
-        size = RangeCount(database, prefix, limit=0 if atomic else BATCH_OPERATIONS_MAX + 1)
-        for call in size:
-            size.take((yield call))
+        # Unlike a count, a listing reads the records. So the prune finds them in memory, while other writes wait for it.
+        listing = RangeScan(database, prefix, limit=0 if atomic else BATCH_OPERATIONS_MAX + 1, page_rows=_AHEAD_KEYS)
+        number = 0
+        for call in listing:
+            number += len(listing.take((yield call)))
         try:
-            if size.number <= BATCH_OPERATIONS_MAX:
+            if number <= BATCH_OPERATIONS_MAX:
                 return (yield from ops.prune(database, prefix))
         except NoSpace:  # on a full disk, each slice can use the pages that the previous ones freed
             if atomic:
