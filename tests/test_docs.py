@@ -206,6 +206,7 @@ def outage_answers() -> dict[str, str]:
 def test_every_operation_documents_its_outage_behavior() -> None:
     internal = {
         "clear_slice",
+        "free_leftovers",
         "cull",
         "sweep",
         "evict",

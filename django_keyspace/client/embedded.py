@@ -15,7 +15,7 @@ from django_keyspace.client import own_writes
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError
 from django_keyspace.operations import CHANGES, RUNS, Call, may_take_long, unwrap
 from django_keyspace.store import BaseStore, Store, StoreOptions, open_store
-from django_keyspace.store.retention.clearing import clear_evictable, run_clear_slice
+from django_keyspace.store.retention.clearing import clear_in_folder, run_clear_slice
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
 from django_keyspace.store.writes.costs import is_short_read
 
@@ -109,8 +109,9 @@ class EmbeddedEngine:
                     return run_clear_slice(self.store, self.store, (name, *arguments), self._wait_s)
                 if name in RUNS:
                     return self._scripts.run((name, *arguments))
-                if name == "clear" and not arguments[1]:
-                    return clear_evictable(self.store, arguments[0], self._wait_s)
+                if name == "clear":
+                    database, everything = arguments
+                    return clear_in_folder(self.store, database, everything, self._wait_s)
                 return self.write(name, *arguments)
             finally:
                 own_writes.note()
@@ -125,7 +126,7 @@ class EmbeddedEngine:
 
         Short reads run inline, longer ones in a thread, and writes in the next group commit.
         """
-        if name == "clear_slice" or (name == "clear" and not arguments[1]):
+        if name in ("clear", "clear_slice"):
             return await asyncio.to_thread(self.execute, name, *arguments)
         if name in CHANGES:
             try:

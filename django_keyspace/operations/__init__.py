@@ -72,6 +72,9 @@ Call = tuple[Any, ...]
 WriteId = tuple[bytes, int, int, bool]
 """Identifies a write across retries: session, sequence, the session's lowest pending sequence, and whether it is a retry."""
 
+LEFTOVERS_SINCE: Final = 5
+"""The first version of log entries whose deletions may free their rows later: see ``store/retention/leftovers.py``."""
+
 UNCHANGED: Final = b""
 """The answer to ``("get", database, key, held)`` if the record matches the fingerprint ``held``. No record is empty."""
 
@@ -617,6 +620,14 @@ _OPERATIONS: Sequence[Operation] = (
         "Delete at most that many expired records. (deleted, True if more are due).",
     ),
     _write(
+        "free_leftovers",
+        [("size_bytes", arguments.check_count)],
+        Bounds("records", "nothing", "summary"),
+        "none",
+        "Free about that many bytes of the rows that deletions have left. (bytes freed, True if more are left).",
+        since=LEFTOVERS_SINCE,
+    ),
+    _write(
         "evict",
         [("addresses", arguments.check_addresses)],
         Bounds("records", "nothing", "summary"),
@@ -767,7 +778,7 @@ CONTROLS: Final[dict[str, Operation]] = {
 }
 """Administrative requests to a node. They never reach a store or the log, and cannot be part of a batch."""
 
-_INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
+_INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions", "free_leftovers"})
 """Operations that only the store or the leader proposes. A client's request for one is refused."""
 
 

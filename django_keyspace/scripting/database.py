@@ -398,7 +398,7 @@ class ScriptDatabase(Steppable):
 
     def size(self) -> int:
         """Return the size of the whole store's data in bytes."""
-        return self._environment.used_bytes(self._view.base)
+        return self._environment.live_bytes(self._view.base)
 
     def time(self) -> float:
         """Return the time by which keys expire, in seconds since the epoch. It does not advance while a script runs."""

@@ -283,7 +283,9 @@ class BaseStore:
         """Prepare for a pass in slices over a database, or over the whole store: see :meth:`Environment.read_ahead`."""
 
         def measure(txn: Any, environment: Environment) -> int:
-            return environment.data_bytes(txn) if database is None else environment.database_bytes(txn, database)
+            if database is None:
+                return environment.data_bytes(txn)
+            return environment.table_bytes(txn, environment.databases[database])
 
         size_bytes = self.read_transaction("measure", measure)
         self._opened().read_ahead(size_bytes)

@@ -31,7 +31,6 @@ from django_keyspace.exceptions import ForeignStore, NoSpace
 from django_keyspace.operations import MODELS_BASE, Limits
 from django_keyspace.operations.results import StoreStatus
 from django_keyspace.store import clock
-from django_keyspace.store.collections.pages import has_any as has_pages
 from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.concurrency.writer_semaphore import WriterSemaphore
 from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile, RetiredFile
@@ -50,6 +49,7 @@ from django_keyspace.store.records.key_walk import VisibleCounts
 from django_keyspace.store.records.record import META_KEY as META_KEY
 from django_keyspace.store.retention.access_frequency import Usage
 from django_keyspace.store.revision_history import RevisionHistory
+from django_keyspace.store.stats.leftover_size import leftover_bytes
 
 logger = logging.getLogger("django_keyspace.store")
 
@@ -563,28 +563,15 @@ class Environment:
                         read_ahead(file.fileno(), offset, min(_READ_AHEAD_STEP_BYTES, file_bytes - offset))
                     yield
 
-    def read_ahead_pages(self, prefixes: list[bytes]) -> None:
-        """Prepare for deleting the pieces or pages that have these prefixes. The caller is in a transaction."""
-        with (
-            ignore_os_errors(),
-            contextlib.suppress(lmdb.CorruptedError),
-            RowReadAhead(self.folder.file(DATA_FILE)) as file,
-        ):
-            file.request(b"deadlines", sorted(prefixes))
-
-    def read_ahead_drop(self, txn: Any, database: int | None) -> None:
-        """Prepare for dropping a database's table, or with None the table of pieces and pages.
-
-        If a table has any large value, LMDB reads all its leaves to find those.
-        """
-        handle = self.pages if database is None else self.databases[database]
-        if txn.stat(handle)["overflow_pages"]:
+    def read_ahead_drop(self, txn: Any, database: int) -> None:
+        """Prepare for dropping a database's table. If it has any large value, LMDB reads all its leaves to find those."""
+        if txn.stat(self.databases[database])["overflow_pages"]:
             with (
                 ignore_os_errors(),
                 contextlib.suppress(lmdb.CorruptedError),
                 RowReadAhead(self.folder.file(DATA_FILE)) as file,
             ):
-                file.request_tree(b"deadlines" if database is None else self._database_names()[database])
+                file.request_tree(self._database_names()[database])
 
     def is_mostly_free(self) -> bool:
         """Return whether a copy of the data would take much less room than the file does."""
@@ -603,16 +590,15 @@ class Environment:
             pages += stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
         return pages * self.page_bytes
 
-    def database_bytes(self, txn: Any, database: int) -> int:
-        """Estimate the size of a database's pages. If it has pieces or large collections, those of all databases count."""
-        tables = [self.databases[database]]
-        if has_pages(txn, self, database):
-            tables.append(self.pages)
-        page_count = 0
-        for table in tables:
-            stat = txn.stat(table)
-            page_count += stat["leaf_pages"] + stat["overflow_pages"]
-        return page_count * self.page_bytes
+    def live_bytes(self, txn: Any) -> int:
+        """Like :meth:`used_bytes`, without the rows that deletions have left. Writes free those when they need the room."""
+        return self.used_bytes(txn) - leftover_bytes(txn, self)
+
+    def table_bytes(self, txn: Any, table: Any) -> int:
+        """Return the size of a table's pages."""
+        stat = txn.stat(table)
+        pages: int = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
+        return pages * self.page_bytes
 
     def _data_bytes_before(self, txn: Any) -> int:
         """Like :meth:`data_bytes`, but from the page counts that the last commit saved in the unnamed database."""
@@ -656,7 +642,7 @@ class Environment:
             "kept_records_by_database": [self.kept_records(txn, number) for number in numbers],
             "model_records_by_database": [self.kept_records(txn, MODELS_BASE + number) for number in numbers],
             "expiries": int(txn.stat(self.overlay)["entries"]) // 2,  # each key has two entries
-            "used_bytes": self.used_bytes(txn),
+            "used_bytes": self.live_bytes(txn),
             "max_bytes": self.options.max_bytes,
             "file_bytes": self.file_size(),
             "map_bytes": info["map_size"],

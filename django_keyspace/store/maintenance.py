@@ -17,6 +17,7 @@ from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.store.collections.pages import LostPages
 from django_keyspace.store.concurrency.background_thread import BackgroundThread
 from django_keyspace.store.concurrency.long_readers import ReaderWatch
+from django_keyspace.store.retention import leftovers
 from django_keyspace.store.stats.fill_history import History
 
 if TYPE_CHECKING:
@@ -110,7 +111,7 @@ class ReplicatedMaintenance(BaseMaintenance):
 
 
 class Maintenance(BaseMaintenance):
-    """The upkeep of a store that orders its own writes: also syncs, sweeps, and continues a recovery."""
+    """The upkeep of a store that orders its own writes: also syncs, sweeps, frees leftovers, and continues a recovery."""
 
     _store: Store
 
@@ -130,6 +131,25 @@ class Maintenance(BaseMaintenance):
         elif not self._store.reopen_if_replaced():
             self._store.take_checkpoint(only_abandoned=True)
         self._continue_recovery()
+        if self._store.counters.commits and not self._is_behind:
+            self._free_leftovers()
+
+    def _free_leftovers(self) -> None:
+        """Free what deletions have left until the next tick, unless another process takes over."""
+        store = self._store
+        ends_s = monotonic() + TICK_S
+
+        def may_continue(pause_s: float) -> bool:
+            seen = store.leftovers_progress()
+            is_checkpoint_due = self.sleep(min(pause_s, TICK_S))
+            # Only one process continues, or their steps together would leave other writers no pause.
+            if self.is_stopping or seen is None or seen != store.leftovers_progress():
+                return False
+            self._is_behind = is_checkpoint_due or monotonic() >= ends_s
+            return not self._is_behind
+
+        if not self.is_stopping:
+            store.free_leftovers(may_continue)
 
     def _continue_recovery(self) -> None:
         """Delete dropped records until the next tick, unless another process is doing that."""
@@ -205,6 +225,8 @@ class Maintenance(BaseMaintenance):
             if environment is None:
                 return
             with environment.begin_checked() as txn:
+                if leftovers.exist(txn, environment):
+                    return  # the search would find them too, and free whole values at once
                 calls = self._lost_pages.find(txn, environment)
         for call in calls:
             if not self.is_stopping:

@@ -21,8 +21,8 @@ from django_keyspace.operations.change_digests import IDENTITY_BYTES, asking_for
 
 CHANGES_MAX: Final = 10_000
 """A database's list keeps between this many entries and twice as many."""
-_CHANGE_NO_LIVE_RECORD: Final = BLOCKS | {"once", "sweep", "expire_sessions"}
-"""Operations that only contain others, or delete what has expired."""
+_CHANGE_NO_LIVE_RECORD: Final = BLOCKS | {"once", "sweep", "expire_sessions", "free_leftovers"}
+"""Operations that only contain others, or delete what has expired or is no record."""
 _NOTE_THEIR_KEYS: Final = frozenset({"prune", "clear", "clear_expiries", "cull"})
 """Operations that find their keys while they run."""
 _NOTED_IN_ADVANCE: Final = WRITES - _CHANGE_NO_LIVE_RECORD - _NOTE_THEIR_KEYS

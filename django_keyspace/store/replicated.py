@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count
 from random import Random
 from typing import Any, Final, Protocol
@@ -19,7 +20,7 @@ from typing import Any, Final, Protocol
 import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, StorageError
-from django_keyspace.operations import Call, expands, is_retry
+from django_keyspace.operations import LEFTOVERS_SINCE, Call, expands, is_retry
 from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.store import clock, pieces
 from django_keyspace.store.collections.pages import LostPages
@@ -33,12 +34,11 @@ from django_keyspace.store.options import MAP_BYTES_LEAST, StoreOptions
 from django_keyspace.store.reads.digest import digest
 from django_keyspace.store.reads.queries import READS
 from django_keyspace.store.replies import drop_excess, size_of
-from django_keyspace.store.retention import expiry
-from django_keyspace.store.retention.eviction import Address
+from django_keyspace.store.retention import expiry, large_deletions, leftovers
 from django_keyspace.store.writable import WritableStore
 from django_keyspace.store.writes import deduplication
 from django_keyspace.store.writes.apply import apply
-from django_keyspace.store.writes.capacity import grows, written_keys
+from django_keyspace.store.writes.capacity import Plan, grows, written_keys
 from django_keyspace.store.writes.costs import has_large_range
 from django_keyspace.store.writes.large_entries import Failures, PartialCommits, is_too_large
 from django_keyspace.store.writes.write_transaction import WriteContext
@@ -227,6 +227,8 @@ class ReplicatedStore(WritableStore):
         context.is_old_entry = entry.version < LIMITS_SINCE
         context.uses_pieces = entry.version >= pieces.PIECES_SINCE
         self._has_pieces |= context.uses_pieces and bool(entry.calls)
+        # Each entry has its own allowance, so that its outcome does not depend on which entries share its transaction.
+        context.allowance_bytes = leftovers.STEP_BYTES if entry.version >= LEFTOVERS_SINCE else None
         context.log_time_ms = max(context.log_time_ms, entry.log_ms)
         context.environment.history.note(context.log_time_ms, entry.index)
         results = drop_excess((_outcome(context, call) for call in entry.calls), self.options.reply_bytes_max)
@@ -268,19 +270,18 @@ class ReplicatedStore(WritableStore):
         """Like :meth:`read_at`, at the time of :attr:`now_ms`."""
         return self.read_at(self.now_ms(), name, *arguments)
 
-    def plan(self, calls: Sequence[Call], log_ms: int, generator: Random) -> tuple[list[Address], StorageError | None]:
-        """Return whether there is room for operations, and what has to be evicted for it. Changes nothing.
+    def plan(self, calls: Sequence[Call], log_ms: int, generator: Random) -> Plan:
+        """Return whether there is room for operations, and what has to be freed or evicted for it. Changes nothing.
 
         Arguments:
             calls: operations that are about to be logged.
             log_ms: their log time.
             generator: the random generator for eviction samples.
         Returns:
-            The addresses to ``evict`` before the operations; and None, or the error for those that :meth:`growing`
-            selects.
+            The plan. Its refusal applies to the operations that :meth:`growing` selects.
         """
         if not self._admission.needs_plan(calls):
-            return [], None
+            return Plan([])
         return self.read_transaction(
             "plan",
             lambda txn, environment: self._admission.plan(
@@ -328,6 +329,11 @@ class ReplicatedStore(WritableStore):
         """Return whether operations write a value in pieces, or may meet one."""
         return self._has_pieces or any(map(pieces.writes_pieces, calls))
 
+    def needs_leftovers(self, calls: Sequence[Call]) -> bool:
+        """Return whether operations delete so much that freeing all of it at once would hold up other writes."""
+        deletions = large_deletions.deletions_in(calls)
+        return bool(deletions) and self.read_transaction("plan", partial(large_deletions.are_large, deletions))
+
     def growing(self, calls: Sequence[Call]) -> list[bool]:
         """Return which operations may need new space, and so are not logged when there is none.
 
@@ -357,7 +363,11 @@ class ReplicatedStore(WritableStore):
 
     def _due(self, txn: Any, environment: Environment, log_ms: int) -> list[Call]:
         context = self._seen(txn, environment, log_ms)
-        calls = self._lost_pages.find(txn, environment)  # left from a folder that was converted to this cluster
+        calls: list[Call]
+        if leftovers.exist(txn, environment):  # the search for lost pages would find them too, and free whole values
+            calls = [("free_leftovers", leftovers.STEP_BYTES)]
+        else:
+            calls = self._lost_pages.find(txn, environment)  # left from a folder that was converted to this cluster
         if expiry.is_sweep_due(context):
             calls.append(("sweep", SWEEP_RECORDS))
         if not self._sessions_due_ms - _SESSIONS_CHECK_MS <= log_ms < self._sessions_due_ms:

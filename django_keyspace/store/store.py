@@ -53,7 +53,7 @@ from django_keyspace.store.reads.queries import READS
 from django_keyspace.store.repair.compaction import renew
 from django_keyspace.store.repair.defragmentation import Defragmenter, Work
 from django_keyspace.store.replies import drop_excess
-from django_keyspace.store.retention import expiry
+from django_keyspace.store.retention import expiry, leftovers
 from django_keyspace.store.retention.clearing import SLICE_RECORDS
 from django_keyspace.store.stats.call_counts import Reads, count_writes, reads_for
 from django_keyspace.store.stats.slow_calls import SLOW_S, note_in_folder
@@ -66,6 +66,7 @@ from django_keyspace.store.writes.writer_thread import Done, WriterThread
 
 T = TypeVar("T")
 _FORK_WAIT_S: Final = 0.1
+_STEP_DIVISOR: Final = 16
 _SINGLE_WRITES: Final = frozenset(
     name
     for name, row in OPERATIONS.items()
@@ -374,6 +375,7 @@ class Store(WritableStore):
             context.sessions = self._sessions
             context.changed = False
             context.written_bytes = 0
+            context.allowance_bytes = leftovers.STEP_BYTES
             if not ((flags and flags != META_CLEAN) or lock.overtaken or log_ms < self._floor_ms):
                 if flags:
                     context.touched = 1
@@ -475,6 +477,7 @@ class Store(WritableStore):
         if refusal is COMMIT_FIRST:
             context.changed = True
             return None
+        context.allowance_bytes = leftovers.STEP_BYTES  # only now: what made room had to free everything at once
         results = (
             refusal
             if refusal is not None and grows(call) and not deduplication.is_kept(context, call)
@@ -681,6 +684,32 @@ class Store(WritableStore):
             if records_max == 1:
                 raise
         return self.recover_slice(max(records_max // 10, 1))  # deletes need pages too, so a shorter slice may fit
+
+    def free_leftovers(self, may_continue: Callable[[float], bool]) -> None:
+        """Free what deletions have left, step by step.
+
+        Arguments:
+            may_continue: pauses for the given seconds between two steps, and returns whether to take the next.
+        """
+        size_bytes = leftovers.STEP_BYTES
+        has_more = self.leftovers_progress() is not None
+        while has_more:
+            began_s = monotonic()
+            try:
+                _, has_more = self.write("free_leftovers", size_bytes)
+            except NoSpace:  # freeing needs pages too, so a shorter step may fit
+                if size_bytes <= leftovers.ROW_BYTES:
+                    raise
+                size_bytes //= _STEP_DIVISOR
+            has_more = has_more and may_continue(leftovers.PAUSE_FACTOR * (monotonic() - began_s))
+
+    def leftovers_progress(self) -> object:
+        """Return a value that changes with each step of freeing; None if there is nothing to free, or the store is closed."""
+        with self._inside("look for leftovers") as environment:
+            if environment is None:
+                return None
+            with environment.begin_checked() as txn:
+                return leftovers.progress(txn, environment)
 
     def prepare_copy(self) -> None:
         """Finish a recovery, because a copy must not hold dropped records."""

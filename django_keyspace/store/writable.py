@@ -283,6 +283,8 @@ class WritableStore(BaseStore):
         self._last_commit = txn_id + 1, meta
         self._floor_ms = log_ms
         self._admission.room_bytes -= context.written_bytes
+        if context.allowance_bytes == 0:  # a deletion may have left rows, which the next writes should help to free
+            self._admission.room_bytes = 0
         self.counters.commits += 1
         if self.keeps_history:
             context.environment.history.note(log_ms, context.revision)

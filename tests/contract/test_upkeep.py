@@ -69,6 +69,21 @@ def test_sweep_deletes_only_expired_records(do: Do, place: Place) -> None:
     assert do("list", DB, b"", b"", False, True, 10, False)[0] == [b"forever", b"later", b"prolonged"]
 
 
+@covers("free_leftovers")
+def test_the_space_of_a_large_deletion_counts_as_free_at_once(do: Do, place: Place) -> None:
+    before = do("status")["used_bytes"]
+    do("set_many", DB, [(b"%d" % number, val(bytes(20_000))) for number in range(50)], 60_000)
+    grown = do("status")["used_bytes"] - before
+    assert do("prune", DB, b"") == 50
+    assert do("status")["used_bytes"] - before < grown * 0.7
+    if not place.orders_writes:
+        with pytest.raises(UnknownOperation):
+            do("free_leftovers", 100)
+        return
+    assert do("free_leftovers", 2**30)[1] is False
+    assert do("free_leftovers", 2**30) == (0, False)
+
+
 @covers("evict")
 def test_evict_deletes_evictable_records_of_a_list(do: Do, place: Place) -> None:
     addresses = [(DB, b"a"), (DB, b"kept"), (DB, b"missing"), (OTHER, b"b")]

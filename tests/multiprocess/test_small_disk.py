@@ -18,6 +18,8 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.store import Store
+from django_keyspace.store.maintenance import Maintenance
+from django_keyspace.store.retention import clearing
 from tests.store import helpers
 
 MIB = 1 << 20
@@ -176,6 +178,24 @@ def test_values_in_pieces_are_deleted_on_a_full_disk(make: Any, disk: Path, call
     fill(disk)
     getattr(cache, call[0])(*call[1:])
     assert cache.keys("*") == ["order"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("evictable", [True, False])
+def test_a_full_disk_takes_new_values_before_a_clear_has_freed_its_rows(
+    make: Any, disk: Path, monkeypatch: pytest.MonkeyPatch, evictable: bool
+) -> None:
+    monkeypatch.setattr(clearing, "FREEING_S", 0)
+    monkeypatch.setattr(Maintenance, "_free_leftovers", lambda self: None)
+    cache, writer = make(durability="none"), make(durability="none", evictable=evictable)
+    for number in range(400):
+        cache.set(f"page{number}", os.urandom(30_000), 3_600)
+    fill(disk)
+    assert cache.clear() == 400
+    values = {f"new{number}": os.urandom(30_000 if evictable else 3_000) for number in range(250)}
+    for key, value in values.items():
+        writer.set(key, value)
+    assert writer.get_many(values) == values
 
 
 def cache_pages(cache: KeyspaceCache, sessions: KeyspaceCache, draw: random.Random, rounds: int) -> None:

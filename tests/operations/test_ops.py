@@ -18,6 +18,7 @@ BUILT_ELSEWHERE = {
     "cull",
     "sweep",
     "evict",
+    "free_leftovers",
     "expire_sessions",
     "collection_read",
     "collection_write",

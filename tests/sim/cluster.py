@@ -28,6 +28,7 @@ from tests.sim.profiles import PLACES, PROFILES, Plan, draw
 from tests.sim.watch import Watch
 from tests.sim.workload import BULKY, Wish
 from tests.sim.world import Violated, World
+from tests.store.helpers import spare_rows
 
 DEFERRED_MAX = 3_000
 """So many frames wait for a stopped process; then the sender's buffers are full, and the rest is lost."""
@@ -172,13 +173,20 @@ class SimCluster:
             elif last is None:
                 wish = Wish("write", ("set", 0, b"last", self.clients[0].workload.value(), None, "always"))
                 last = Call(self.clients[0], "c1.last", wish, 20_000)
-            elif last.is_over and self.is_whole():
+            elif last.is_over and self.is_whole() and not self.spare_rows():
                 break
         if last is None or not last.is_over or isinstance(last.result, KeyspaceError):
             raise Violated(f"No write passes after healing: {self.describe()}")
         if not self.is_whole():
             raise Violated(f"Not all members catch up after healing: {self.describe()}")
+        if rows := self.spare_rows():
+            raise Violated(f"Rows of deleted records are never freed, such as {rows[0]!r}: {self.describe()}")
         self.finish()
+
+    def spare_rows(self) -> list[bytes]:
+        """The rows in the leader's store that no record needs."""
+        leader = self.newest_leader()
+        return spare_rows(leader.machine.store) if leader else []
 
     def check(self) -> None:
         """Ask the checker about what clients have seen."""

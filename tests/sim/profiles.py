@@ -25,6 +25,7 @@ class Profile:
         keeps_leader: the faults are no reason for an election, so a second leader is a failure.
         pass_ms: how long it takes to make, verify or install a snapshot, also after the faults have ended.
         checks_backlogs: all entries are applied on a thread, and a leader with a backlog must give way.
+        defers_freeing: deletions leave nearly all their rows for later, and clients delete more.
     """
 
     name: str
@@ -36,6 +37,7 @@ class Profile:
     keeps_leader: bool = False
     pass_ms: int = 0
     checks_backlogs: bool = False
+    defers_freeing: bool = False
 
 
 NETWORK = {"partition": 3.0, "one_way": 2.0, "partial": 2.0, "isolate_leader": 3.0, "slow_link": 1.0, "break_link": 2.0}
@@ -91,8 +93,9 @@ PROFILES = (
     (1.5, SLOW_APPLIERS),
     (0.5, SLOW_PASSES),
     (1.0, Profile("stalls", Weather(loss=0.02, reorder=0.2, spike=0.01), {**STALLS, **NETWORK, "transfer": 2.0}, 500)),
+    (0.0, Profile("deletions", faults={**PROCESS, **POWER, **MEMBERS, "partition": 3.0}, defers_freeing=True)),
 )
-"""Weights and mixes."""
+"""Weights and mixes. One without weight runs only when it is named."""
 
 
 @dataclass(frozen=True)
@@ -142,7 +145,7 @@ class Plan:
 def draw(random: Random, name: str | None = None, mixes: Sequence[tuple[float, Profile]] = PROFILES) -> Plan:
     """Draw a plan; with a profile's name, one of that."""
     profiles = [profile for _, profile in mixes if name in (None, profile.name)]
-    weights = [weight for weight, profile in mixes if profile in profiles]
+    weights = [1.0 if name else weight for weight, profile in mixes if profile in profiles]
     profile = random.choices(profiles, weights)[0]
     if random.random() < 0.2:  # some seeds enable only some faults, so that rare combinations occur
         chosen = {name: weight for name, weight in profile.faults.items() if random.random() < 0.4}

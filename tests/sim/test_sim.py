@@ -49,6 +49,12 @@ def test_nodes_with_a_backlog_do_not_keep_the_leadership(log: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("log", ["bundled", "etcd"])
+def test_the_rows_that_deletions_leave_are_freed_alike_everywhere(log: str) -> None:
+    assert run_many(range(4), profile="deletions", log=log, tell=complain).counts["free_leftovers"] > 20
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.exhaustive
 def test_every_kind_of_fault_happens() -> None:

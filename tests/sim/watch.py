@@ -209,7 +209,7 @@ class Watch:
             self.last_log_ms = max(self.last_log_ms, (entry.index, entry.log_ms))
             self.compare_pace(entry)
         for call, answer in zip(entry.calls, answers, strict=True):
-            if call[0] in ("sweep", "evict", "expire_sessions"):
+            if call[0] in ("sweep", "evict", "expire_sessions", "free_leftovers"):
                 self.world.counts[call[0]] += 1
             if call[0] != "once":
                 continue

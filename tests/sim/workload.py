@@ -62,6 +62,8 @@ class Workload:
             makers += [(15, self._timed), (40, self._get_timed)]
         if plan.tight:
             makers += [(10, self._large), (1, self._drop_large), (3, self._bulky), (0.3, self._drop_bulky)]
+        if plan.profile.defers_freeing:
+            makers += [(6, self._with_rows), (3, self._prune), (0.5, self._drop_queue)]
         self._weights = [weight for weight, _ in makers]
         self._makers = [maker for _, maker in makers]
 
@@ -161,6 +163,15 @@ class Workload:
         """A result that the session's table has to keep by itself, and a value in pieces that the other operations meet."""
         tag, _, payload = self.value(600)
         return Wish("write", ("cas", 0, ("present", b"p1"), (tag, int(Flag.EVICTABLE), payload), None))
+
+    def _with_rows(self) -> Wish:
+        """A value that ``prune`` meets, with several pieces and a deadline entry."""
+        tag, _, payload = self.value(9_000)
+        key = self._random.choice([key for key in PLAIN if key.startswith(PREFIX)])
+        return Wish("write", ("set", 0, key, (tag, int(Flag.EVICTABLE), payload), 3_600_000, "always"))
+
+    def _drop_queue(self) -> Wish:
+        return Wish("write", ("delete", 0, QUEUE))
 
     def _change_queue(self) -> Wish:
         push = ("rpush", self.value(700)[2], self.value(700)[2])

@@ -6,9 +6,10 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-from django_keyspace.store import Store, StoreOptions, pieces
-from django_keyspace.store.collections.pages import OWNERS
-from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType
+from django_keyspace.store import BaseStore, Store, StoreOptions, pieces
+from django_keyspace.store.collections.pages import OWNERS, address_of, id_of
+from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, flags_and_bucket
+from django_keyspace.store.retention import leftovers
 
 EVICTABLE = int(Flag.EVICTABLE)
 MIB = 2**20
@@ -49,6 +50,34 @@ def page_rows(store: Store) -> list[bytes]:
 def tiny_pieces() -> AbstractContextManager[Any]:
     """Store nearly every evictable value in pieces."""
     return mock.patch.multiple(pieces, WHOLE_BYTES_MAX=1, PIECE_BYTES=29)
+
+
+def tiny_steps() -> AbstractContextManager[Any]:
+    """Make nearly every deletion leave rows for later."""
+    return mock.patch.object(leftovers, "STEP_BYTES", 1)
+
+
+def shared_rows(store: BaseStore) -> list[tuple[bytes, bytes]]:
+    """All deadline entries, owners, notes, pieces and pages."""
+    return store.read_transaction("test", lambda txn, found: list(txn.cursor(found.pages)))
+
+
+def spare_rows(store: BaseStore) -> list[bytes]:
+    """The keys of those rows that no record needs."""
+
+    def find(txn: Any, environment: Any) -> list[bytes]:
+        entries = set()
+        addresses = set()
+        for database, table in environment.databases.items():
+            for key, record in txn.cursor(table):
+                flags, bucket = flags_and_bucket(record)
+                entries.add(bucket.to_bytes(4) + database.to_bytes(2) + key)
+                if flags & Flag.PAGED:
+                    addresses.add(address_of(database, id_of(record)))
+        rows = txn.cursor(environment.pages).iternext(values=False)
+        return [row for row in rows if row not in entries and (row < OWNERS or row[6:16] not in addresses)]
+
+    return store.read_transaction("test", find)
 
 
 def small_options(**options: Any) -> StoreOptions:

@@ -9,9 +9,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from django_keyspace.operations import SESSION_ID_BYTES
+from django_keyspace.operations import LEFTOVERS_SINCE, SESSION_ID_BYTES
 from django_keyspace.store import StoreOptions
-from django_keyspace.store.pieces import PIECES_SINCE
 from django_keyspace.store.replicated import ReplicatedStore
 from tests.store.helpers import MIB, val
 from tests.store.strategies import START_MS
@@ -23,7 +22,7 @@ class Logged(NamedTuple):
     index: int  # type: ignore[assignment]
     log_ms: int
     calls: Sequence[Any]
-    version: int = PIECES_SINCE
+    version: int = LEFTOVERS_SINCE
 
 
 def options(**more: Any) -> StoreOptions:

@@ -508,7 +508,7 @@ def used(store: ReplicatedStore) -> int:
 
 def test_there_is_room_in_an_empty_store(make: Make) -> None:
     store = make(max_bytes=4 * MIB)
-    assert store.plan([set_call(b"new", b"x" * 2_000)], START_MS, Random(1)) == ([], None)
+    assert store.plan([set_call(b"new", b"x" * 2_000)], START_MS, Random(1)) == ([], None, 0)
 
 
 def test_applying_a_plan_evicts_enough_records(make: Make) -> None:
@@ -518,7 +518,7 @@ def test_applying_a_plan_evicts_enough_records(make: Make) -> None:
     assert used(store) > 4 * MIB
     new = [set_call(b"new%d" % number, b"x" * 2_000) for number in range(50)]
     before, log_ms = store.digest(), START_MS
-    addresses, refusal = store.plan(new, log_ms, Random(1))
+    addresses, refusal, _ = store.plan(new, log_ms, Random(1))
     assert refusal is None
     assert addresses and len(set(addresses)) == len(addresses)
     assert all(database == 0 and key.startswith(b"k0") for database, key in addresses)
@@ -526,7 +526,7 @@ def test_applying_a_plan_evicts_enough_records(make: Make) -> None:
     for _ in range(40):
         write(store, ("evict", addresses), *new, log_ms=log_ms)
         log_ms += 1
-        addresses, refusal = store.plan(new, log_ms, Random(1))
+        addresses, refusal, _ = store.plan(new, log_ms, Random(1))
         assert refusal is None
     assert used(store) <= 4 * MIB * 1.1
     assert store.read("count", 0, b"kept", b"", False, True, 0)[0] == 300
@@ -539,15 +539,15 @@ def test_plans_are_repeatable_and_skip_pending_evictions(make: Make) -> None:
         fill(store, 1_100, kept=False)
         assert used(store) > 4 * MIB
     new = [set_call(b"new", bytes(100_000))]  # so much that each plan looks at the fill
-    first, _ = one.plan(new, START_MS, Random(7))
+    first, _, _ = one.plan(new, START_MS, Random(7))
     assert first == other.plan(new, START_MS, Random(7))[0]
     assert len(first) > 50
-    assert one.plan(new, START_MS + 1, Random(7)) == ([], None), "what was planned makes room enough"
+    assert one.plan(new, START_MS + 1, Random(7)) == ([], None, 0), "what was planned makes room enough"
     assert other.plan(new, START_MS + capacity.PLAN_HOLDS_MS, Random(7))[0], "it did not come back: it is planned anew"
-    more, refusal = one.plan(new * 9, START_MS + 2, Random(7))
+    more, refusal, _ = one.plan(new * 9, START_MS + 2, Random(7))
     assert refusal is None and len(more) > 50 and not set(first) & set(more)
     write(one, ("evict", first), ("evict", more), *new)
-    assert one.plan(new, START_MS + 3, Random(7)) == ([], None)
+    assert one.plan(new, START_MS + 3, Random(7)) == ([], None, 0)
 
 
 def test_no_space_is_an_error_when_nothing_is_evictable(make: Make) -> None:
@@ -556,20 +556,20 @@ def test_no_space_is_an_error_when_nothing_is_evictable(make: Make) -> None:
     done = once(set_call(b"done", kept=True))
     write(store, done)
     calls = [set_call(b"new", b"x"), ("delete", 0, b"k00001"), done, once(set_call(b"other"), 2)]
-    addresses, refusal = store.plan(calls, START_MS, Random(1))
+    addresses, refusal, _ = store.plan(calls, START_MS, Random(1))
     assert addresses == [] and isinstance(refusal, NoSpace)
     assert store.growing(calls) == [True, False, False, True]
     sent_again = once(set_call(b"other"), 2, again=True)
     assert store.growing([sent_again, ("delete", 0, b"a")]) == [False, False]
-    assert store.plan([("delete", 0, b"k00001")], START_MS, Random(1)) == ([], None)
+    assert store.plan([("delete", 0, b"k00001")], START_MS, Random(1)) == ([], None, 0)
     write(store, ("delete_many", 0, [b"k%05d" % number for number in range(600)]))
-    assert store.plan(calls, START_MS, Random(1)) == ([], None)
+    assert store.plan(calls, START_MS, Random(1)) == ([], None, 0)
 
 
 def test_value_that_can_never_fit_evicts_nothing(make: Make) -> None:
     store = make(max_bytes=4 * MIB)
     fill(store, 1_700, kept=False)
-    addresses, refusal = store.plan([set_call(b"new", bytes(5 * MIB))], START_MS, Random(1))
+    addresses, refusal, _ = store.plan([set_call(b"new", bytes(5 * MIB))], START_MS, Random(1))
     assert addresses == [] and isinstance(refusal, NoSpace)
 
 

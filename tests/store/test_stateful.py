@@ -22,7 +22,7 @@ from django_keyspace.store.collections import pages
 from django_keyspace.store.environment import META_OVERLAY
 from django_keyspace.store.records.record import HEADER_BYTES, Flag, ValueType, unpack_header
 from django_keyspace.store.retention.expiry import bucket_of
-from tests.store.helpers import tiny_pieces
+from tests.store.helpers import spare_rows, tiny_pieces, tiny_steps
 from tests.store.model import Model
 from tests.store.strategies import (
     DATABASES,
@@ -41,6 +41,7 @@ from tests.store.strategies import (
 )
 
 NEVER = ("incr", 0, b"never there", 1, None, None, 0)
+OWN_RULES = {"sweep", "free_leftovers"}
 ELSEWHERE = {"once", "set_tagged", "expire_sessions", "collection_read", "collection_write"}
 """Operations that other tests try against a model of their own, or against Redis."""
 
@@ -259,13 +260,15 @@ class StoreAgainstModel(RuleBasedStateMachine):
                 assert 0 < bucket <= bucket_of(deadline_ms)
             else:
                 assert bucket == 0
-        assert entries == wanted, "an entry for each record with a deadline, and no others"
+        assert entries >= wanted, "an entry for each record with a deadline"
 
     @invariant()
     def every_piece_belongs_to_an_evictable_record(self) -> None:
         environment = self.store._opened()
+        spare = set(spare_rows(self.store))
         with environment.begin() as txn:
             rows = {row: data for row, data in txn.cursor(db=environment.pages) if row >= pages.OWNERS}
+        rows = {row: data for row, data in rows.items() if row not in spare}
         large = [
             (key, record.payload)
             for (_, key), record in self.model.stored.items()
@@ -273,6 +276,10 @@ class StoreAgainstModel(RuleBasedStateMachine):
         ]
         assert sorted(key for row, key in rows.items() if row < pages.PAGES) == sorted(key for key, _ in large)
         assert sum(len(data) for row, data in rows.items() if row > pages.PAGES) == sum(len(data) for _, data in large)
+
+    @invariant()
+    def rows_are_spare_only_while_notes_are_left(self) -> None:
+        assert self.store.leftovers_progress() is not None or not spare_rows(self.store)
 
     @invariant()
     def counts_are_recounts(self) -> None:
@@ -287,6 +294,18 @@ class TinyPiecesAgainstModel(StoreAgainstModel):
     def __init__(self) -> None:
         super().__init__()
         self.exit.enter_context(tiny_pieces())
+        self.exit.enter_context(tiny_steps())
+
+    @rule(size_bytes=st.sampled_from([1, 3_000, 20_000]))
+    def free_leftovers(self, size_bytes: int) -> None:
+        self.store.write("free_leftovers", size_bytes)
+
+    def teardown(self) -> None:
+        with self.exit:
+            assert self.store.write("free_leftovers", 2**30)[1] is False
+            assert not spare_rows(self.store)
+            self.same_records()
+            self.deadline_index_leads_to_every_record_in_time()
 
 
 TestStoreAgainstModel = StoreAgainstModel.TestCase
@@ -302,4 +321,4 @@ TestStoreAgainstModel.settings = TestTinyPiecesAgainstModel.settings = settings(
 
 
 def test_writes_of_the_table_are_all_known_to_the_model() -> None:
-    assert {name for name in WRITES if not hasattr(Model, f"op_{name}")} == {"sweep"} | (ELSEWHERE & WRITES)
+    assert {name for name in WRITES if not hasattr(Model, f"op_{name}")} == OWN_RULES | (ELSEWHERE & WRITES)

@@ -27,7 +27,7 @@ from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
 from django_keyspace.node.script_barrier import ScriptBarrier
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls, version_needed
 from django_keyspace.node.write_queue import Done, Proposal, bytes_of, calls_of
-from django_keyspace.operations import Call, expands, is_retry, may_take_long
+from django_keyspace.operations import LEFTOVERS_SINCE, Call, expands, is_retry, may_take_long
 from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.store.pieces import PIECES_SINCE
@@ -116,13 +116,16 @@ class EntryBuilder:
         if refused:
             calls = [call for call, error in zip(calls, refused, strict=True) if error is None]
         upkeep: list[Call] = [("evict", plan.evict)] if plan.evict else []
+        if plan.free_bytes and readers.version >= LEFTOVERS_SINCE:
+            upkeep.append(("free_leftovers", plan.free_bytes))
         group = group._replace(refused=refused, upkeep=len(upkeep), began_ms=self._clock.monotonic_ms())
         if not calls and not upkeep:
             self._driver.answered(len(refused))
             self._proposals.answer(group, [])
             return
         size_bytes = bytes_of(group.proposals)
-        pack = partial(pack_calls, log_ms, [*upkeep, *calls], self._version_for(calls, readers), size_bytes)
+        logged = [*upkeep, *calls]
+        pack = partial(pack_calls, log_ms, logged, self._version_for(logged, readers), size_bytes)
         if may_wait and size_bytes >= LONG_BYTES:
             # Pack on another thread, because copying large values would delay heartbeats.
             self._proposals.add_in_flight(PACKING, self._driver.term, group)
@@ -165,6 +168,8 @@ class EntryBuilder:
                 version = LIMITS_SINCE
             if readers.version >= PIECES_SINCE and self._machine.store.needs_pieces(calls):
                 version = max(version, PIECES_SINCE)
+            if version < LEFTOVERS_SINCE <= readers.version and self._needs_leftovers(calls):
+                version = LEFTOVERS_SINCE
             if version > self._version:
                 self._version = version
                 logger.info(
@@ -178,6 +183,12 @@ class EntryBuilder:
         with suppress(StorageError):  # applying the entry will report it
             return self._machine.store.may_exceed_old_limits([*self._proposals.calls_in_flight(), *calls])
         return False
+
+    def _needs_leftovers(self, calls: Sequence[Call]) -> bool:
+        try:
+            return self._machine.store.needs_leftovers(calls)
+        except StorageError:  # applying the entry will report it
+            return False
 
     def _too_new(
         self, calls: Sequence[Call], readers: Readers, refused: Sequence[KeyspaceError | None]

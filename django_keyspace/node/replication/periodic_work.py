@@ -1,4 +1,4 @@
-"""Periodic work of a node in a cluster: expiry, snapshots, disk space."""
+"""Periodic work of a node in a cluster: expiry, leftovers, snapshots, disk space."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 from django_keyspace.node.io.clock import LogClock, NodeClock
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.state.state_machine import Machine
+from django_keyspace.store.retention.leftovers import PAUSE_FACTOR
 
 SWEEPS_MAX: Final = 3
 """The number of sweeps in one entry when many records expire together. It bounds the delay for clients' writes."""
@@ -44,6 +45,8 @@ class Upkeep:
         self._every_ms = every_ms
         self._next_ms = clock.monotonic_ms() + every_ms
         self._is_logging = self._has_more = False
+        self._freeing_since_ms: int | None = None
+        self._paused_until_ms = 0
 
     def run_if_due(self) -> None:
         """Run the maintenance if it is due. Expiry is logged: no node deletes by its own clock (rules 25, 30)."""
@@ -53,7 +56,7 @@ class Upkeep:
             if self._driver.is_full:
                 self._driver.has_room_again()
             self._keeper.snapshot_if_due()
-        elif not self._has_more:
+        elif not self._has_more or now_ms < self._paused_until_ms:
             return
         if self._driver.may_log and not self._is_logging:
             calls = self._machine.due(self._log_clock.now_ms())
@@ -62,10 +65,14 @@ class Upkeep:
             self._has_more = False
             if calls:
                 self._is_logging = True
+                self._freeing_since_ms = now_ms if any(call[0] == "free_leftovers" for call in calls) else None
                 self._driver.propose_held(calls, 0, self._logged)
 
     def _logged(self, results: list[Any]) -> None:
         self._is_logging = False
-        # A sweep returns the number of deleted records, and whether more are due. If so, continue on the next tick.
-        sweeps = [result for result in results if type(result) is tuple]
-        self._has_more = any(has_more is True for *_, has_more in sweeps)
+        if self._freeing_since_ms is not None:
+            now_ms = self._clock.monotonic_ms()
+            self._paused_until_ms = now_ms + PAUSE_FACTOR * (now_ms - self._freeing_since_ms)
+        # A sweep or a step of freeing returns how much it has deleted, and whether more is due. If so, continue on a later tick.
+        steps = [result for result in results if type(result) is tuple]
+        self._has_more = any(has_more is True for *_, has_more in steps)

@@ -36,8 +36,9 @@ def copy_store(store: WritableStore) -> StoreCopy:
 
     def facts(transaction: Any) -> dict[str, Any]:
         figures = store._opened().figures(transaction, 0)
-        wanted = ("revision", "records", "records_by_database", "model_records_by_database", "expiries", "used_bytes")
+        wanted = ("revision", "records", "records_by_database", "model_records_by_database", "expiries")
         return {name: value for name, value in figures.items() if name in wanted} | {
+            "used_bytes": store._opened().data_bytes(transaction),  # a copy also holds what deletions have left
             "log_ms": figures["log_time_ms"],
             "store_id": store.folder.state.store_id,
         }

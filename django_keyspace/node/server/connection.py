@@ -62,7 +62,6 @@ from django_keyspace.protocol.frames import (
     FrameReader,
 )
 from django_keyspace.store.replies import dropped_reply, reply_too_large
-from django_keyspace.store.retention.large_prunes import is_large_prune
 
 _UNTIMED_GETS: Final = GETS_PER_TIMED_ONE - 1
 _WANTS_CLAIM: Final = (CLAIM_EXTRA,)
@@ -179,8 +178,6 @@ class ClientConnection(BaseConnection):
                 return self._answer(request_id, OK, self._read(*call))
             pending = request_id, len(body), call, perf_counter()
             if name in _PROPOSED:
-                if name == "prune" and self._is_large_prune(call):
-                    return self._serve_special(pending)
                 if is_alone:
                     done = self._log.write_at_once(call, len(body), id(self))
                     if done is not None:
@@ -200,12 +197,6 @@ class ClientConnection(BaseConnection):
             return self._refuse(request_id, error)
         except Exception:
             return self._answer_fault(request_id, str(call[0]))
-
-    def _is_large_prune(self, call: tuple[Any, ...]) -> bool:
-        _, database, prefix = unwrap_once(call)
-        with suppress(KeyspaceError):  # the prune itself will report it
-            return bool(self._service.store.read_transaction("estimate", partial(is_large_prune, database, prefix)))
-        return False
 
     def _propose(self, name: str, pending: PendingRequest, extra: Call | None) -> None:
         request_id, size_bytes, call, began_s = pending
@@ -229,7 +220,7 @@ class ClientConnection(BaseConnection):
         return frame
 
     def _serve_special(self, pending: PendingRequest, extra: Call | None = None) -> bytes | None:
-        """Serve an operation of :data:`_SPECIAL`, or a large ``prune``."""
+        """Serve an operation of :data:`_SPECIAL`."""
         service = self._service
         request_id, size_bytes, call, _ = pending
         name = call[0]

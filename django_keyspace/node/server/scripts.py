@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence, Sized
 from concurrent.futures import CancelledError, Future
 from concurrent.futures import TimeoutError as FutureTimeout
 from functools import partial
-from time import monotonic
 from typing import Any, Final
 
 from django_keyspace.dialects.redis.isolation import RedisDatabase
@@ -25,8 +24,12 @@ from django_keyspace.operations import Call, expands, is_retry, may_take_long, u
 from django_keyspace.scripting import ScriptRunner, Source, read_sources, script_call
 from django_keyspace.scripting.threads import ScriptThreads, threads
 from django_keyspace.store import WritableStore
-from django_keyspace.store.retention.clearing import delete_evictable, remove_expiries, run_clear_slice
-from django_keyspace.store.retention.large_prunes import read_ahead_prune
+from django_keyspace.store.retention.clearing import (
+    delete_evictable,
+    read_ahead_clear,
+    remove_expiries,
+    run_clear_slice,
+)
 from django_keyspace.store.writes.capacity import incoming_bytes
 from django_keyspace.store.writes.costs import Estimate
 
@@ -37,8 +40,6 @@ COMMIT_TIMEOUT_S: Final = 120.0
 START_TIME_MS: Final = 30_000
 CLEAR_WAIT_S: Final = 30.0
 """How long a slice of a ``clear`` waits for its turn."""
-READ_AHEAD_S: Final = 3.0
-"""A ``prune`` should be in the log before its client gives up, or it could delete what the site writes afterwards."""
 _CALL_BYTES: Final = 100
 SLICED: Final = frozenset({"clear", "clear_expiries"})
 """The writes that run here, in slices if they are large."""
@@ -76,7 +77,7 @@ class ScriptService:
         """Run a script, or delete in bulk. A retry of a running call waits for the same result.
 
         Arguments:
-            call: ``script``, ``clear_slice``, a large ``prune`` or one of :data:`SLICED`, or ``once`` with it, validated.
+            call: ``script``, ``clear_slice`` or one of :data:`SLICED`, or ``once`` with it, already validated.
             done: gets a list of one result or :class:`KeyspaceError`, on the loop's thread.
             writer: identifies the connection, whose earlier writes go first.
         Raises:
@@ -116,10 +117,7 @@ class ScriptService:
             self._loop.call_soon(done, [error])
 
     def _begin(self, call: Call, done: Done, writer: int) -> None:
-        if unwrap_once(call)[0] == "prune":
-            self._prune(call, done, writer)
-        else:
-            self._threads.submit(partial(self._run, call, writer)).add_done_callback(partial(self._hand_over, done))
+        self._threads.submit(partial(self._run, call, writer)).add_done_callback(partial(self._hand_over, done))
 
     def _answer_all(self, key: tuple[bytes, int], results: list[Any]) -> None:
         for done in self._in_flight.pop(key):
@@ -146,6 +144,7 @@ class ScriptService:
         """Delete evictable records in slices, so that other writes can interleave, then propose the ``clear`` itself."""
         deleted = None
         _, database, everything = unwrap_once(call)
+        read_ahead_clear(store, database)
         if not everything and not is_retry(call):  # a retry may have been applied already
             deleted = delete_evictable(store, orderer, database, CLEAR_WAIT_S)
         (answer,) = orderer.write_many([call])
@@ -164,22 +163,6 @@ class ScriptService:
             removed = remove_expiries(store, orderer, unwrap_once(call)[1])
         (answer,) = orderer.write_many([call])
         return answer if isinstance(answer, Exception) else answer + removed
-
-    def _prune(self, call: Call, done: Done, writer: int) -> None:
-        """Propose a large ``prune`` once its data is in memory. It waits for no script, and other writes continue meanwhile."""
-
-        def answer(results: list[Any]) -> None:
-            self._loop.call_soon(done, results)  # not in the middle of a commit group
-
-        def propose(reading: object) -> None:
-            try:
-                self._log.propose((call,), _CALL_BYTES, answer, writer)
-            except KeyspaceError as error:
-                answer([error])
-
-        _, database, prefix = unwrap_once(call)
-        read = partial(read_ahead_prune, self._current(), database, prefix, monotonic() + READ_AHEAD_S)
-        self._loop.run_in_executor(None, read).add_done_callback(propose)
 
     def _hand_over(self, done: Done, future: Future[Any]) -> None:
         with contextlib.suppress(RuntimeError, CancelledError):  # the node has stopped

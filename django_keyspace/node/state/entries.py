@@ -27,7 +27,10 @@ ENTRY_VERSION: Final[int] = max(
     *(operation.since for operation in OPERATIONS.values()),
     *(command.since for command in (collections.COMMANDS | collections.OWN_COMMANDS).values()),
 )
-"""The newest version that this release writes and reads. Release 0.3.0 added version 2, 0.4.0 version 3, and 0.6.0 version 4."""
+"""The newest version that this release writes and reads.
+
+Release 0.3.0 added version 2, 0.4.0 version 3, 0.6.0 version 4, and 0.13.0 version 5.
+"""
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
 _VERSIONS: Final = frozenset(range(ENTRY_VERSION_OLDEST, ENTRY_VERSION + 1))

@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from django_keyspace.exceptions import DamagedSnapshot, DamagedStore, StorageError, UncleanStore
 from django_keyspace.node.io.disk import Disk
@@ -26,7 +26,7 @@ from django_keyspace.store.files.backup import StoreCopy
 from django_keyspace.store.options import MAP_BYTES_DEFAULT
 from django_keyspace.store.replicated import ReplicatedStore
 from django_keyspace.store.retention.access_frequency import inherit
-from django_keyspace.store.retention.eviction import Address
+from django_keyspace.store.writes.capacity import Plan
 from django_keyspace.store.writes.large_entries import Failures, StartOver
 
 logger = logging.getLogger("django_keyspace.node")
@@ -41,18 +41,6 @@ class MachineDisk(Disk, Protocol):
 
     def path(self, name: str) -> str:
         """The path of a file or folder."""
-
-
-class EvictionPlan(NamedTuple):
-    """The decisions that must be logged together with a group of operations.
-
-    Attributes:
-        evict: the records to evict before the operations; may be empty.
-        refusal: the error for the operations that :meth:`Machine.growing` selects; None if there is room.
-    """
-
-    evict: list[Address]
-    refusal: StorageError | None
 
 
 class MachineCopy:
@@ -242,9 +230,9 @@ class Machine:
                 raise
             return self.store.read_at(now_ms, name, *arguments)  # the store was replaced during the read
 
-    def plan(self, calls: Sequence[Call], log_ms: int) -> EvictionPlan:
+    def plan(self, calls: Sequence[Call], log_ms: int) -> Plan:
         """Return the evictions and refusal for a group of operations: see :meth:`ReplicatedStore.plan`."""
-        return EvictionPlan(*self.store.plan(calls, log_ms, self._random))
+        return self.store.plan(calls, log_ms, self._random)
 
     def settle_culls(self, calls: Sequence[Call], log_ms: int) -> Sequence[Call]:
         """Return the operations with the keys that they cull filled in: see :meth:`ReplicatedStore.settle_culls`."""

@@ -10,7 +10,7 @@ A record with :attr:`Flag.PAGED` names the id in its payload. It is valid only u
 an earlier release may have copied it without its pages. Such a release may also delete the record alone;
 :class:`LostPages` finds the orphaned pages.
 
-``store/pieces.py`` keeps large values in such rows too.
+``store/pieces.py`` keeps large values in such rows too, and ``store/retention/leftovers.py`` its notes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ PAGES: Final = b"\xff\xff\xff\xff\xff\xff"
 ID_BYTES: Final = 8
 ADDRESS_BYTES: Final = 2 + ID_BYTES
 _PAGE_ROW_BYTES: Final = len(PAGES) + ADDRESS_BYTES + 8
-_READ_AHEAD_RECORDS_MIN: Final = 32
 _PAGED: Final = int(Flag.PAGED)
 _DATABASE: Final = struct.Struct(">H")
 
@@ -85,12 +84,6 @@ def without_pages(record: bytes) -> bytes:
     return bytes((record[TYPE_AT], flags)) + record[2:HEADER_BYTES]
 
 
-def read_ahead(store: Environment, database: int, records: list[bytes]) -> None:
-    """Prepare for deleting the pages of many records. LMDB reads each page that it frees."""
-    if len(records) >= _READ_AHEAD_RECORDS_MIN:
-        store.read_ahead_pages([PAGES + address_of(database, id_of(record)) for record in records])
-
-
 def free_record(context: WriteContext, database: int, key: bytes, record: bytes) -> None:
     """Delete the pages of a record that is being deleted or overwritten."""
     if owns(context.txn, context.environment, database, key, record):
@@ -108,13 +101,6 @@ def free(context: WriteContext, database: int, collection_id: bytes = b"") -> No
             context.touched += 1
             context.changed = True
     cursor.close()
-
-
-def has_any(txn: Any, store: Environment, database: int) -> bool:
-    """Return whether any record of a database has pages."""
-    cursor = txn.cursor(store.pages)
-    prefix = OWNERS + _DATABASE.pack(database)
-    return bool(cursor.set_range(prefix) and cursor.key().startswith(prefix))
 
 
 def is_lost(txn: Any, store: Environment, database: int, key: bytes, collection_id: bytes) -> bool:

@@ -14,6 +14,7 @@ from typing import Final
 import lmdb
 
 from django_keyspace.exceptions import KeyspaceError, LockTimeout, NoSpace, StorageError
+from django_keyspace.operations import INT64_MAX
 from django_keyspace.store import clock
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.environment import (
@@ -24,6 +25,7 @@ from django_keyspace.store.environment import (
     Environment,
     Meta,
     count_databases,
+    is_mostly_free,
     state_of_data,
 )
 from django_keyspace.store.errors import DAMAGE, MissingDatabases, advice, explain
@@ -34,7 +36,9 @@ from django_keyspace.store.files.recovery import delete_slice, evictable_counts,
 from django_keyspace.store.options import Counters, StoreOptions
 from django_keyspace.store.repair.compaction import compact, postponing_replacement
 from django_keyspace.store.repair.conversion import convert_if_foreign
+from django_keyspace.store.retention import leftovers
 from django_keyspace.store.retention.access_frequency import USAGE_FILE
+from django_keyspace.store.stats.leftover_size import leftover_bytes
 from django_keyspace.store.writes.sequences import skip_blocks
 from django_keyspace.store.writes.write_transaction import WriteContext
 
@@ -146,9 +150,14 @@ def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
     try:
         if folder.state.clean is None and (is_alone or environment.checkpoints.is_overdue()):
             environment.checkpoints.catch_up()
+        is_oversized = is_alone and environment.file_size() > large_bytes
+        if is_oversized and _waits_for_leftovers(environment):
+            environment.close()
+            _free_leftovers(folder, options)
+            environment = Environment(folder, options, is_new=False)
         if environment.recovery.is_pending:
             options = _with_all_databases(folder, options)
-        elif is_alone and environment.file_size() > large_bytes and environment.is_mostly_free():
+        elif is_oversized and environment.is_mostly_free():
             compact(environment)
         else:
             return environment
@@ -157,6 +166,28 @@ def _open_existing(folder: Folder, options: StoreOptions) -> Environment:
         raise
     environment.close()
     return Environment(folder, options, is_new=False)
+
+
+def _waits_for_leftovers(environment: Environment) -> bool:
+    """Return whether a file would be worth compacting without the rows that deletions have left, and they may be freed now."""
+    if environment.options.replicated or environment.recovery.is_pending:  # only the log may change a member's store
+        return False
+    with environment.begin_checked() as txn:
+        left_bytes = leftover_bytes(txn, environment)
+        return left_bytes > 0 and is_mostly_free(environment.file_size(), environment.data_bytes(txn) - left_bytes)
+
+
+def _free_leftovers(folder: Folder, options: StoreOptions) -> None:
+    """Free all leftovers in one transaction. If the disk has no room for that, they stay."""
+    try:
+        with closing(_open_synced(folder, options)) as environment:
+            environment.read_ahead(environment.committed_bytes())
+            environment.checkpoints.catch_up()
+            with environment.guard_writes(), environment.begin(write=True) as txn:
+                leftovers.free(WriteContext(txn, environment, 0, 0), INT64_MAX)
+    except lmdb.Error as error:
+        if not isinstance(error, lmdb.MapFullError) and not isinstance(explain(error, folder.path), NoSpace):
+            raise
 
 
 def _open_synced(folder: Folder, options: StoreOptions) -> Environment:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace
@@ -26,8 +28,39 @@ _SCAN_RECORDS: Final = 20_000
 
 While it is open, the map cannot grow and the process cannot fork.
 """
+FREEING_S: Final = 1.0
+"""The longest time for which the caller of a ``clear`` in a folder frees rows."""
 _SLICE_BYTES: Final = 4 * 2**20
 _EVICTABLE: Final = int(Flag.EVICTABLE)
+
+
+def clear_in_folder(store: Store, database: int, everything: bool, wait_s: float) -> int:
+    """Run the operation ``clear`` on an embedded store, and free the first of the rows that it leaves.
+
+    Workers of earlier releases evict or refuse writes until those rows are freed, and the caller may exit before its upkeep runs.
+    """
+    read_ahead_clear(store, database)
+    if everything:
+        deleted: int = store.write("clear", database, True, wait_s=wait_s)
+    else:
+        deleted = clear_evictable(store, database, wait_s)
+    ends_s = monotonic() + FREEING_S
+
+    def may_continue(pause_s: float) -> bool:
+        if monotonic() + pause_s >= ends_s:
+            return False
+        sleep(pause_s)
+        return True
+
+    if not store.is_writing:
+        with suppress(KeyspaceError):  # the clear has succeeded, and the upkeep continues
+            store.free_leftovers(may_continue)
+    return deleted
+
+
+def read_ahead_clear(store: WritableStore, database: int) -> None:
+    """Read the pages that a ``clear`` needs from a cold file, before other writers have to wait for it."""
+    store.read_transaction("clear", lambda txn, environment: environment.read_ahead_drop(txn, database))
 
 
 def clear_evictable(store: Store, database: int, wait_s: float) -> int:

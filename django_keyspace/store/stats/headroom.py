@@ -16,6 +16,7 @@ from django_keyspace.store.collections import length_of, size_of
 from django_keyspace.store.collections.pages import OWNERS, PAGES, address_of, id_of
 from django_keyspace.store.pieces import is_stub
 from django_keyspace.store.records.record import FLAGS_AT, Flag, deadline_of
+from django_keyspace.store.retention import leftovers
 from django_keyspace.store.retention.eviction import seek_at_random
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 _PLACES: Final = 64
 _RECORDS_PER_PLACE: Final = 8
 _SAMPLE_BYTES_MAX: Final = 16 * 2**20
-_DEADLINE_BYTES: Final = 20
+DEADLINE_BYTES: Final = 20
 """The approximate size of an entry in the deadline index, without its key."""
 _OWNERS_PER_GROUP: Final = 8
 _PIECE_ROW_BYTES: Final = 100
@@ -56,17 +57,19 @@ def _kept_bytes(txn: Any, environment: Environment) -> int:
             counts[number] = kept_records, entries - kept_records
     if not any(kept for kept, _ in counts.values()):
         return 0
-    if not any(evictable for _, evictable in counts.values()):
+    if not any(evictable for _, evictable in counts.values()) and not leftovers.exist(txn, environment):
         return environment.data_bytes(txn)
     evictable_bytes = 0.0
     shared = _SharedTable(txn, environment)
     for number, pair in counts.items():
         table = environment.databases[number]
         kept, evictable = _sizes(txn, environment, table, pair)
-        evictable_bytes += _table_bytes(txn, table) * evictable.records / (kept.records + evictable.records or 1)
+        evictable_bytes += (
+            environment.table_bytes(txn, table) * evictable.records / (kept.records + evictable.records or 1)
+        )
         shared.kept += kept.deadlines
         shared.evictable += evictable.deadlines
-        for record, weight in _collections(txn, environment, number):
+        for record, weight in large_collections(txn, environment, number):
             shared.add_collection(number, record, weight)
     return environment.data_bytes(txn) - round(evictable_bytes + shared.evictable_bytes())
 
@@ -77,7 +80,7 @@ class _SharedTable:
 
     Attributes:
         kept, evictable: of rows that share a page with others.
-        kept_overflow: of non-evictable members that have pages of their own. All other such pages are evictable.
+        kept_overflow: of non-evictable members that have pages of their own. All other such pages are evictable or left over.
     """
 
     txn: Any
@@ -112,20 +115,16 @@ class _SharedTable:
     def evictable_bytes(self) -> float:
         txn = self.txn
         environment = self.environment
-        total = _table_bytes(txn, environment.pages)
+        total = environment.table_bytes(txn, environment.pages)
         overflow_pages = int(txn.stat(environment.pages)["overflow_pages"])
         rows = self.kept + self.evictable + overflow_pages * _PIECE_ROW_BYTES
         spread = (total - overflow_pages * environment.page_bytes) / (rows or 1)
+        if leftovers.exist(txn, environment):  # their rows are not counted, and would pass for empty space in pages
+            spread = _SPREAD_MIN
         return max(total - self.kept_overflow - self.kept * min(max(spread, _SPREAD_MIN), _SPREAD_MAX), 0)
 
 
-def _table_bytes(txn: Any, table: Any) -> int:
-    stat = txn.stat(table)
-    pages = stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]
-    return int(pages * stat["psize"])
-
-
-def _collections(txn: Any, environment: Environment, database: int) -> Iterator[tuple[bytes, float]]:
+def large_collections(txn: Any, environment: Environment, database: int) -> Iterator[tuple[bytes, float]]:
     """Yield the records of a database's large collections, each with the number of collections that it stands for.
 
     One queue can fill a store, so a sample of keys would not do. This reads the owners of pages, grouped by the first
@@ -138,7 +137,7 @@ def _collections(txn: Any, environment: Environment, database: int) -> Iterator[
         weight = 1.0
         for row, key in cursor if cursor.set_range(prefix) else ():
             record = txn.get(key, None, environment.databases[database]) if row.startswith(prefix) else None
-            if record is None:
+            if record is None or not row.endswith(id_of(record)):  # the end of the group, or a deleted value
                 break
             if len(records) == _OWNERS_PER_GROUP:
                 if not is_stub(record):
@@ -153,10 +152,8 @@ def _collections(txn: Any, environment: Environment, database: int) -> Iterator[
 def _sizes(txn: Any, environment: Environment, table: Any, counts: tuple[int, int]) -> Iterator[_Size]:
     """Yield the estimated size of a database's non-evictable records, and then that of its evictable ones."""
     samples: tuple[dict[bytes, _Size], ...] = ({}, {})
-    is_small = sum(counts) <= _PLACES * _RECORDS_PER_PLACE and _table_bytes(txn, table) <= _SAMPLE_BYTES_MAX
-    cursor = txn.cursor(db=table)
-    for key, record in cursor if is_small else _sample(cursor):
-        deadline_bytes = len(key) + _DEADLINE_BYTES if deadline_of(record)[0] else 0
+    for key, record in sample_of(txn, environment, table):
+        deadline_bytes = len(key) + DEADLINE_BYTES if deadline_of(record)[0] else 0
         size = _Size(environment.footprint(len(key) + len(record)), deadline_bytes)
         samples[bool(record[FLAGS_AT] & _EVICTABLE)][key] = size
     for count, sample in zip(counts, samples, strict=True):
@@ -169,7 +166,13 @@ def _sizes(txn: Any, environment: Environment, table: Any, counts: tuple[int, in
         yield _Size(count * record_bytes, count * index_bytes)
 
 
-def _sample(cursor: Any) -> Iterator[tuple[bytes, bytes]]:
+def sample_of(txn: Any, environment: Environment, table: Any) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and records of a small table, or a sample of a large one, which may have duplicates."""
+    cursor = txn.cursor(db=table)
+    has_few = txn.stat(table)["entries"] <= _PLACES * _RECORDS_PER_PLACE
+    if has_few and environment.table_bytes(txn, table) <= _SAMPLE_BYTES_MAX:
+        yield from cursor
+        return
     generator = Random(0)  # an unchanged store gives the same estimate
     read_bytes = 0
     for _ in range(_PLACES):

@@ -41,12 +41,11 @@ from django_keyspace.operations import (
 )
 from django_keyspace.store import collections, pieces
 from django_keyspace.store.collections import pages
-from django_keyspace.store.reads.queries import READS, end_of_prefix, range_digest
+from django_keyspace.store.reads.queries import READS, range_digest
 from django_keyspace.store.recent_changes import CHANGES_MAX
 from django_keyspace.store.records import key_limit, tag_records
 from django_keyspace.store.records.record import (
     COLLECTION_TYPES,
-    FLAGS_AT,
     HEADER_BYTES,
     Flag,
     ValueType,
@@ -60,10 +59,10 @@ from django_keyspace.store.records.record import (
     unpack_header,
 )
 from django_keyspace.store.replies import apply_block, dropped_reply
-from django_keyspace.store.retention import expiry, expiry_by_name
+from django_keyspace.store.retention import expiry, expiry_by_name, large_deletions, leftovers
 from django_keyspace.store.retention.expiry import BUCKET_SHIFT
 from django_keyspace.store.retention.page_density import repack_pages
-from django_keyspace.store.writes import deduplication, shared_table
+from django_keyspace.store.writes import deduplication
 
 if TYPE_CHECKING:
     from django_keyspace.store.writes.write_transaction import WriteContext
@@ -191,7 +190,7 @@ def set_many(context: WriteContext, database: int, pairs: Sequence[tuple[bytes, 
         if stored is not None:
             old_flags, bucket = unpack(stored)
             if old_flags >= _PAGED:
-                pages.free_record(context, database, key, stored)
+                leftovers.release_value(context, database, key, stored, len(payload))
             changes_kind = (old_flags ^ flags) & _EVICTABLE
             if changes_kind or (bucket != latest and not 0 < bucket < latest):  # or its index entry does not fit
                 bucket = replace(database, key, flags, deadline_ms, stored)
@@ -440,27 +439,21 @@ def rename(context: WriteContext, database: int, key: bytes, new_key: bytes) -> 
 
 def prune(context: WriteContext, database: int, prefix: bytes) -> int:
     cursor = context.txn.cursor(db=context.databases[database])
-    end = end_of_prefix(prefix)
     live = 0
-    paged = []
+    deletion = leftovers.RangeDeletion(context, database, prefix)
     changed: list[bytes] = []
     found = cursor.set_range(prefix) if prefix else cursor.first()
-    while found and (end is None or cursor.key() < end):
-        key = cursor.key()
+    key = cursor.key() if found else b""
+    while key and key.startswith(prefix):
         record = cursor.value()
         if len(changed) <= CHANGES_MAX:  # more count as a change of any key
             changed.append(key)
         (deadline_ms,) = deadline_of(record)
         live += not deadline_ms or deadline_ms > context.log_time_ms
-        if record[FLAGS_AT] >= _PAGED:
-            paged.append((key, record))
-        else:
-            context.account_drop(database, key, record)
-        found = cursor.delete() and cursor.key() != b""
+        deletion.add(key, record)
+        key = cursor.key() if cursor.delete() else b""
     context.note_changes(database, changed)
-    pages.read_ahead(context.environment, database, [record for _, record in paged])
-    for key, record in paged:
-        context.account_drop(database, key, record)
+    deletion.finish()
     return live
 
 
@@ -471,39 +464,64 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
     records: int = txn.stat(handle)["entries"]
     kept = store.kept_records(txn, database) + context.kept.get(database, 0)
     context.changed = True
-    if everything or not kept:
+    may_defer = context.allowance_bytes is not None
+    if kept and not everything:
+        if may_defer and records == kept:
+            records = 0  # no record is evictable, as after the slices of a large clear
+        else:
+            store.read_ahead(store.table_bytes(txn, handle))
+            records = _clear_one_by_one(context, database, everything=False)
+    else:
         if records:
             store.changes.note_keys(context.revision, database, None)
-        store.read_ahead_drop(txn, database)
-        shared_table.forget_database(context, database)
-        txn.drop(handle, delete=False)
-        if kept:
-            context.count_kept(database, -kept)
-    else:
-        store.read_ahead(store.database_bytes(txn, database))
-        records = _clear_evictable(context, database)
+        if may_defer and not kept and records * leftovers.ROW_BYTES <= leftovers.STEP_BYTES:
+            # A few records lead straight to their rows. After a drop, every bucket of the deadline index has to be searched.
+            _clear_one_by_one(context, database, everything=True)
+        else:
+            _drop_database(context, database)
+            if kept:
+                context.count_kept(database, -kept)
     if context.has_overlay:
         expiry_by_name.forget_cleared(context, database)
     return records
 
 
-def _clear_evictable(context: WriteContext, database: int) -> int:
+def _drop_database(context: WriteContext, database: int) -> None:
+    """Delete all records of a database without reading them, and release their rows in the shared table."""
+    store = context.environment
+    txn = context.txn
+    handle = store.databases[database]
+    allowance_bytes = context.allowance_bytes
+    if allowance_bytes is None and large_deletions.are_large([("clear", database, True)], txn, store):
+        store.read_ahead(store.table_bytes(txn, store.pages))
+    store.read_ahead_drop(txn, database)
+    txn.drop(handle, delete=False)
+    if allowance_bytes is None:
+        pages.free(context, database)
+        expiry.forget_database(context, database)
+    else:
+        leftovers.release_database(context, database, allowance_bytes)
+
+
+def _clear_one_by_one(context: WriteContext, database: int, *, everything: bool) -> int:
     cursor = context.txn.cursor(db=context.databases[database])
+    deletion = leftovers.RangeDeletion(context, database, b"")
     records = 0
     changed: list[bytes] = []
     found = cursor.first()
     while found:
         record = cursor.value()
         _, flags, _, _, _, _ = unpack_header(record)
-        if flags & _EVICTABLE:
+        if everything or flags & _EVICTABLE:
             records += 1
             if len(changed) <= CHANGES_MAX:
                 changed.append(cursor.key())
-            context.account_drop(database, cursor.key(), record)
+            deletion.add(cursor.key(), record)
             found = cursor.delete() and cursor.key() != b""
         else:
             found = cursor.next()
     context.note_changes(database, changed)
+    deletion.finish()
     return records
 
 
@@ -552,7 +570,7 @@ def evict(context: WriteContext, addresses: Sequence[tuple[int, bytes]]) -> int:
                     entries.append((bucket, key))
                 record_bytes = len(stored)
                 if flags >= _PAGED:
-                    pages.free_record(context, database, key, stored)
+                    pages.free_record(context, database, key, stored)  # at once, because the room is needed
                     record_bytes = pieces.size_of(stored)
                 size_bytes = footprint(len(key) + record_bytes)
                 if size_bytes < page_bytes:
@@ -620,6 +638,7 @@ def _apply_in_child(context: WriteContext, calls: Sequence[Call]) -> list[Any] |
     kept = dict(context.kept)
     written_bytes = context.written_bytes
     has_overlay = context.has_overlay
+    allowance_bytes = context.allowance_bytes
     context.txn = context.environment.child_transaction(outer)
     try:
         results = apply_block(partial(apply, context), calls, context.environment.options.reply_bytes_max)
@@ -629,6 +648,7 @@ def _apply_in_child(context: WriteContext, calls: Sequence[Call]) -> list[Any] |
         context.kept = kept
         context.written_bytes = written_bytes
         context.has_overlay = has_overlay
+        context.allowance_bytes = allowance_bytes
         raise
     finally:
         context.txn = outer
@@ -672,6 +692,7 @@ WRITES: Final[dict[str, Callable[..., Any]]] = {
     "once": partial(deduplication.once, apply),
     "expire_sessions": deduplication.expire,
     "sweep": expiry.sweep,
+    "free_leftovers": leftovers.free,
     "evict": evict,
 }
 """The function that applies each write operation."""

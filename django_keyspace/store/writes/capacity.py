@@ -4,6 +4,9 @@ Measuring a store's *fill* (the size of the pages that hold data) reads every da
 writing a 64th of the limit, or less when the store is nearly full. Over the limit, records are evicted in small rounds,
 so that no write waits long. If nothing can be evicted, operations that add data are refused, but deletes still work.
 
+While deletions have left rows to free (``retention/leftovers.py``), growing writes free those instead: as much as they add, so
+that the file does not grow, and more in a full store. Nothing is evicted or refused for room that leftovers take.
+
 A store that is opened with a lower ``max_bytes`` *shrinks*: each write evicts a few times its own size, until the data fits.
 Meanwhile the lowest fill so far takes the place of the limit, so no load can make the store grow.
 """
@@ -14,7 +17,7 @@ from collections.abc import Sequence
 from itertools import count
 from math import exp
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from django_keyspace._utils.redirects import is_temporary
 from django_keyspace.exceptions import NoSpace
@@ -23,7 +26,9 @@ from django_keyspace.operations.collections import command_of
 from django_keyspace.store import collections
 from django_keyspace.store.files import incidents
 from django_keyspace.store.records.record import unpack_header
+from django_keyspace.store.retention import leftovers
 from django_keyspace.store.retention.eviction import Address, Ahead, Evictor, has_evictable
+from django_keyspace.store.stats.leftover_size import leftover_bytes
 from django_keyspace.store.writes.apply import apply, is_culling_write
 from django_keyspace.store.writes.costs import estimate_of
 
@@ -55,10 +60,28 @@ _STEP_AHEAD_PARTS: Final = 128
 """Each such commit evicts up to one part in this many of the limit, or :data:`_STEP_BYTES` if that is more."""
 _SHRINK_FACTOR: Final = 2
 """A write leaves a shrinking store smaller by this many times its size."""
+_FREEING_FACTOR: Final = 2
+"""In a full store, a write frees this many times its size in leftovers."""
+_HURRY_FACTOR: Final = 4
+"""A leader has this many times as much freed if the fill is beyond the tolerance. Short rows free less than they count as."""
 
 
 COMMIT_FIRST: Final = NoSpace("Room is being made. Nothing was written yet.")
 """Tells the caller to commit the evictions, and to call :meth:`Admission.admit` again, before a large write."""
+
+
+class Plan(NamedTuple):
+    """What a leader logs ahead of a group of operations, and whether there is room for them.
+
+    Attributes:
+        evict: the records to evict; may be empty.
+        refusal: the error for the growing operations; None if there is room.
+        free_bytes: how much of the leftovers to free; 0 for none.
+    """
+
+    evict: list[Address]
+    refusal: NoSpace | None = None
+    free_bytes: int = 0
 
 
 class Admission:
@@ -79,6 +102,7 @@ class Admission:
         self._evictor = Evictor()
         self._limit = self._max_bytes = options.max_bytes
         self._is_full = False
+        self._has_leftovers = False
         self._round_records = _ROUND_RECORDS_MAX
         self._rounds_ahead = 0
         self._has_aged = False
@@ -152,6 +176,10 @@ class Admission:
             and self._evict_ahead(context, calls, used, incoming)
         ):
             return COMMIT_FIRST
+        if self._has_leftovers and incoming < limit and any(map(grows, calls)):
+            used = self._free_leftovers(context, used, incoming, limit)
+            if self._has_leftovers:
+                return None
         if not self._is_full or not any(map(grows, calls)):
             return None
         has_more = False
@@ -163,6 +191,24 @@ class Admission:
                     return None
             used, has_more = self._evict(context, used, incoming, limit)
         return self._judge(context, used, incoming, limit, has_more)
+
+    def _bytes_to_free(self, incoming: int) -> int:
+        """Return how much of the leftovers a growing write frees, by the last measurement of the fill."""
+        return max(incoming * (_FREEING_FACTOR if self._is_full else 1), leftovers.STEP_BYTES)
+
+    def _free_leftovers(self, context: WriteContext, used: int, incoming: int, limit: int) -> int:
+        """Free leftovers before a write: at least its share, and until it fits or none are left. Returns the fill afterwards."""
+        _, enough = self._goals(used, incoming, limit)
+        # Like a round of eviction, a step is shorter after the disk has refused a commit.
+        size_bytes = self._bytes_to_free(incoming) * self._round_records // _ROUND_RECORDS_MAX
+        self._round_records = min(self._round_records + 1, _ROUND_RECORDS_MAX)
+        while self._has_leftovers:
+            _, self._has_leftovers = leftovers.free(context, max(size_bytes, 1))
+            used = context.environment.used_bytes(context.txn)
+            if used + incoming <= enough:
+                break
+        self._note_fill(used + incoming)
+        return used
 
     def settle_culls(self, context: WriteContext, calls: Sequence[Call]) -> Sequence[Call]:
         """Replace each ``cull`` with an ``evict`` of specific keys. A leader calls this before it logs the operations.
@@ -201,9 +247,7 @@ class Admission:
             added_bytes = estimate_of(calls, context).added_bytes
         return added_bytes * 5 // 4  # LMDB's pages are never full
 
-    def plan(
-        self, context: WriteContext, calls: Sequence[Call], generator: Random, refuse_bytes: int
-    ) -> tuple[list[Address], NoSpace | None]:
+    def plan(self, context: WriteContext, calls: Sequence[Call], generator: Random, refuse_bytes: int) -> Plan:
         """Return what :meth:`admit` would do, using only a read transaction. The leader logs the result.
 
         How much an eviction frees is estimated from the records' sizes. A planned eviction counts as done for
@@ -214,21 +258,28 @@ class Admission:
             calls: the operations.
             generator: the random generator for eviction samples.
             refuse_bytes: the fill above which operations are refused; not below the limit.
-        Returns:
-            The addresses to ``evict`` before the operations, and the result of :meth:`admit`.
         """
         incoming = sum(map(incoming_bytes, calls)) + self._expansion_bytes(context, calls)
         incoming = max(incoming, context.environment.page_bytes)
         is_short_of_disk = refuse_bytes < self._max_bytes
         if is_short_of_disk and 2 * incoming > refuse_bytes and any(map(grows, calls)):
             # Besides its space in the store, such a write takes pages that LMDB cannot reuse yet, and a journal file.
-            return [], NoSpace(
+            too_large = NoSpace(
                 f"The cluster has room for {refuse_bytes:,} bytes of data, and a single write may take only half of that. "
                 "Nothing was written. Store less at a time, or free disk space on the members: see keyspace_status."
             )
+            return Plan([], too_large)
         used = self._measure_fill(context, incoming)
-        if not self._is_full or not any(map(grows, calls)):
-            return [], None
+        if not any(map(grows, calls)):
+            return Plan([])
+        free_bytes = self._bytes_to_free(incoming) if self._has_leftovers and incoming < self._limit else 0
+        if not self._is_full:
+            return Plan([], None, free_bytes)
+        if free_bytes:
+            if used + incoming > self._limit + self._limit // _TOLERANCE_PARTS:
+                free_bytes *= _HURRY_FACTOR
+            # The leader cannot measure what a step will free, so all leftovers count as room.
+            used -= leftover_bytes(context.txn, context.environment)
         now_ms = context.log_time_ms
         if not self._planned_ms <= now_ms < self._planned_ms + PLAN_HOLDS_MS:
             self._planned = {}
@@ -249,7 +300,7 @@ class Admission:
                 f"The cluster has room for {refuse_bytes:,} bytes of data, less than max_bytes, and nothing more may be "
                 "evicted. Nothing was written. Delete records, or free disk space on the members: see keyspace_status."
             )
-        return list(chosen), refusal
+        return Plan(list(chosen), refusal, free_bytes)
 
     def _is_still_planned(self, context: WriteContext, address: Address) -> bool:
         """Return whether a record that was planned for eviction is still there, unchanged."""
@@ -266,6 +317,9 @@ class Admission:
         self._lowest_fill = min(self._lowest_fill, used)
         # Other processes write too, so measure again after a quarter of the remaining room.
         self._step_bytes = min(max((self._limit - used) >> 2, _STEP_BYTES), self._limit >> 6)
+        self._has_leftovers = leftovers.exist(context.txn, context.environment)
+        if self._has_leftovers:  # each measurement is followed by one step of freeing
+            self._step_bytes = min(self._step_bytes, _STEP_BYTES)
         self._note_fill(used + incoming)
         context.environment.usage.begin(used, context.log_time_ms)
         return used
@@ -344,7 +398,13 @@ class Admission:
         return self._has_aged
 
     def evict_some(self, context: WriteContext, size_bytes: int = _STEP_BYTES, records_max: int = 0) -> bool:
-        """Evict about this many bytes, whatever the fill; by default one round. Return False if nothing may be evicted."""
+        """Evict about this many bytes, whatever the fill; by default one round. Return False if nothing may be evicted.
+
+        If there are leftovers, it frees those instead.
+        """
+        if leftovers.exist(context.txn, context.environment):
+            leftovers.free(context, size_bytes)
+            return True
         chosen = self._evictor.choose(context, size_bytes, records_max=records_max or self._round_records)
         if chosen:
             self._counters.evicted += int(apply(context, ("evict", list(chosen))))

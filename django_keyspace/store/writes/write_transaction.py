@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Any
 from django_keyspace._utils.checksum import crc32
 from django_keyspace.operations import KEEP, MODELS_BASE, Expire
 from django_keyspace.store import pieces
-from django_keyspace.store.collections import pages
 from django_keyspace.store.records.record import HEADER_BYTES, Flag, deadline_of, flags_and_bucket, pack_header
-from django_keyspace.store.retention import expiry, expiry_by_name
+from django_keyspace.store.retention import expiry, expiry_by_name, leftovers
 from django_keyspace.store.retention.expiry import BUCKET_SHIFT
 from django_keyspace.store.writes.sequences import enters_block
 
@@ -41,6 +40,7 @@ class WriteContext:
         has_overlay: whether keys may have expiries of their own; otherwise the overlay is skipped.
         is_old_entry: whether earlier releases apply the entry too, so that limits, listings and messages must be theirs.
         uses_pieces: False if releases without ``pieces.py`` apply the entry too. Then no value is split, and no stub is resolved.
+        allowance_bytes: how much deletions may still free at once: see ``leftovers.py``. None if they must free everything.
         sessions: the current state of the client sessions that were read.
         used_sessions: the sessions whose records must be written before the commit.
         evictor: chooses what a ``cull`` deletes, in a store without a log.
@@ -48,6 +48,7 @@ class WriteContext:
     """
 
     __slots__ = (
+        "allowance_bytes",
         "changed",
         "databases",
         "environment",
@@ -77,6 +78,7 @@ class WriteContext:
         self.revision = revision
         self.changed = self.needs_checkpoint = self.is_old_entry = False
         self.uses_pieces = True
+        self.allowance_bytes: int | None = None
         self.written_bytes = self.touched = 0
         self.kept: dict[int, int] = {}
         self.has_overlay = has_overlay
@@ -155,7 +157,7 @@ class WriteContext:
         if old_flags >= _PAGED and stored is not None:
             keeps_pages = flags & _PAGED and stored[HEADER_BYTES:] == payload  # only the header changes
             if not keeps_pages:
-                pages.free_record(self, database, key, stored)
+                leftovers.release_value(self, database, key, stored, len(payload))
         stays_evictable = old_flags & flags & _EVICTABLE
         if stays_evictable and deadline_ms and 0 < bucket <= (deadline_ms >> BUCKET_SHIFT) + 1:
             self.changed = True
@@ -193,12 +195,12 @@ class WriteContext:
         self.txn.delete(key, db=self.databases[database])
 
     def account_drop(self, database: int, key: bytes, stored: bytes) -> None:
-        """Account for a record that is being deleted, and delete its deadline index entry and its pages."""
+        """Account for a record that is being deleted, delete its deadline index entry, and release its pages."""
         flags, bucket = flags_and_bucket(stored)
         if not flags & _EVICTABLE:
             self.count_kept(database, -1)
         if flags >= _PAGED:
-            pages.free_record(self, database, key, stored)
+            leftovers.release_value(self, database, key, stored)
         if bucket:
             expiry.forget(self, database, key, bucket)
         self.touched += 1

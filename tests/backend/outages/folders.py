@@ -23,7 +23,7 @@ def before_writes(cache: KeyspaceCache, act: Callable[[], None]) -> Iterator[Non
     """Call a function whenever a sync or async write of a cache is about to reach the folder."""
     state = cache._alias_state
     engine = state.pending._bypass.engine if state.pending._bypass else state.engine
-    paths = [(engine, "write"), (engine, "_write"), (embedded, "clear_evictable")]
+    paths = [(engine, "write"), (engine, "_write"), (embedded, "clear_in_folder")]
     if engine is state.engine:  # the cache's fast path calls the store itself
         paths.append((cache, "_write"))
     with pytest.MonkeyPatch.context() as patch:

@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from django_keyspace.exceptions import SessionExpired
 from django_keyspace.node.raft import COMMANDS, AppendRequest
 from django_keyspace.node.raft.messages import code_of
-from django_keyspace.node.state.entries import logged_calls
+from django_keyspace.node.replication.periodic_work import Upkeep
+from django_keyspace.node.state.entries import ENTRY_VERSION, logged_calls
+from django_keyspace.store.retention import large_deletions
 from django_keyspace.store.writes import deduplication
 from tests.node.replicas import Cluster, Node, entries_of, incr, once, payload_of, put, session_of
 
@@ -227,3 +230,41 @@ def test_new_leader_resumes_upkeep_that_the_old_one_lost(cluster: Cluster) -> No
     again = cluster.elect(leader)
     again.write(put(b"k", expire=1_000))
     cluster.until(lambda: all(node.here(b"k") is None for node in cluster))
+
+
+# --- Leftovers --------------------------------------------------------------------------------------------------------
+
+
+def test_the_leader_pauses_three_times_as_long_as_a_step_of_freeing_took() -> None:
+    driver, machine, clock = Mock(is_full=False, may_log=True), Mock(), Mock()
+    machine.due.return_value = [("free_leftovers", 1)]
+    clock.monotonic_ms.return_value = 0
+    upkeep = Upkeep(driver, machine, Mock(), clock, Mock(), 1_000)
+
+    def steps_until(now_ms: int) -> int:
+        clock.monotonic_ms.return_value = now_ms
+        upkeep.run_if_due()
+        return driver.propose_held.call_count
+
+    assert steps_until(1_000) == steps_until(1_100) == 1
+    _, _, done = driver.propose_held.call_args.args
+    done([(1, True)])
+    assert (steps_until(1_399), steps_until(1_400)) == (1, 2)
+
+
+def test_a_write_to_a_full_cluster_frees_leftovers_in_its_own_entry(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_deletions, "LARGE_BYTES", 2**20)
+    leader = cluster.leader()
+    leader.entry_versions |= {follower.id: ENTRY_VERSION for follower in cluster.followers()}
+    for number in range(80):
+        leader.write(put(b"old%d" % number, bytes(60_000), kept=False))
+    assert names(leader)["evict"]
+    leader.write(("prune", 0, b"old"))
+    before = names(leader)
+    for number in range(40):
+        assert leader.write(put(b"new%d" % number, bytes(60_000), kept=False)) == [True]
+    assert not (names(leader) - before)["evict"]
+    logged = [[call[0] for call in logged_calls(entry).calls] for entry in entries_of(leader)]
+    assert ["free_leftovers", "set"] in logged

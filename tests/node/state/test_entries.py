@@ -15,8 +15,10 @@ from django_keyspace.node.state.entries import ENTRY_VERSION, LoggedCalls, log_t
 from django_keyspace.operations.collections import collection_call
 from django_keyspace.protocol.large_frames import LONG_BYTES
 from django_keyspace.store.collections import collection
+from django_keyspace.store.retention import large_deletions
 from django_keyspace.store.writes import costs
 from tests.node.replicas import Cluster, incr, once, put, session_of
+from tests.store.helpers import spare_rows
 
 VALUES = st.recursive(
     st.none()
@@ -188,6 +190,48 @@ def test_rule_34_pieces_wait_for_all_members_and_for_a_large_evictable_value(clu
     leader.entry_versions[other] = 4
     assert version_of(20_000, 0) == version_of(200, 4) == 1, "a downgrade is still possible"
     assert version_of(20_000, 4) == version_of(200, 4) == 4
+
+
+def test_a_stored_entry_of_version_5() -> None:
+    sample = b"\x05\x92\x05\x91\x92\xaefree_leftovers\xce\x00\x04\x00\x00"
+    logged = logged_calls(Entry(1, 1, COMMANDS, sample))
+    assert logged == LoggedCalls(1, 5, (("free_leftovers", 262_144),), 5)
+    assert pack_calls(5, logged.calls, entries.version_needed(logged.calls[0])) == sample
+
+
+@pytest.mark.parametrize(
+    "deletion",
+    [
+        ("prune", 0, b"large"),
+        ("clear", 0, False),
+        ("delete", 0, b"large"),
+        ("delete_many", 0, (b"small", b"large")),
+        ("batch", (("clear", 0, True),)),
+    ],
+    ids=lambda call: call[0],
+)
+def test_rule_34_freeing_later_waits_for_all_members_and_for_a_large_deletion(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, deletion: Any
+) -> None:
+    monkeypatch.setattr(large_deletions, "LARGE_BYTES", 400_000)
+    leader = cluster.leader()
+    one, other = (follower.id for follower in cluster.followers())
+
+    def version_of(call: Any) -> int:
+        leader.write(put(b"large", bytes(600_000), kept=False), put(b"small", bytes(20_000), kept=False))
+        leader.write(call)
+        index = leader.machine.applied_index
+        return leader.runtime.parts.journal.entries(index, index, 0)[0].data[0]
+
+    leader.entry_versions |= {one: 5, other: 4}
+    assert version_of(deletion) == 4 and not spare_rows(leader.machine.store)
+    leader.entry_versions[other] = 5
+    for small in ("prune", 0, b"small"), ("delete_many", 0, (b"small",)), ("clear", 1, False):
+        assert version_of(small) == 4, "a downgrade is still possible"
+    assert version_of(deletion) == 5 and spare_rows(leader.machine.store)
+    cluster.until(lambda: not spare_rows(leader.machine.store))
+    cluster.settle()
+    assert len({node.machine.digest() for node in cluster.nodes.values()}) == 1
 
 
 def test_rule_34_new_commands_and_limits_wait_for_all_members(

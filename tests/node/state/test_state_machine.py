@@ -449,7 +449,7 @@ def inflated(host: Host) -> tuple[Machine, Path]:
     """Return a machine whose data file is far larger than its data, and that file."""
     machine = host.begun()
     write(machine, *[set_call(b"%d" % number, bytes(100_000)) for number in range(120)])
-    write(machine, ("delete_many", 0, [b"%d" % number for number in range(10, 120)]))
+    write(machine, ("delete_many", 0, [b"%d" % number for number in range(10, 120)]), ("free_leftovers", 2**30))
     return machine, Path(machine.store.path, DATA_FILE)
 
 

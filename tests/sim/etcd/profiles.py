@@ -33,6 +33,7 @@ MIXES = (
             lose_requests=0.02,
         ),
     ),
+    (0.0, Profile("deletions", faults={**PROCESS, **POWER, **NODES, "compact": 3.0}, defers_freeing=True)),
 )
 """Weights and mixes."""
 FAULTS = tuple(sorted({name for _, profile in MIXES for name in profile.faults}))

@@ -9,8 +9,6 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from functools import partial
-from math import inf
 from pathlib import Path
 from random import Random
 
@@ -20,7 +18,6 @@ from django_keyspace.node.io.standby import others_work_ms
 from django_keyspace.node.replication.stalls import WORK_MS_MIN
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE
-from django_keyspace.store.retention.large_prunes import is_large_prune, read_ahead_prune
 from tests.store.files.helpers import make
 from tests.store.helpers import MIB, got, put, val
 
@@ -114,37 +111,21 @@ def test_clear_does_not_read_the_larger_of_two_databases(on_disk: Path, cleared:
     store.shutdown()
 
 
-@pytest.mark.parametrize("size_bytes", [1_000, 50_000], ids=["own table", "shared table"])
-def test_clear_reads_ahead_the_tree_that_it_drops(on_disk: Path, size_bytes: int) -> None:
-    store = full_store(on_disk, size_bytes)
+def test_clear_reads_ahead_the_tree_that_it_drops(on_disk: Path) -> None:
+    store = full_store(on_disk, 1_000)
     put(store, b"with pages of its own", bytes(5_000))
     cool_down(store)
     assert disk_reads(store.write, "clear", 0, False) < 50
     store.shutdown()
 
 
-def test_prune_reads_ahead_only_the_pieces_that_it_deletes(on_disk: Path) -> None:
-    def prune() -> None:
-        assert bytes_read(store.write, "prune", 0, b"0") < 12 * MIB
-
+def test_prune_reads_few_of_the_pieces_that_it_deletes(on_disk: Path) -> None:
     store = make(on_disk, max_bytes=64 * MIB)
     for number in range(600):
-        put(store, b"%d:%d" % (number % 4, number), bytes(50_000))
+        put(store, b"%d:%d" % (number % 2, number), bytes(50_000))
     cool_down(store)
-    assert disk_reads(prune) < 100 and got(store, b"1:1") == bytes(50_000)
-    store.shutdown()
-
-
-def test_a_large_prune_can_be_read_ahead_before_it_blocks_writes(on_disk: Path) -> None:
-    store = make(on_disk, max_bytes=64 * MIB)
-    for number in range(2_400):
-        put(store, b"%d:%d" % (number % 2, number), bytes(12_000))
-    cool_down(store)
-    assert store.read_transaction("test", partial(is_large_prune, 0, b"0"))
-    assert not store.read_transaction("test", partial(is_large_prune, 0, b"0:10"))
-    assert bytes_read(read_ahead_prune, store, 0, b"0", -inf) < MIB
-    assert 14 * MIB < bytes_read(read_ahead_prune, store, 0, b"0", inf) < 22 * MIB
-    assert bytes_read(store.write, "prune", 0, b"0") < 2 * MIB
+    assert bytes_read(store.write, "prune", 0, b"0") < MIB
+    assert got(store, b"1:1") == bytes(50_000)
     store.shutdown()
 
 

@@ -14,8 +14,7 @@ from django_keyspace.store import Store
 from django_keyspace.store.collections.pages import OWNERS
 from django_keyspace.store.records.record import Flag
 from django_keyspace.store.retention import clearing
-from django_keyspace.store.writes import shared_table
-from tests.store.helpers import got, small_options, val
+from tests.store.helpers import got, small_options, spare_rows, val
 
 CACHED, KEPT = (1, int(Flag.EVICTABLE), b"v"), (1, 0, b"v")
 
@@ -96,10 +95,10 @@ def test_clear_runs_in_slices_on_a_full_disk(store: Store, monkeypatch: pytest.M
     assert got(store, b"001") is None and got(store, b"000") == b"v"
 
 
-@pytest.mark.parametrize("rewrite_bytes", [0, 2**30])
+@pytest.mark.parametrize("count", [3, 300], ids=["one by one", "dropped"])
 @pytest.mark.parametrize("in_block", [False, True])
 def test_clear_leaves_exactly_the_other_databases_deadlines_pieces_and_pages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rewrite_bytes: int, in_block: bool
+    tmp_path: Path, count: int, in_block: bool
 ) -> None:
     def rows() -> list[tuple[bytes, bytes]]:
         return store.read_transaction("test", lambda txn, environment: list(txn.cursor(environment.pages)))
@@ -109,37 +108,23 @@ def test_clear_leaves_exactly_the_other_databases_deadlines_pieces_and_pages(
             store.write("set", database, b"%d" % number, val(bytes(20_000)), (1 + number % 4) * 10**6, "always")
         store.write(*collection_call(database, "sadd", (b"set", *(b"%030d" % n for n in range(1_000)))))
 
-    monkeypatch.setattr(shared_table, "REWRITE_BYTES_MAX", rewrite_bytes)
     store = Store(str(tmp_path), small_options(databases=3))
     add(0, 3)
     add(2, 3)
     before = rows()
     assert {key < OWNERS for key, _ in before} == {False, True}
-    add(1, 40)
+    add(1, count)
     call = ("clear", 1, True)
     store.write(*(("atomic", (), (call,)) if in_block else call))
+    store.write("free_leftovers", 2**30)
     assert rows() == before
     store.shutdown()
 
 
-@pytest.mark.parametrize(("max_bytes", "free_bytes"), [(6 * 10**6, 2**40), (2**30, 2**20)])
-def test_clear_copies_no_neighbor_that_the_file_or_the_disk_lacks_room_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_bytes: int, free_bytes: int
-) -> None:
-    store = Store(str(tmp_path), small_options(max_bytes=max_bytes))
-    for number in range(50):
-        store.write("set", int(number < 20), b"%d" % number, val(bytes(100_000)), None, "always")
-    monkeypatch.setattr(shared_table, "free_disk_bytes", lambda path: free_bytes)
-    before = store.read("status")["file_bytes"]
-    assert store.write("clear", 0, False) == 30
-    assert store.read("status")["file_bytes"] < before + 2**20
-    store.shutdown()
-
-
-def test_clear_copies_a_large_neighbor_if_the_store_has_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(str(tmp_path), small_options(max_bytes=8 * 2**20))
-    for number in range(50):
-        store.write("set", int(number < 20), b"%d" % number, val(bytes(100_000)), None, "always")
-    monkeypatch.delattr(shared_table.pages, "free")  # which reads each piece
-    assert store.write("clear", 0, False) == 30
-    store.shutdown()
+def test_the_caller_of_clear_frees_rows_for_a_limited_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    pairs = [(b"%d" % number, val(bytes(20_000))) for number in range(100)]
+    for freeing_s, is_done in (0, False), (600, True):
+        monkeypatch.setattr(clearing, "FREEING_S", freeing_s)
+        store.write("set_many", 0, pairs, None)
+        assert clearing.clear_in_folder(store, 0, False, 1) == 100
+        assert (not spare_rows(store)) is is_done

@@ -35,7 +35,7 @@ def test_small_disk_is_named_when_nothing_is_evictable(make: Make) -> None:  # n
     store = make(max_bytes=16 * MIB)
     for number in range(40):
         write(store, set_call(b"kept%d" % number, bytes(60_000), kept=True))
-    assert store.plan([set_call(b"new", bytes(300_000))], START_MS, Random(1)) == ([], None)
+    assert store.plan([set_call(b"new", bytes(300_000))], START_MS, Random(1)) == ([], None, 0)
     store.limit_to(2 * MIB)
-    _, refusal = store.plan([set_call(b"new", bytes(300_000))], START_MS, Random(1))
+    _, refusal, _ = store.plan([set_call(b"new", bytes(300_000))], START_MS, Random(1))
     assert isinstance(refusal, NoSpace) and "less than max_bytes" in str(refusal)

@@ -42,7 +42,7 @@ class Site:
         if not self.is_member:
             self.store.write(*call)
             return
-        addresses, refusal = self.store.plan([call], START_MS, self.random)
+        addresses, refusal, _ = self.store.plan([call], START_MS, self.random)
         if refusal is not None:
             raise refusal
         write(self.store, ("evict", addresses), call)
@@ -94,7 +94,7 @@ def test_a_small_disk_does_not_wait_for_later_writes(site: Site) -> None:
     site.add(RECORDS)
     site.restart()
     site.store.limit_to(LIMIT * 3 // 4)
-    addresses, _ = site.store.plan([set_call(b"new")], START_MS, site.random)
+    addresses, _, _ = site.store.plan([set_call(b"new")], START_MS, site.random)
     assert len(addresses) > RECORDS // 2
 
 
