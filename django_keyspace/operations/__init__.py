@@ -72,6 +72,9 @@ Call = tuple[Any, ...]
 WriteId = tuple[bytes, int, int, bool]
 """Identifies a write across retries: session, sequence, the session's lowest pending sequence, and whether it is a retry."""
 
+LEFTOVERS_SINCE: Final = 5
+"""The first version of log entries whose deletions may free their rows later: see ``store/retention/leftovers.py``."""
+
 UNCHANGED: Final = b""
 """The answer to ``("get", database, key, held)`` if the record matches the fingerprint ``held``. No record is empty."""
 
@@ -112,7 +115,7 @@ class Operation:
         grows: True for an operation that may need new space: a full store refuses it.
         overlay: see the module's docstring.
         runs: True for an operation that is neither in ``apply.py`` nor in ``queries.py``: it runs outside the store
-            (``scripting/``), and what it writes is proposed as one ``atomic``.
+            (``scripting/``, ``clearing.py``), and what it writes is proposed as one ``atomic``.
         since: the first version of log entries that may contain it (``node/state/entries.py``). A leader refuses it until
             all members read that version.
     """
@@ -621,6 +624,14 @@ _OPERATIONS: Sequence[Operation] = (
         "Delete at most that many expired records. (deleted, True if more are due).",
     ),
     _write(
+        "free_leftovers",
+        [("size_bytes", arguments.check_count)],
+        Bounds("records", "nothing", "summary"),
+        "none",
+        "Free about that many bytes of the rows that deletions have left. (bytes freed, True if more are left).",
+        since=LEFTOVERS_SINCE,
+    ),
+    _write(
         "evict",
         [("addresses", arguments.check_addresses)],
         Bounds("records", "nothing", "summary"),
@@ -644,6 +655,16 @@ _OPERATIONS: Sequence[Operation] = (
         record_deadline="none",
         summary="Run a Lua function on a snapshot, and store what it wrote, all or nothing. Its encoded result.",
         bounds=_PARTS,
+        runs=True,
+    ),
+    Operation(
+        "clear_slice",
+        (_DATABASE, ("start_key", arguments.check_prefix)),
+        writes=False,
+        record_deadline="none",
+        summary="Delete the next evictable records of a database that clear cannot drop as a whole. "
+        "Their number and the key to continue at, packed.",
+        bounds=Bounds("slice", "nothing", "summary"),
         runs=True,
     ),
 )
@@ -761,7 +782,7 @@ CONTROLS: Final[dict[str, Operation]] = {
 }
 """Administrative requests to a node. They never reach a store or the log, and cannot be part of a batch."""
 
-_INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions"})
+_INTERNAL: Final = frozenset({"sweep", "evict", "expire_sessions", "free_leftovers"})
 """Operations that only the store or the leader proposes. A client's request for one is refused."""
 
 

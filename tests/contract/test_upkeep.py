@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from django_keyspace.exceptions import UnknownOperation
+from django_keyspace.operations.sliced_clear import pack_slice
 from django_keyspace.store.records.record import revision_of
 from tests.contract.engines import Place
 from tests.contract.records import DB, OTHER, Do, put, put_expired, val
@@ -34,6 +35,16 @@ def test_status(do: Do) -> None:
     assert type(after["records_by_database"]) is list
 
 
+@covers("clear_slice")
+def test_clear_slice_deletes_the_evictable_records_among_the_next_thousand(do: Do) -> None:
+    do("set_many", DB, [(b"%04d" % number, val(b"v")) for number in range(1_200)], None)
+    assert do("clear_slice", DB, b"") == pack_slice(0, None), "one clear can drop them all"
+    put(do, b"0007", flags=0)
+    assert do("clear_slice", DB, b"") == pack_slice(999, b"1000")
+    assert do("clear_slice", DB, b"1000") == pack_slice(200, None)
+    assert do("status")["records"] == 1
+
+
 @covers("sweep")
 def test_sweep_deletes_only_expired_records(do: Do, place: Place) -> None:
     if not place.orders_writes:
@@ -56,6 +67,21 @@ def test_sweep_deletes_only_expired_records(do: Do, place: Place) -> None:
     assert swept <= 5
     assert do("status")["records_by_database"][DB] == 3
     assert do("list", DB, b"", b"", False, True, 10, False)[0] == [b"forever", b"later", b"prolonged"]
+
+
+@covers("free_leftovers")
+def test_the_space_of_a_large_deletion_counts_as_free_at_once(do: Do, place: Place) -> None:
+    before = do("status")["used_bytes"]
+    do("set_many", DB, [(b"%d" % number, val(bytes(20_000))) for number in range(50)], 60_000)
+    grown = do("status")["used_bytes"] - before
+    assert do("prune", DB, b"") == 50
+    assert do("status")["used_bytes"] - before < grown * 0.7
+    if not place.orders_writes:
+        with pytest.raises(UnknownOperation):
+            do("free_leftovers", 100)
+        return
+    assert do("free_leftovers", 2**30)[1] is False
+    assert do("free_leftovers", 2**30) == (0, False)
 
 
 @covers("evict")
