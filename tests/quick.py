@@ -42,6 +42,7 @@ DETERMINISTIC = (
     "tests/node/replication/test_provisional.py",
     "tests/node/replication/test_reads.py",
     "tests/node/replication/test_staleness.py",
+    "tests/node/replication/test_stalls.py",
 )
 """Files that need no socket and no real clock. They run despite their folder, except for tests with an omitted marker."""
 

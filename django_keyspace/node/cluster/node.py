@@ -316,7 +316,7 @@ class RaftMember(ServedMember):
         self.peers.start(self.runtime, self.membership())
         self._poll_members()
         self.runtime.start()
-        self._standby.start(send_signs(self.peers, self.runtime.sign, self.settings.tick_ms))
+        self._standby.start(send_signs(self.peers, self.runtime.sign, self.runtime.standby_pause_ms))
         self.staleness_publisher.start()
         self._warn_about_flags()
 

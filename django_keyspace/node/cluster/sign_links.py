@@ -17,8 +17,10 @@ from django_keyspace.node.cluster.peers import ALIVE_S, Peers
 from django_keyspace.node.io.standby import others_work_ms
 
 
-async def send_signs(peers: Peers, sign: Callable[[float], tuple[Any, ...] | None], tick_ms: int) -> None:
-    """Each tick, send all members the frame that ``sign`` returns, if any: see :meth:`RaftDriver.sign`."""
+async def send_signs(
+    peers: Peers, sign: Callable[[float], tuple[Any, ...] | None], pause_ms: Callable[[], int]
+) -> None:
+    """After each pause, send all members the frame that ``sign`` returns, if any: see :meth:`RaftDriver.sign`."""
     links: dict[PeerLink, SignLink] = {}
     while True:
         wanted = peers.links_for_signs()
@@ -29,7 +31,7 @@ async def send_signs(peers: Peers, sign: Callable[[float], tuple[Any, ...] | Non
         if (frame := sign(others_work_ms())) is not None:
             for link in links.values():
                 link.send(frame)
-        await asyncio.sleep(tick_ms / 1000)
+        await asyncio.sleep(pause_ms() / 1000)
 
 
 class SignLink:

@@ -87,6 +87,7 @@ class RaftDriver(LogDriver):
         self._upkeep = Upkeep(self, machine, self._keeper, parts.clock, self._log_clock, settings.upkeep_ms)
         self._ticks = Ticks(parts.clock, settings)
         self._stalls = StallDetector(parts.clock, settings)
+        self.standby_pause_ms = self._stalls.pause_ms
         self._notices = CommitNotifier(scheduler, lambda: bool(self._proposals.entries), self.flush_soon)
         self._is_pumping = self._has_joined = self.is_stopping = False
         self._applied_term = 0
@@ -173,8 +174,7 @@ class RaftDriver(LogDriver):
     def sign(self, work_ms: float) -> tuple[str, int, str] | None:
         """Return the sign of life to send if the loop is busy: see :meth:`StallDetector.is_busy`.
 
-        This is the only method that the standby thread calls. If the term changes between the two reads, the peers ignore
-        the sign.
+        The standby thread calls this. If the term changes between the two reads, the peers ignore the sign.
         """
         term = self.raft.term
         leader = self.raft.leader

@@ -27,10 +27,20 @@ from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
 from django_keyspace.node.script_barrier import ScriptBarrier
 from django_keyspace.node.state.entries import ENTRY_VERSION_OLDEST, pack_calls, version_needed
 from django_keyspace.node.write_queue import Done, Proposal, bytes_of, calls_of
-from django_keyspace.operations import LEFTOVERS_SINCE, Call, expands, is_retry, may_take_long
+from django_keyspace.operations import (
+    BY_KEY,
+    LEFTOVERS_SINCE,
+    OPERATIONS,
+    Call,
+    expands,
+    is_retry,
+    may_take_long,
+    unwrap_once,
+)
 from django_keyspace.operations.collections import LIMITS_SINCE
 from django_keyspace.protocol.arriving import LONG_BYTES
 from django_keyspace.store.pieces import PIECES_SINCE
+from django_keyspace.store.retention.large_deletions import DELETIONS
 from django_keyspace.store.writes.capacity import culls
 
 if TYPE_CHECKING:
@@ -39,6 +49,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_keyspace.node")
 
 THREAD: Final = "packer"
+_SIMPLE: Final = frozenset(name for name in BY_KEY - DELETIONS if OPERATIONS[name].since == ENTRY_VERSION_OLDEST)
+"""Operations such as ``set`` and ``incr``. They cull nothing, and only a large value makes them need a newer entry version."""
 
 
 class EntryBuilder:
@@ -99,8 +111,9 @@ class EntryBuilder:
         log_ms = self._log_clock.now_ms()
         readers = self._driver.readers()
         refused: Sequence[KeyspaceError | None] = ()
+        are_simple = _are_simple(calls)
         try:
-            if any(map(culls, calls)):
+            if not are_simple and any(map(culls, calls)):
                 calls = self._machine.settle_culls(calls, log_ms)
             plan = self._machine.plan(calls, log_ms)
             if plan.refusal is not None:
@@ -125,7 +138,8 @@ class EntryBuilder:
             return
         size_bytes = bytes_of(proposals)
         logged = [*upkeep, *calls]
-        pack = partial(pack_calls, log_ms, logged, self._version_for(logged, readers), size_bytes)
+        version = self._version_for(logged, readers, are_simple=are_simple and not upkeep)
+        pack = partial(pack_calls, log_ms, logged, version, size_bytes)
         if may_wait and size_bytes >= LONG_BYTES:
             # Pack on another thread, because copying large values would delay heartbeats.
             self._proposals.add_in_flight(PACKING, self._driver.term, group)
@@ -160,22 +174,29 @@ class EntryBuilder:
         else:
             self._proposals.add_in_flight(entry.index, entry.term, group)
 
-    def _version_for(self, calls: Sequence[Call], readers: Readers) -> int:
+    def _version_for(self, calls: Sequence[Call], readers: Readers, *, are_simple: bool) -> int:
         """Return the version of the next entry. It rises only when an operation needs it, so a downgrade stays possible."""
         if self._version < readers.version:
-            version = max(self._driver.logged_version(), max(map(version_needed, calls), default=0))
-            if max(version, self._version) < LIMITS_SINCE <= readers.version and self._needs_new_limits(calls):
-                version = LIMITS_SINCE
+            version = self._driver.logged_version()
+            if not are_simple:
+                version = self._version_needed_by(calls, readers, version)
             if readers.version >= PIECES_SINCE and self._machine.store.needs_pieces(calls):
                 version = max(version, PIECES_SINCE)
-            if version < LEFTOVERS_SINCE <= readers.version and self._needs_leftovers(calls):
-                version = LEFTOVERS_SINCE
             if version > self._version:
                 self._version = version
                 logger.info(
                     "Node %s writes entries of version %d, which all members support.", self._driver.name, version
                 )
         return min(self._version, readers.version)
+
+    def _version_needed_by(self, calls: Sequence[Call], readers: Readers, logged_version: int) -> int:
+        """Return the version that operations need for what they do, whatever the size of their values."""
+        version = max([logged_version, *map(version_needed, calls)])
+        if max(version, self._version) < LIMITS_SINCE <= readers.version and self._needs_new_limits(calls):
+            version = LIMITS_SINCE
+        if version < LEFTOVERS_SINCE <= readers.version and self._needs_leftovers(calls):
+            version = LEFTOVERS_SINCE
+        return version
 
     def _needs_new_limits(self, calls: Sequence[Call]) -> bool:
         if not any(map(may_take_long, calls)):
@@ -210,6 +231,14 @@ class EntryBuilder:
         """Fail a group that was not appended to the log."""
         self._driver.answered(count)
         self._proposals.fail(group, error)
+
+
+def _are_simple(calls: Sequence[Call]) -> bool:
+    for call in calls:
+        name = unwrap_once(call)[0]
+        if name not in _SIMPLE:
+            return False
+    return True
 
 
 def _refusal_of(call: Call, error: KeyspaceError) -> KeyspaceError:

@@ -20,6 +20,7 @@ class StallDetector:
 
     def __init__(self, clock: NodeClock, settings: RuntimeSettings) -> None:
         self._clock = clock
+        self._tick_ms = settings.tick_ms
         self._late_ms = LATE_TICKS * settings.tick_ms
         self._busy_ms_max = settings.raft.busy_ticks * settings.tick_ms
         self._ticked_ms = clock.monotonic_ms()
@@ -28,6 +29,14 @@ class StallDetector:
     def ticked(self) -> None:
         """Note that the loop has run its tick."""
         self._ticked_ms = self._clock.monotonic_ms()
+
+    def pause_ms(self) -> int:
+        """Return how long the standby thread may sleep. While the loop is on time, that is until it could be late."""
+        quiet_ms = self._clock.monotonic_ms() - self._ticked_ms
+        if quiet_ms >= self._late_ms:
+            return self._tick_ms
+        # The extra half tick puts the next check between two ticks, where it finds the second one done.
+        return self._late_ms + self._tick_ms // 2 - quiet_ms
 
     def is_busy(self, work_ms: float) -> bool:
         """Return whether the loop is late, but not for too long, and the process has worked since the last check.

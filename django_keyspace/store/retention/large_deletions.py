@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 LARGE_BYTES = 4 * 2**20
 """Freeing this much from a cold file takes a few tenths of a second."""
-_DELETIONS: Final = frozenset({"prune", "clear", "delete", "delete_many", "remove"})
+DELETIONS: Final = frozenset({"prune", "clear", "delete", "delete_many", "remove"})
 _PAGED: Final = int(Flag.PAGED)
 
 
@@ -26,7 +26,7 @@ def deletions_in(calls: Any) -> list[Call]:
     """Return the deletions among some operations, including those inside blocks."""
     found = []
     for call in map(unwrap_once, calls):
-        if call[0] in _DELETIONS:
+        if call[0] in DELETIONS:
             found.append(call)
         elif call[0] in BLOCKS:
             found += deletions_in(call[-1])

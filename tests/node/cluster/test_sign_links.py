@@ -23,7 +23,7 @@ SIGN = ("sign", 1, "a.00000001")
 def always_busy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Node], None]]:
     monkeypatch.setattr(sign_links, "ALIVE_S", 0.02)
     standby = Standby()
-    yield lambda node: standby.start(send_signs(node.peers, lambda work_ms: SIGN, 5))
+    yield lambda node: standby.start(send_signs(node.peers, lambda work_ms: SIGN, lambda: 5))
     standby.stop()
     assert "keyspace-standby" not in [thread.name for thread in threading.enumerate()]
 
