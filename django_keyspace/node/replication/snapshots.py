@@ -257,7 +257,11 @@ class SnapshotKeeper:
             self._write(note, self._compact)
 
     def _compact(self) -> None:
-        """Compact the log up to the older of the two snapshots, keeping a tail for slow followers."""
+        """Compact the log up to the older of the two snapshots, keeping a tail for slow followers.
+
+        No tail is kept on a disk that is short of room, or with ``_drops_history``. That flag means that the store has shrunk,
+        and that a member with a full disk has room for the new snapshot, but not for replaying the entries before it.
+        """
         if self.is_installing:
             return
         journal = self._journal
