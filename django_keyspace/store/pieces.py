@@ -59,7 +59,7 @@ _STUB: Final = struct.Struct(f"<xB4xQQI8sxQ4xBBI20x{SIGNATURE_BYTES}s")
 _SIZE: Final = struct.Struct(f"<{HEADER_BYTES}x9xQ")
 _FORMAT_AT: Final = HEADER_BYTES + pages.ID_BYTES
 _pack_number = struct.Struct(">Q").pack
-_ID_START: Final = b"\1"
+ID_START: Final = b"\1"
 _EVICTABLE: Final = int(Flag.EVICTABLE)
 _OVERLAID: Final = int(Flag.OVERLAID)
 _PAGED: Final = int(Flag.PAGED)
@@ -139,7 +139,7 @@ def split(context: WriteContext, database: int, key: bytes, value: Value) -> Val
     cursor = context.txn.cursor(context.environment.pages)
     # Ids follow the revision, so that consecutive writes change the same pages of the table.
     for number in count(context.revision << 24 | crc32(key) >> 8):
-        pieces_id = _ID_START + (number % 2**56).to_bytes(7)
+        pieces_id = ID_START + (number % 2**56).to_bytes(7)
         address = pages.address_of(database, pieces_id)
         if cursor.put(pages.OWNERS + address, key, overwrite=False):
             break
@@ -202,7 +202,7 @@ def has_any(txn: Any, store: Environment) -> bool:
     """Return whether a store has a value in pieces."""
     cursor = txn.cursor(store.pages)
     for database, handle in store.databases.items():
-        prefix = pages.OWNERS + pages.address_of(database, _ID_START)  # the id of a collection may begin alike
+        prefix = pages.OWNERS + pages.address_of(database, ID_START)  # the id of a collection may begin alike
         found = cursor.set_range(prefix)
         while found and cursor.key().startswith(prefix):
             if (record := txn.get(cursor.value(), None, handle)) and is_stub(record):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from django_keyspace.store import pieces
+from django_keyspace.store.collections import pages
 from django_keyspace.store.records.record import deadline_of
 from django_keyspace.store.retention import leftovers
 from django_keyspace.store.stats.headroom import DEADLINE_BYTES, large_collections, sample_of
@@ -14,6 +16,9 @@ if TYPE_CHECKING:
 
 _SPREAD: Final = 1.5
 """Short rows share pages that are about two thirds full."""
+_OWNERS_MAX = 20_000
+"""Counting this many values in pieces takes a few milliseconds. Not Final, because tests lower it."""
+_OWNERS_SAMPLED: Final = 512
 
 
 def leftover_bytes(txn: Any, environment: Environment) -> int:
@@ -34,15 +39,45 @@ def _rows_bytes(txn: Any, environment: Environment, database: int) -> float:
     records: int = txn.stat(table)["entries"]
     if not records:
         return 0
-    sizes = {key: _record_rows_bytes(key, record) for key, record in sample_of(txn, environment, table)}
-    mean_bytes = sum(sizes.values()) / (len(sizes) or 1)
+    sample = dict(sample_of(txn, environment, table))
+    weight = records / (len(sample) or 1)
+    entries_bytes = weight * sum(_entry_bytes(key, record) for key, record in sample.items())
+    pieces_bytes = _pieces_bytes_by_owners(txn, environment, database)
+    if pieces_bytes is None:
+        pieces_bytes = weight * sum(pieces.size_of(record) for record in sample.values() if pieces.is_stub(record))
     collections = large_collections(txn, environment, database)
-    collections_bytes = sum(pieces.size_of(record) * weight for record, weight in collections)
-    return records * mean_bytes + collections_bytes * _SPREAD
+    collections_bytes = sum(pieces.size_of(record) * number for record, number in collections)
+    return pieces_bytes + (entries_bytes + collections_bytes) * _SPREAD
 
 
-def _record_rows_bytes(key: bytes, record: bytes) -> float:
-    """Return the space of a record's deadline entry and pieces."""
+def _entry_bytes(key: bytes, record: bytes) -> int:
+    """Return the size of a record's deadline entry."""
     (deadline_ms,) = deadline_of(record)
-    entry_bytes = (len(key) + DEADLINE_BYTES) * _SPREAD if deadline_ms else 0
-    return entry_bytes + (pieces.size_of(record) if pieces.is_stub(record) else 0)
+    return len(key) + DEADLINE_BYTES if deadline_ms else 0
+
+
+def _pieces_bytes_by_owners(txn: Any, environment: Environment, database: int) -> float | None:
+    """Estimate the size of a database's values in pieces. Return None if they are too many to count.
+
+    A sample of keys is a poor guide, because it takes a few pages under one prefix for as many as all the sessions under another.
+    """
+    prefix = pages.OWNERS + pages.address_of(database, pieces.ID_START)
+    cursor = txn.cursor(environment.pages)
+    cursor.set_range(prefix + b"\xff" * pages.ID_BYTES)  # at least the notes follow
+    cursor.prev()
+    # Ids follow the revision, so the values that were written after a clear come before those that it has deleted.
+    newest_first = takewhile(prefix.__lt__, cursor.iterprev(values=False))
+    owner_rows = list(islice(newest_first, _OWNERS_MAX))
+    stride = len(owner_rows) // _OWNERS_SAMPLED + 1
+    sizes = [_live_value_bytes(txn, environment, database, row) for row in owner_rows[::stride]]
+    may_have_more = len(owner_rows) == _OWNERS_MAX and sizes[-1] > 0
+    return None if may_have_more else stride * sum(sizes)
+
+
+def _live_value_bytes(txn: Any, environment: Environment, database: int, owner_row: bytes) -> int:
+    """Return the size of the value in pieces that has this owner row; 0 if it has been deleted."""
+    key = txn.get(owner_row, None, environment.pages)
+    record = txn.get(key, None, environment.databases[database])
+    if record is None or not pieces.is_stub(record) or not owner_row.endswith(pages.id_of(record)):
+        return 0
+    return pieces.size_of(record)

@@ -464,26 +464,31 @@ def clear(context: WriteContext, database: int, everything: bool) -> int:
     records: int = txn.stat(handle)["entries"]
     kept = store.kept_records(txn, database) + context.kept.get(database, 0)
     context.changed = True
-    may_defer = context.allowance_bytes is not None
-    if kept and not everything:
-        if may_defer and records == kept:
-            records = 0  # no record is evictable, as after the slices of a large clear
-        else:
-            store.read_ahead(store.table_bytes(txn, handle))
-            records = _clear_one_by_one(context, database, everything=False)
+    if everything or not kept:
+        _clear_all(context, database, records, kept)
+        deleted = records
+    elif records == kept and context.allowance_bytes is not None:
+        deleted = 0  # no record is evictable, as after the slices of a large clear
     else:
-        if records:
-            store.changes.note_keys(context.revision, database, None)
-        if may_defer and not kept and records * leftovers.ROW_BYTES <= leftovers.STEP_BYTES:
-            # A few records lead straight to their rows. After a drop, every bucket of the deadline index has to be searched.
-            _clear_one_by_one(context, database, everything=True)
-        else:
-            _drop_database(context, database)
-            if kept:
-                context.count_kept(database, -kept)
+        store.read_ahead(store.table_bytes(txn, handle))
+        deleted = _clear_one_by_one(context, database, everything=False)
     if context.has_overlay:
         expiry_by_name.forget_cleared(context, database)
-    return records
+    return deleted
+
+
+def _clear_all(context: WriteContext, database: int, records: int, kept: int) -> None:
+    """Delete all ``records`` of a database, of which ``kept`` are not evictable."""
+    if records:
+        context.environment.changes.note_keys(context.revision, database, None)
+    are_few = records * leftovers.ROW_BYTES <= leftovers.STEP_BYTES
+    if are_few and not kept and context.allowance_bytes is not None:
+        # A few records lead straight to their rows. After a drop, every bucket of the deadline index has to be searched.
+        _clear_one_by_one(context, database, everything=True)
+        return
+    _drop_database(context, database)
+    if kept:
+        context.count_kept(database, -kept)
 
 
 def _drop_database(context: WriteContext, database: int) -> None:

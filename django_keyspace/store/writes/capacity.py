@@ -276,8 +276,9 @@ class Admission:
         if not self._is_full:
             return Plan([], None, free_bytes)
         if free_bytes:
-            if used + incoming > self._limit + self._limit // _TOLERANCE_PARTS:
-                free_bytes *= _HURRY_FACTOR
+            if used + incoming <= self._limit + self._limit // _TOLERANCE_PARTS:
+                return Plan([], None, free_bytes)
+            free_bytes *= _HURRY_FACTOR
             # The leader cannot measure what a step will free, so all leftovers count as room.
             used -= leftover_bytes(context.txn, context.environment)
         now_ms = context.log_time_ms

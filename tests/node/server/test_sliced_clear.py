@@ -87,3 +87,13 @@ def test_a_retry_gets_the_first_result_and_deletes_nothing(cache: KeyspaceCache,
     )
     assert first == again == pack_slice(1_000, b":1:page:1000")
     assert cache.count("page:") == KEYS - 1_000
+
+
+def test_a_retried_first_slice_leaves_a_database_without_durable_records_whole(
+    cache: KeyspaceCache, node: RunningNode
+) -> None:
+    cache.delete("session")
+    session = cache.status()["log_time_ms"].to_bytes(8) + b"t" * 16
+    answer = remote_engine(node.location).execute("once", session, 1, 1, True, ("clear_slice", 0, b""), None)
+    assert answer == pack_slice(0, None)
+    assert cache.count("page:") == KEYS, "the clear that follows is atomic"

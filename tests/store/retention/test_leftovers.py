@@ -23,7 +23,9 @@ from django_keyspace.store.repair.damaged_file import DamagedFile
 from django_keyspace.store.repair.salvage import salvage
 from django_keyspace.store.replicated import ReplicatedStore
 from django_keyspace.store.retention import leftovers
+from django_keyspace.store.stats import leftover_size
 from django_keyspace.store.stats.headroom import headroom
+from django_keyspace.store.writes import capacity
 from tests.earlier_releases import release_source
 from tests.store.helpers import MIB, counted, got, put, shared_rows, small_options, spare_rows, tiny_steps, val
 from tests.store.logged import Logged, Make, write
@@ -112,6 +114,14 @@ def test_small_deletions_and_overwrites_leave_nothing(store: Store) -> None:
     assert not spare_rows(store)
 
 
+def test_an_aborted_block_gives_its_allowance_back(make: Make) -> None:
+    store = make()
+    write(store, ("set_many", 0, [(key, val(PAGE)) for key in KEYS[:30]], HOUR_MS))
+    aborted = ("atomic", [], [DELETIONS["prune"], ("incr", 0, b"missing", 1, None, None, 0)])
+    write(store, aborted, ("delete", 0, KEYS[0]))
+    assert store.read("status")["records"] == 29 and not spare_rows(store)
+
+
 def test_the_upkeep_frees_leftovers(tmp_path: Path) -> None:
     store = Store(str(tmp_path), small_options())
     fill(store, PAGE[:9_000])
@@ -169,6 +179,29 @@ def test_a_leader_plans_to_free_instead_of_evicting(make: Make, deletion: Call) 
         assert physical_bytes(store) <= full_bytes
 
 
+def small_and_large(database: int) -> list[Call]:
+    """Return writes of many small values and a few large ones. A sample of keys finds both kinds equally often."""
+    users = [(b"user:%d" % number, val(b"v")) for number in range(3_000)]
+    pages = [(b"view:%d" % number, val(PAGE)) for number in range(20)]
+    return [("set_many", database, users, None), ("set_many", database, pages, None)]
+
+
+def test_a_leader_does_not_evict_because_it_underestimates_the_leftovers(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(capacity, "leftover_bytes", lambda txn, environment: 0)
+    store = make(max_bytes=6 * MIB)
+    write(store, *small_and_large(1))
+    for key in KEYS:
+        if physical_bytes(store) < 6 * MIB:
+            write(store, ("set", 0, key, val(PAGE), None, "always"))
+    write(store, DELETIONS["clear"])
+    call = ("set_many", 0, [(key, val(PAGE)) for key in KEYS[:18]], None)
+    assert physical_bytes(store) + 18 * len(PAGE) > 6 * MIB
+    plan = store.plan([call], START_MS, Random(1))
+    assert (plan.evict, plan.refusal) == ([], None) and plan.free_bytes > 18 * len(PAGE)
+
+
 def test_a_store_is_still_full_once_its_leftovers_are_used_up(store: Store) -> None:
     fill(store)
     store.write("clear", 0, False)
@@ -199,6 +232,32 @@ def test_leftovers_count_neither_as_used_nor_as_durable(store: Store, deletion: 
     store.write(*FREE_ALL)
     assert used_bytes == pytest.approx(physical_bytes(store), abs=0.5 * MIB)
     assert kept_bytes == pytest.approx(physical_bytes(store), abs=0.3 * MIB)
+
+
+@pytest.mark.parametrize("database", [0, 1], ids=["refilled", "beside it"])
+@pytest.mark.parametrize("owners_max", [25, 10_000])
+def test_a_cleared_store_with_values_of_mixed_sizes_does_not_look_full(
+    make: Make, monkeypatch: pytest.MonkeyPatch, database: int, owners_max: int
+) -> None:
+    monkeypatch.setattr(leftover_size, "_OWNERS_MAX", owners_max)
+    store = make()
+    write(store, ("set_many", 0, [(key, val(PAGE)) for key in KEYS], HOUR_MS))
+    write(store, DELETIONS["clear"])
+    write(store, *small_and_large(database))
+    used_bytes = store.read("status")["used_bytes"]
+    write(store, FREE_ALL)
+    assert used_bytes == pytest.approx(physical_bytes(store), abs=0.2 * MIB)
+
+
+def test_a_sample_of_keys_stands_in_for_very_many_large_values(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leftover_size, "_OWNERS_MAX", 25)
+    store = make()
+    for database in 0, 1:
+        write(store, ("set_many", database, [(key, val(PAGE[:9_000])) for key in KEYS], None))
+    write(store, DELETIONS["clear"])
+    used_bytes = store.read("status")["used_bytes"]
+    write(store, FREE_ALL)
+    assert used_bytes == pytest.approx(physical_bytes(store), rel=0.1)
 
 
 # --- Copies -----------------------------------------------------------------------------------------------------------
