@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from django_keyspace.client.cluster_requests import ANYWHERE, result_of, with_level
 from django_keyspace.client.deduplication import Request
@@ -15,6 +15,9 @@ from django_keyspace.client.retries import Ask, RetrySteps, Route, attempt_s
 from django_keyspace.client.retry_limits import NO_WAITING, Answer, Failure, RestartPolicy
 from django_keyspace.client.topology import Cluster
 from django_keyspace.protocol.addresses import Endpoint
+
+_OTHER_WAYS: Final = frozenset({"members", "script"})
+"""Operations that need not run on the leader, or get more time there. :class:`Route` plans all their attempts."""
 
 
 class FailedAttempt(NamedTuple):
@@ -51,9 +54,7 @@ class Router:
         """Return the first attempt of a write, or None if the call has to begin with :meth:`steps`."""
         cluster = self._cluster
         leader = cluster.leader
-        if leader is None or cluster.learn_at_s <= now_s:
-            return None
-        if request.name == "script":  # its attempts get more time
+        if leader is None or request.name in _OTHER_WAYS or cluster.learn_at_s <= now_s:
             return None
         name, arguments = request.parts()
         return Ask(leader, name, arguments, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s)
@@ -61,7 +62,7 @@ class Router:
     def first_read(self, name: str, arguments: Sequence[Any], now_s: float, prefers_leader: bool = False) -> Ask | None:
         """Return the first attempt of a read, or None if the call has to begin with :meth:`steps`."""
         cluster = self._cluster
-        if name == "members" or cluster.learn_at_s <= now_s:
+        if name in _OTHER_WAYS or cluster.learn_at_s <= now_s:
             return None
         leveled = with_level(cluster, name, arguments)
         level, _, _, _ = leveled

@@ -13,7 +13,7 @@ from django_keyspace._utils.build_form import IS_COMPILED
 from django_keyspace.backend.outages import fallbacks, outdated_keys
 from django_keyspace.backend.tagging import checking
 from django_keyspace.backend.writes import planner
-from django_keyspace.client import retries, retry_limits
+from django_keyspace.client import retry_limits, router
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.operations import OPERATIONS, Bounds, collections
 from django_keyspace.store import recent_changes, replies
@@ -28,7 +28,7 @@ LISTS: dict[str, Collection[str]] = {
     "backend/tagging/checking.py: can its answer hold a tagged value?": checking.UNCHECKED_ON_NODE,
     "backend/outages/fallbacks.py: what does it answer during an outage?": fallbacks.MISS_ANSWERS.keys()
     & OPERATIONS.keys(),
-    "client/retries.py: does it run elsewhere than on the leader, or longer?": retries._OTHER_WAYS,
+    "client/router.py: does it run elsewhere than on the leader, or longer?": router._OTHER_WAYS,
     "client/retry_limits.py: does its result contain a list?": retry_limits.SHAPES,
     "store/recent_changes.py: does it leave all live records unchanged?": recent_changes._CHANGE_NO_LIVE_RECORD,
     "store/recent_changes.py: does it note the keys that it finds?": recent_changes._NOTE_THEIR_KEYS,
