@@ -65,8 +65,8 @@ def own_time(original: Any) -> Any:
 
 
 def without_sessions(original: Any) -> Any:
-    def pack(log_ms: int, calls: Any, version: int) -> bytes:
-        return pack_calls(log_ms, [call[5] if call[0] == "once" else call for call in calls], version)
+    def pack(log_ms: int, calls: Any, version: int, size_bytes: int) -> bytes:
+        return pack_calls(log_ms, [call[5] if call[0] == "once" else call for call in calls], version, size_bytes)
 
     return pack
 
