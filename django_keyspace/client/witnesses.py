@@ -111,7 +111,9 @@ class Witnesses:
         if not cluster.gives_claims.get(leader) or not may_be_provisional(read):
             return ()
         choice = self._choice
-        if choice is None or now_s >= choice.until_s or choice.leader != leader or choice.voters is not cluster.voters:
+        if choice is None or now_s >= choice.until_s:
+            return self._choose_again(leader, now_s)
+        if choice.leader != leader or choice.voters is not cluster.voters:
             return self._choose_again(leader, now_s)
         for witness in choice.witnesses:
             if witness.aside_until_s > now_s:

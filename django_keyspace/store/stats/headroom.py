@@ -57,7 +57,8 @@ def _kept_bytes(txn: Any, environment: Environment) -> int:
             counts[number] = kept_records, entries - kept_records
     if not any(kept for kept, _ in counts.values()):
         return 0
-    if not any(evictable for _, evictable in counts.values()) and not leftovers.exist(txn, environment):
+    has_evictable = any(evictable for _, evictable in counts.values())
+    if not has_evictable and not leftovers.exist(txn, environment):
         return environment.data_bytes(txn)
     evictable_bytes = 0.0
     shared = _SharedTable(txn, environment)

@@ -44,7 +44,8 @@ def _rows_bytes(txn: Any, environment: Environment, database: int) -> float:
     entries_bytes = weight * sum(_entry_bytes(key, record) for key, record in sample.items())
     pieces_bytes = _pieces_bytes_by_owners(txn, environment, database)
     if pieces_bytes is None:
-        pieces_bytes = weight * sum(pieces.size_of(record) for record in sample.values() if pieces.is_stub(record))
+        stubs = filter(pieces.is_stub, sample.values())
+        pieces_bytes = weight * sum(map(pieces.size_of, stubs))
     collections = large_collections(txn, environment, database)
     collections_bytes = sum(pieces.size_of(record) * number for record, number in collections)
     return pieces_bytes + (entries_bytes + collections_bytes) * _SPREAD
@@ -78,6 +79,8 @@ def _live_value_bytes(txn: Any, environment: Environment, database: int, owner_r
     """Return the size of the value in pieces that has this owner row; 0 if it has been deleted."""
     key = txn.get(owner_row, None, environment.pages)
     record = txn.get(key, None, environment.databases[database])
-    if record is None or not pieces.is_stub(record) or not owner_row.endswith(pages.id_of(record)):
+    if record is None or not pieces.is_stub(record):
+        return 0
+    if not owner_row.endswith(pages.id_of(record)):  # the key has a newer value
         return 0
     return pieces.size_of(record)
