@@ -29,7 +29,7 @@ ENTRY_VERSION: Final[int] = max(
 )
 """The newest version that this release writes and reads.
 
-Release 0.3.0 added version 2, 0.4.0 version 3, 0.6.0 version 4, and the release after 0.12.0 version 5.
+Release 0.3.0 added version 2, 0.4.0 version 3, 0.6.0 version 4, and 0.13.0 version 5.
 """
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
