@@ -218,6 +218,22 @@ def test_add_prints_the_start_command_and_promotes_the_node(cluster: FakeCluster
     assert err.count("--join") == 1
 
 
+def test_add_waits_for_the_address_of_a_node_that_was_just_recovered(cluster: FakeCluster) -> None:
+    looks = iter(range(12))
+
+    def announces_its_address_late(cluster: FakeCluster) -> None:
+        look = next(looks, 12)
+        for one in cluster.members():
+            one["address"] = address_of(one["name"]) if look >= 6 else None
+        if look == 11:
+            join(cluster)
+
+    cluster.before_asking = announces_its_address_late
+    out, err, error = run("add", "n4")
+    assert error is None and "n4 is a voter now." in out
+    assert err.count("--join 127.0.0.1:7001,") == 1
+
+
 def test_add_of_a_learner_only_waits(cluster: FakeCluster) -> None:
     join(cluster)
     assert run("add", "n4", "--learner")[0] == "n4 is a learner.\n"

@@ -145,9 +145,10 @@ class Command(KeyspaceCommand):
             found = find(known, name)
             if found is not None:
                 break
-            if not has_explained:
+            # A recovered node has no address in the membership until shortly after its first start.
+            addresses = [member["address"] for member in known["members"] if member["address"]]
+            if addresses and not has_explained:
                 has_explained = True
-                addresses = [member["address"] for member in known["members"] if member["address"]]
                 self.stderr.write(
                     f"There is no member {name} yet. Waiting for you to run this on its host{_needs(nodes, options)}:\n  "
                     f"{joining_command(name, addresses, options)}"
