@@ -98,7 +98,7 @@ def copy_lines(configs: Mapping[str, Config], node_folder: str = "", on_node: Co
         commands[database] = f"  python manage.py keyspace_copy {words}"
     if not commands:
         return []
-    heading = "Existing records stay in their folders. If you need them, copy them before the site restarts:"
+    heading = "Existing records stay in their folders. If you need them, stop the site, change its settings, and run:"
     lines = [heading, *commands.values()]
     if left_out:
         lines.append(
