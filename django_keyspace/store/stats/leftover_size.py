@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 _SPREAD: Final = 1.5
 """Short rows share pages that are about two thirds full."""
+_SPREAD_MAX: Final = 4
+"""LMDB merges a page with its neighbour only once it is less than a quarter full."""
 _OWNERS_MAX = 20_000
 """Counting this many values in pieces takes a few milliseconds. Not Final, because tests lower it."""
 _OWNERS_SAMPLED: Final = 512
@@ -31,6 +33,13 @@ def leftover_bytes(txn: Any, environment: Environment) -> int:
     # A clear does not measure what it leaves. That is the part of the shared table which the remaining records do not need.
     needed_bytes = sum(_rows_bytes(txn, environment, database) for database in environment.databases)
     return max(shared_bytes - round(needed_bytes), 0)
+
+
+def leftover_bytes_max(txn: Any, environment: Environment) -> int:
+    """Like :func:`leftover_bytes`, but assume that the noted rows fill their pages poorly, as those of a list do."""
+    shared_bytes = environment.table_bytes(txn, environment.pages)
+    spread_bytes = leftovers.noted_bytes(txn, environment) * _SPREAD_MAX
+    return max(leftover_bytes(txn, environment), min(spread_bytes, shared_bytes))
 
 
 def _rows_bytes(txn: Any, environment: Environment, database: int) -> float:

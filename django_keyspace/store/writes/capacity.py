@@ -28,7 +28,7 @@ from django_keyspace.store.files import incidents
 from django_keyspace.store.records.record import unpack_header
 from django_keyspace.store.retention import leftovers
 from django_keyspace.store.retention.eviction import Address, Ahead, Evictor, has_evictable
-from django_keyspace.store.stats.leftover_size import leftover_bytes
+from django_keyspace.store.stats.leftover_size import leftover_bytes_max
 from django_keyspace.store.writes.apply import apply, is_culling_write
 from django_keyspace.store.writes.costs import estimate_of
 
@@ -279,8 +279,9 @@ class Admission:
             if used + incoming <= self._limit + self._limit // _TOLERANCE_PARTS:
                 return Plan([], None, free_bytes)
             free_bytes *= _HURRY_FACTOR
-            # The leader cannot measure what a step will free, so all leftovers count as room.
-            used -= leftover_bytes(context.txn, context.environment)
+            # The leader cannot measure what a step will free, so all that the leftovers may take counts as room.
+            # If that is too much, the store still does not grow, because the write frees more than it adds.
+            used -= leftover_bytes_max(context.txn, context.environment)
         now_ms = context.log_time_ms
         if not self._planned_ms <= now_ms < self._planned_ms + PLAN_HOLDS_MS:
             self._planned = {}

@@ -189,7 +189,7 @@ def small_and_large(database: int) -> list[Call]:
 def test_a_leader_does_not_evict_because_it_underestimates_the_leftovers(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(capacity, "leftover_bytes", lambda txn, environment: 0)
+    monkeypatch.setattr(capacity, "leftover_bytes_max", lambda txn, environment: 0)
     store = make(max_bytes=6 * MIB)
     write(store, *small_and_large(1))
     for key in KEYS:
@@ -200,6 +200,32 @@ def test_a_leader_does_not_evict_because_it_underestimates_the_leftovers(
     assert physical_bytes(store) + 18 * len(PAGE) > 6 * MIB
     plan = store.plan([call], START_MS, Random(1))
     assert (plan.evict, plan.refusal) == ([], None) and plan.free_bytes > 18 * len(PAGE)
+
+
+@pytest.mark.parametrize("deletion", [("delete", 0, b"queue"), ("prune", 0, b"queue")], ids=["delete", "prune"])
+def test_a_leader_far_above_its_limit_takes_writes_once_a_long_list_is_deleted(make: Make, deletion: Call) -> None:
+    """A list takes almost three times its size in pages, and all of that becomes room."""
+    store = make(max_bytes=6 * MIB)
+    for _ in range(8):
+        write(store, push(b"queue", 1_000))
+    assert physical_bytes(store) > 12 * MIB
+    write(store, ("set", 0, b"kept", val(PAGE, kept=True), None, "always"), deletion)
+    call = ("set", 0, b"new", val(PAGE, kept=True), None, "always")
+    while physical_bytes(store) > 5 * MIB:
+        plan = store.plan([call], START_MS, Random(1))
+        assert (plan.evict, plan.refusal) == ([], None)
+        write(store, ("free_leftovers", leftovers.STEP_BYTES), call)
+
+
+def test_a_leader_far_above_its_limit_refuses_writes_after_a_smaller_deletion(make: Make) -> None:
+    store = make(max_bytes=6 * MIB)
+    for _ in range(8):
+        write(store, push(b"queue", 1_000))
+    write(store, push(b"shorter", 1_000))
+    write(store, ("delete", 0, b"shorter"))
+    assert spare_rows(store)
+    plan = store.plan([("set", 0, b"new", val(PAGE, kept=True), None, "always")], START_MS, Random(1))
+    assert isinstance(plan.refusal, NoSpace)
 
 
 def test_a_store_is_still_full_once_its_leftovers_are_used_up(store: Store) -> None:
