@@ -232,7 +232,10 @@ def test_members_get_past_unions_that_an_earlier_release_logged(
         unions = [samples.sample("sunionstore", number, 0) for number in range(80)]
         with contextlib.suppress(KeyspaceError):
             ask(cluster, *once(("atomic", (), [COUNT, *unions])))
-        assert await_found(lambda: not any(node.is_running() for node in small) or None)
+        for node in small:
+            # Without memory, that release may hang instead of exiting, because it cannot start a thread.
+            assert await_found(lambda node=node: not node.is_running() or "MemoryError" in node.errors() or None)
+            node.kill()
         for node in small:
             node.root, node.within = OURS, ["prlimit", f"--data={DATA_BYTES_MAX}"]
             node.launch()
