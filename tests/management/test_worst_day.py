@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 from collections.abc import Iterator
@@ -157,6 +158,8 @@ def bring_back_one_record_and_one_object(site: Site) -> None:
     del site.players["eve"]
 
     assert "1 record copied" in site.follow(BACKUPS, "One record")
+    assert caches["records"].get("invoice:1041") == "paid"
+    bring_back_an_overwritten_record(site)
 
     # Each command is a process of its own for an operator. Here, they have left the folder open with their options.
     close_folder(site.root / "rescue")
@@ -165,7 +168,23 @@ def bring_back_one_record_and_one_object(site: Site) -> None:
     exec(module.replace("from shop.settings import *", ""), names)
     site.settings.CACHES = names["CACHES"]
     exec(shell, names)
+    bring_back_an_overwritten_object(site)
     site.use_nodes()
+
+
+def bring_back_an_overwritten_record(site: Site) -> None:
+    caches["records"].set("invoice:1041", "spoiled")
+    (deletion,) = re.findall("`(keyspace_delete .*?)`", section(BACKUPS, "One record"))
+    *_, copy = site.commands(BACKUPS, "One record")
+    succeed(*shlex.split(deletion), "--yes")
+    assert "1 record copied" in succeed(*copy)
+
+
+def bring_back_an_overwritten_object(site: Site) -> None:
+    site.player_model.objects.filter(name="bob").update(name="spoiled")
+    (save,) = re.findall(r"`(player\.save.*?)`", section(BACKUPS, "One object"))
+    player = site.player_model.objects.using("rescue").get(name="bob")
+    exec(save, {"player": player})
 
 
 def copy_to_folders(site: Site) -> None:
