@@ -63,11 +63,14 @@ def test_processes_switch_to_a_replaced_data_file_within_seconds(fleet, folder, 
     here = KeyspaceCache(folder, {"TIMEOUT": None})
     here.set("marker", "old")
     here.shutdown()
-    actors = [
-        fleet.start("storing.use_while_replaced", folder=folder, writing=writing) for writing in (True, True, False)
-    ]
-    for actor in actors:
+    actors = []
+    # One at a time: a process that opens the store beside a held lock expects new files, and logs no warning for them.
+    for writing in (True, True, False):
+        actor = fleet.start("storing.use_while_replaced", folder=folder, writing=writing)
         assert actor.hear() == "ready"
+        actors.append(actor)
+    for actor in actors:
+        actor.tell("go")
         _ask_until(actor, "old")
 
     data = Path(folder) / "data.mdb"

@@ -179,9 +179,10 @@ def use_while_replaced(folder: str, writing: bool) -> None:
 
     threads = [threading.Thread(target=work, args=(number,)) for number in range(3)]
     cache.get("marker")
+    say("ready")
+    hear()
     for thread in threads:
         thread.start()
-    say("ready")
     while hear() == "marker":
         say(cache.get("marker"))
     over.set()

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.exceptions import LockTimeout
+from django_keyspace.exceptions import DamagedStore, LockTimeout
 from django_keyspace.store import Store, StoreOptions, forget_store, open_store
-from django_keyspace.store.files.folder import LOCK_FILE
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE
 from django_keyspace.store.repair import startup
 
 VALUE = (1, 0, b"value")
@@ -110,6 +110,18 @@ def test_a_reader_that_arrives_during_a_compaction_sees_later_writes(folder: Pat
         assert read(store) and read(store)
         store._next_file_check_ms = 2**62  # the periodic check must not be what notices
     assert read(store) is None
+    forget_store(store)
+
+
+def test_a_reader_that_arrives_beside_a_writer_reports_deleted_durable_records(folder: Path) -> None:
+    store = open_store(folder)
+    with (folder / LOCK_FILE).open("r+") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        assert get(store)
+        store._next_file_check_ms = 2**62  # the periodic check must not be what notices
+    (folder / DATA_FILE).unlink()
+    with pytest.raises(DamagedStore, match="is missing"):
+        get(store)
     forget_store(store)
 
 
