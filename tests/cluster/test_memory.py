@@ -219,4 +219,6 @@ def test_a_member_gets_past_a_large_reply_that_an_earlier_release_logged(
         assert do(cluster, "incr", 0, b"count", 0, None, None, 0) == 1
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
         logged = "\n".join(node.errors() for node in cluster.nodes.values())
-        assert [line for line in logged.splitlines() if "unknown kind" in line] == []
+        unknown = [line for line in logged.splitlines() if "unknown kind" in line]
+        # A handshake can time out while n1 builds the reply, and that release logs the refusal as a frame of kind 0.
+        assert [line for line in unknown if "unknown kind 0." not in line] == []
