@@ -8,6 +8,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace.management.output.files import writing
 
 
@@ -31,8 +32,12 @@ class NoteFile:
 
         Raises:
             CommandError: the file was not written by this command.
+            ConfigurationError: this user may not look into the file's folder.
         """
-        if self.path is None or not self.path.exists():
+        if self.path is None:
+            return None
+        require_permission(str(self.path))  # since Python 3.14, exists() hides a missing permission
+        if not self.path.exists():
             return None
         try:
             noted = json.loads(self.path.read_text(encoding="utf-8"))
