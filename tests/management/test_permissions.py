@@ -13,7 +13,9 @@ import pytest
 from django.core.cache import cache
 
 from django_keyspace._platform import IS_WINDOWS
+from django_keyspace.management.cluster.development_node import used_databases
 from django_keyspace.node.process import node_environment
+from django_keyspace.operations import DATABASES_DEFAULT
 from tests.management.conftest import alias_at, run
 
 COMMANDS = [
@@ -103,6 +105,21 @@ def test_the_remedy_is_another_user_and_not_a_start_or_a_disk(tmp_path: Path) ->
     errors = errors_of(lines, tmp_path)
     assert {line: error for line, error in errors.items() if "Permission denied" not in error} == {}
     assert {line: error for line, error in errors.items() if " user" not in error} == {}
+
+
+def test_a_development_node_in_a_closed_folder_is_not_taken_for_empty(tmp_path: Path) -> None:
+    folder = tmp_path / "keyspace-node"
+    assert used_databases(folder) == set()
+    folder.mkdir(mode=0)
+    user = os.geteuid()
+    if user == 0:  # permissions do not stop root
+        os.seteuid(65534)
+    try:
+        used = used_databases(folder)
+    finally:
+        os.seteuid(user)
+        folder.rmdir()
+    assert used == set(range(DATABASES_DEFAULT))
 
 
 @pytest.mark.skipif(IS_WINDOWS or os.getuid() != 0, reason="only root can change its real user")

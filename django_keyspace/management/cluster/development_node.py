@@ -8,6 +8,7 @@ from typing import Final
 from django.conf import settings
 from django.core.management.base import CommandError
 
+from django_keyspace._utils.permissions import require_permission
 from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.management.targets import target_from
 from django_keyspace.node.identity import IDENTITY_FILE
@@ -25,6 +26,7 @@ def development_folder() -> Path:
 def used_databases(folder: Path) -> set[int]:
     """Return the databases that may hold records in a node's folder. The node may be running or stopped."""
     try:
+        require_permission(str(folder))
         if not (folder / IDENTITY_FILE).exists():
             return set()
         target = target_from({"location": folder})
