@@ -53,6 +53,7 @@ with tempfile.TemporaryDirectory() as folder:
     os.chdir(folder)
     os.mkdir("closed", 0)
     os.mkdir("read-only", 0o500)
+    os.close(os.open("closed.mark", os.O_CREAT, 0))
     os.mkdir("member")  # as another user sees the folder of a running member
     os.close(os.open("member/node.json", os.O_CREAT, 0))
     listener = socket.socket(socket.AF_UNIX)
@@ -101,6 +102,7 @@ def test_the_remedy_is_another_user_and_not_a_start_or_a_disk(tmp_path: Path) ->
         "keyspace_get key --location keyspace+unix://HERE/member/node.sock",
         "keyspace_recover --data member --look",
         "keyspace_backup --to read-only/file",
+        "keyspace_copy default ./copy --mark closed.mark",
     ]
     errors = errors_of(lines, tmp_path)
     assert {line: error for line, error in errors.items() if "Permission denied" not in error} == {}

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_keyspace._utils.permissions import require_permission
+from django_keyspace._utils.permissions import denied_sentence, require_permission
 from django_keyspace.management.output.files import writing
 
 
@@ -31,7 +31,7 @@ class NoteFile:
         """Return the saved data; None if there is no such file.
 
         Raises:
-            CommandError: the file was not written by this command.
+            CommandError: the file cannot be read, or was not written by this command.
             ConfigurationError: this user may not look into the file's folder.
         """
         if self.path is None:
@@ -41,6 +41,8 @@ class NoteFile:
             return None
         try:
             noted = json.loads(self.path.read_text(encoding="utf-8"))
+        except PermissionError as error:
+            raise CommandError(denied_sentence(self.path, error)) from error
         except (OSError, ValueError) as error:
             raise self.refusal(error) from error
         if not isinstance(noted, dict):
