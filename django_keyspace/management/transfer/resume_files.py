@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_keyspace._utils.permissions import denied_sentence, require_permission
+from django_keyspace._utils.permissions import denied_sentence
 from django_keyspace.management.output.files import writing
 
 
@@ -32,15 +32,13 @@ class NoteFile:
 
         Raises:
             CommandError: the file cannot be read, or was not written by this command.
-            ConfigurationError: this user may not look into the file's folder.
         """
         if self.path is None:
             return None
-        require_permission(str(self.path))  # since Python 3.14, exists() hides a missing permission
-        if not self.path.exists():
-            return None
         try:
             noted = json.loads(self.path.read_text(encoding="utf-8"))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
         except PermissionError as error:
             raise CommandError(denied_sentence(self.path, error)) from error
         except (OSError, ValueError) as error:
