@@ -32,6 +32,7 @@ DETERMINISTIC = (
     "tests/client/test_retries.py",
     "tests/client/test_single_node_retries.py",
     "tests/client/test_witnesses.py",
+    "tests/management/test_permissions.py",
     "tests/node/replication/test_applier.py",
     "tests/node/replication/test_commit_notifier.py",
     "tests/node/replication/test_driver.py",

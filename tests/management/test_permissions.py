@@ -74,7 +74,7 @@ print(json.dumps(errors))
 """
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(IS_WINDOWS, reason="a folder's mode has no effect on Windows")]
+pytestmark = pytest.mark.skipif(IS_WINDOWS, reason="a folder's mode has no effect on Windows")
 
 
 def errors_of(lines: list[str], folder: Path) -> dict[str, str]:
@@ -88,6 +88,7 @@ def errors_of(lines: list[str], folder: Path) -> dict[str, str]:
     return dict(zip(lines, json.loads(done.stdout), strict=True))
 
 
+@pytest.mark.slow
 def test_a_closed_folder_is_named_as_the_cause(tmp_path: Path) -> None:
     lines = [line.replace("CLOSED", path) for line in COMMANDS for path in ("./closed", "./closed/below")]
     lines += ["keyspace_copy default records", "keyspace_copy default ./closed/records"]
@@ -96,6 +97,7 @@ def test_a_closed_folder_is_named_as_the_cause(tmp_path: Path) -> None:
     assert {line: error for line, error in errors.items() if "Permission denied" not in error} == {}
 
 
+@pytest.mark.slow
 def test_the_remedy_is_another_user_and_not_a_start_or_a_disk(tmp_path: Path) -> None:
     lines = [
         "keyspace_backup --location ./member --to file",
@@ -125,6 +127,7 @@ def test_a_development_node_in_a_closed_folder_is_not_taken_for_empty(tmp_path: 
 
 
 @pytest.mark.skipif(IS_WINDOWS or os.getuid() != 0, reason="only root can change its real user")
+@pytest.mark.slow
 def test_a_backup_goes_wherever_the_system_lets_it(tmp_path: Path, settings: Any) -> None:
     """``os.access`` denies what a process may do through its effective user or its capabilities."""
     settings.CACHES = {"default": alias_at(tmp_path / "store")}

@@ -26,7 +26,7 @@ def development_folder() -> Path:
 def used_databases(folder: Path) -> set[int]:
     """Return the databases that may hold records in a node's folder. The node may be running or stopped."""
     try:
-        require_permission(str(folder))
+        require_permission(str(folder))  # since Python 3.14, exists() hides a missing permission
         if not (folder / IDENTITY_FILE).exists():
             return set()
         target = target_from({"location": folder})
