@@ -8,10 +8,8 @@ server, which in a cluster is the leader. Latency is measured with one page at a
 from __future__ import annotations
 
 import argparse
-import gc
 import hashlib
 import json
-import multiprocessing
 import os
 import random
 import resource
@@ -24,7 +22,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from itertools import cycle, islice
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -40,6 +38,7 @@ from django.core.signals import request_finished, request_started
 from benchmarks import peers
 from benchmarks.django_setup import configure
 from benchmarks.servers import Workspace, used_ns
+from benchmarks.workers import forked_workers
 
 BACKENDS = "redis,redis-synced,cluster-request"
 AT_ONCE = 8
@@ -87,35 +86,13 @@ def received_bytes() -> int:
     return total
 
 
-def work(pipe: Connection, inherited: list[Connection]) -> None:
-    """Answer a page with its processor time, and None with the bytes received, until the pipe closes."""
-    for other in inherited:
-        other.close()
-    with suppress(EOFError, ConnectionError, KeyboardInterrupt):
-        while True:
-            page, began_ns = pipe.recv(), time.process_time_ns()
-            if page is None:
-                pipe.send(received_bytes())
-            else:
-                page.serve()
-                pipe.send(time.process_time_ns() - began_ns)
-
-
-@contextmanager
-def forked_workers(count: int) -> Iterator[Iterator[Connection]]:
-    """Run workers during a block, which gets their pipes in an endless cycle."""
-    pipes: list[Connection] = []
-    gc.freeze()  # keeps the workers' memory shared
-    with ExitStack() as stack:
-        for _ in range(count):
-            ours, theirs = multiprocessing.Pipe()
-            pipes.append(ours)
-            worker = multiprocessing.get_context("fork").Process(target=work, args=(theirs, pipes))
-            worker.start()
-            theirs.close()
-            stack.callback(worker.join)
-            stack.callback(ours.close)
-        yield cycle(pipes)
+def answer(page: Page | None) -> int:
+    """Answer a page with its processor time, and None with the bytes received."""
+    if page is None:
+        return received_bytes()
+    began_ns = time.process_time_ns()
+    page.serve()
+    return time.process_time_ns() - began_ns
 
 
 def ask(workers: Iterator[Connection], page: Page | None, count: int) -> int:
@@ -155,7 +132,8 @@ def run_site(name: str, options: argparse.Namespace) -> None:
         caches[name].set_many({key: {"id": 1, "title": "t" * 60} for key in SETTINGS + PRODUCTS}, None)
         page = Page(name, options.writes, options.visitors)
         page.serve()
-        with forked_workers(options.workers) as workers:
+        with forked_workers(options.workers, answer) as pipes:
+            workers = cycle(pipes)
             ask(workers, page, 2 * options.workers)
             had_bytes = ask(workers, None, options.workers)
             ask(workers, page, options.workers)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.servers import LOOPBACK, START_TIMEOUT_SECONDS, Host, Server, ServerFailed, Workspace
-from django_keyspace.node.process import free_ports
+from django_keyspace.node.process import PACKAGE_ROOT, free_ports
 from django_keyspace.testing.cluster import RunningCluster
 
 KEYSPACE = "django_keyspace.backend.KeyspaceCache"
@@ -120,10 +120,19 @@ def running(
         yield {name: _start(name, workspace, hosts, stack) for name in names}
 
 
-def _start_nodes(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitStack) -> Peer:
+def start_nodes(
+    name: str,
+    workspace: Workspace,
+    stack: ExitStack,
+    hosts: Sequence[Host] = (LOOPBACK,) * 3,
+    root: Path = PACKAGE_ROOT,
+) -> Peer:
+    """Start a backend's nodes, which import the package from ``root``. They run until the stack closes."""
     flags = ["--lease-drift-max=0.1"] if "lease" in name else []
     nodes = _Nodes(workspace.folder(name), hosts if name.startswith("cluster") else hosts[:1], flags)
     stack.callback(nodes.close)
+    for node in nodes.nodes.values():
+        node.root = root
     nodes.start()
     location, options = nodes.location, dict(nodes.options)
     if name.startswith("cluster"):
@@ -174,7 +183,7 @@ def _start(name: str, workspace: Workspace, hosts: Sequence[Host], stack: ExitSt
         options = {"max_bytes": FULL_BYTES} if name == "full" else {}
         return Peer({"BACKEND": KEYSPACE, "LOCATION": str(workspace.folder(name)), "OPTIONS": options})
     if name in ("node", "request", "local") or name.startswith("cluster"):
-        return _start_nodes(name, workspace, hosts, stack)
+        return start_nodes(name, workspace, stack, hosts)
     if name == "redis-synced":
         return _start_synced_redis(name, workspace, hosts)
     host = hosts[0]
