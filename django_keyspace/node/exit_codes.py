@@ -22,6 +22,10 @@ class NeedsRecovery(StorageError):
     """The node's data must be recovered by an operator; a restart would fail again."""
 
 
+class NewerLog(StorageError):
+    """The log has entries that only a newer release can read."""
+
+
 def cannot_listen(error: ConfigurationError) -> ConfigurationError:
     """Convert a listener's error to :class:`CannotListen` if a restart may fix it."""
     cause = error.__cause__
@@ -32,7 +36,9 @@ def cannot_listen(error: ConfigurationError) -> ConfigurationError:
 
 def exit_code(error: KeyspaceError) -> int:
     """Return the exit code for a node's fatal error."""
-    if isinstance(error, ConfigurationError | PeerRefused | NeedsRecovery) and not isinstance(error, CannotListen):
+    if isinstance(error, CannotListen):
+        return EXIT_FAILED
+    if isinstance(error, ConfigurationError | PeerRefused | NeedsRecovery | NewerLog):
         return EXIT_CONFIGURATION
     return EXIT_FAILED
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 from pathlib import Path
 from typing import NamedTuple
@@ -50,6 +51,11 @@ LATER = (
     Change("node/cluster/handshake.py", "PEER_VERSION_OLDEST: Final = 1\n", "PEER_VERSION_OLDEST: Final = 2\n"),
 )
 """The one after it, which does not speak what this one speaks any more."""
+
+
+def files_of(folder: Path) -> dict[Path, bytes]:
+    """Return a digest of each file in a data folder."""
+    return {path: hashlib.sha256(path.read_bytes()).digest() for path in folder.rglob("*") if path.is_file()}
 
 
 def make_release(folder: Path, changes: tuple[Change, ...]) -> Path:

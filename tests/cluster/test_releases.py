@@ -100,10 +100,9 @@ def test_rolling_upgrade_is_transparent_and_downgrade_is_refused(next_release: P
         old.root = OURS
         with contextlib.suppress(NodeDidNotStart):
             old.start()
-        assert old.wait(END_S) == 1
-        supported = ", ".join(map(str, range(1, NEXT_VERSION)))
-        assert f"has version {NEXT_VERSION}, but this release supports {supported}." in old.errors()
-        assert "The leader runs a newer release. Upgrade this node." in old.errors()
+        assert old.wait(END_S) == 2
+        assert f"entries of version {NEXT_VERSION}, but release {__version__} reads only" in old.errors()
+        assert "Start it with the newer release" in old.errors()
         do(cluster, "set", 0, b"others", value("go on"), None, "always")
         old.root = next_release
         old.start()

@@ -24,6 +24,7 @@ from django_keyspace.node.cluster.relocation import KnownElsewhere, Moved, Reloc
 from django_keyspace.node.cluster.sign_links import send_signs
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.data_folder import STORE_FOLDER, DataFolder
+from django_keyspace.node.exit_codes import NewerLog
 from django_keyspace.node.identity import address_of, addresses_of, name_of
 from django_keyspace.node.io.clock import HostClock
 from django_keyspace.node.io.scheduler import LoopScheduler
@@ -37,8 +38,9 @@ from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.replication.reading.log_reads import NOT_CAUGHT_UP
 from django_keyspace.node.replication.served_member import ServedMember, stop_threads
 from django_keyspace.node.state.entries import ENTRY_VERSION
+from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, group_id
-from django_keyspace.node.state.startup import open_state
+from django_keyspace.node.state.startup import bring_together, open_journal
 from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.node.suggested_commands import management_command, moved_or_copied, rejoin_command
 from django_keyspace.node.tls import ServerTls
@@ -255,20 +257,17 @@ class RaftMember(ServedMember):
         group = group_id(self.config.replica_group)
         known = [address for node, address in self._known_addresses() if name_of(node) != identity.node]
         remedy = f"move {folder.path} away and run:\n  {rejoin_command(self.config, known)}"
-        self.machine = Machine.open(folder.disk, self.config.store_options(), boot_id(), self._random)
-        try:
-            # The first file is created before DiskSpace measures the volume, and would take much of a small one.
-            size_bytes = SEGMENT_BYTES if identity.bootstrap is None else segment_bytes_for(folder.disk.free_bytes())
-            self.journal, snapshots = open_state(
-                folder.disk,
-                self.machine,
-                identity.bootstrap,
-                remedy=remedy,
-                segment_bytes=min(size_bytes, SEGMENT_BYTES),
-            )
-        except BaseException:
-            self.machine.close(clean=False)
-            raise
+        # The first file is created before DiskSpace measures the volume, and would take much of a small one.
+        size_bytes = SEGMENT_BYTES if identity.bootstrap is None else segment_bytes_for(folder.disk.free_bytes())
+        with contextlib.ExitStack() as opening:
+            # The journal comes first: opening the store changes files, which may be those of a newer release.
+            self.journal = open_journal(folder.disk, identity.bootstrap, remedy, min(size_bytes, SEGMENT_BYTES))
+            opening.callback(self.journal.abandon)
+            self.machine = Machine.open(folder.disk, self.config.store_options(), boot_id(), self._random)
+            opening.callback(self.machine.close, clean=False)
+            snapshots = SnapshotStore(folder.disk)
+            bring_together(self.machine, self.journal, snapshots, remedy)
+            opening.pop_all()
         # From here on the log may hold acknowledged data, so it must never be bootstrapped again.
         folder.become(identity.begun())
         if folder.has_own_store:
@@ -293,7 +292,7 @@ class RaftMember(ServedMember):
             links=self.peers,
             random=self._random,
             settings=self.settings,
-            give_up=self._give_up,
+            give_up=self._failed,
         )
         self.runtime = RaftDriver(identity.member_id, identity.cluster, parts)
         self._reception = JoinHandler(identity, self.config.address, self, self.peers, dict(self.config.peers))
@@ -421,12 +420,18 @@ class RaftMember(ServedMember):
 
     # --- Shutdown -----------------------------------------------------------------------------------------------------
 
+    def _failed(self, reason: str) -> None:
+        failure = self.runtime.failure
+        self._give_up(failure if isinstance(failure, NewerLog) else reason)
+
     async def hand_over(self) -> None:
         """Transfer leadership before stopping, so that the cluster need not wait for an election timeout.
 
         A node that has just started neither campaigns nor votes, so this may take several attempts.
         """
         self.runtime.is_stopping = True
+        if self.membership().voters == (self.runtime.node,):
+            return  # a learner cannot take over
         patience_s = HAND_OVER_TIMEOUT_S + HAND_OVER_ELECTIONS * self.settings.election_timeout_ms / 1000
         deadline_s = self._loop.time() + patience_s
         while not self.runtime.is_over and self.runtime.raft.role is Role.LEADER:

@@ -47,6 +47,7 @@ from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.node.replication.reading.log_reads import NOT_CAUGHT_UP
 from django_keyspace.node.replication.stalls import StallDetector
+from django_keyspace.node.state.entries import oldest_release
 from django_keyspace.node.write_queue import Done
 from django_keyspace.operations import Call
 from django_keyspace.operations.results import MemberRow, Members
@@ -78,7 +79,6 @@ class EtcdDriver(LogDriver):
         shared: the shared snapshot folder, if any.
 
     Attributes:
-        failure: the error that stopped the node, if any.
         lacks_room: contains ``disk`` or ``quota`` while the disk or etcd's quota is full.
         seen_term: the latest term that the node knows of.
         waits_for: why the store cannot catch up; empty if it can.
@@ -123,7 +123,6 @@ class EtcdDriver(LogDriver):
         self._limits = RequestLimits()
         self._stalls = StallDetector(clock, parts.settings)
         self._heard_leader_ms = clock.monotonic_ms()
-        self.failure: BaseException | None = None
         self._queued_bytes = 0
         self._is_handing_over = self._is_catching_up = self.is_stopping = False
         self._replay_index: int | None = None  # the end of the log when this node first reached it
@@ -612,6 +611,7 @@ class EtcdDriver(LogDriver):
             "first_index": 0,
             "last_index": last_index,
             "last_term": self.seen_term,
+            "oldest_release": oldest_release(self.history.entry_version),
             "heard_ms_ago": age_ms,
             "is_caught_up": self.reads.check_caught_up(),
             "log_ms": self.log_time_ms(),

@@ -6,13 +6,14 @@ has been gone for :data:`AWAY_MS`.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from django_keyspace.node.etcd.interfaces import Delete, Etcd
-from django_keyspace.node.etcd.keys import Keys
+from django_keyspace.node.etcd.interfaces import Delete, Etcd, KeyValue, Read
+from django_keyspace.node.etcd.keys import Keys, read_entry, read_head, value_of
 from django_keyspace.node.io.clock import NodeClock
 from django_keyspace.node.replication.log_driver import Readers
-from django_keyspace.node.state.entries import ENTRY_VERSION
+from django_keyspace.node.state.entries import ENTRY_VERSION, version_of_entry
 
 if TYPE_CHECKING:
     from django_keyspace.node.etcd.driver import EtcdDriver
@@ -21,6 +22,27 @@ EVERY_MS: Final = 10_000
 AWAY_MS: Final = 3_600_000
 DELETES_MAX: Final = 8
 """Per transaction, to stay within etcd's ``--max-txn-ops``."""
+
+
+async def highest_version(keys: Keys, read: Callable[[Read], Awaitable[Sequence[KeyValue]]]) -> int:
+    """Return the highest version among the entries in etcd; 0 if there are none.
+
+    The log may take a gigabyte, so this reads only the last entry of each term. A leader keeps a version once it has
+    used it, unless an older node joins.
+    """
+    version = 0
+    index = read_head(value_of(await read(Read(keys.head)))).index
+    while found := await read(Read(keys.entry(index))):
+        entry, pieces = read_entry(found[0].key, found[0].value)
+        if pieces:
+            first_piece = await read(Read(keys.part(index, entry.term, 0)))
+            entry = entry._replace(data=value_of(first_piece) or b"")
+        version = max(version, version_of_entry(entry))
+        terms = await read(Read(keys.term(index), keys.terms_end, limit=1))
+        if not terms:
+            break
+        index = keys.term_start(terms[0].key) - 1
+    return version
 
 
 class NodeVersions:

@@ -24,7 +24,7 @@ from django_keyspace.node.etcd.keys import (
     value_of,
 )
 from django_keyspace.node.raft import Entry
-from django_keyspace.node.state.entries import log_time_of
+from django_keyspace.node.state.entries import log_time_of, version_of_entry
 
 _Found = Sequence[Sequence[KeyValue]]
 _Steps = Generator[list[Read], _Found, None]
@@ -47,6 +47,7 @@ class History:
     Attributes:
         last: the last entry that was handed to the store. Its term is 0 if unknown.
         log_ms: the highest log time up to that entry.
+        entry_version: the highest version that the node has seen in the log; 0 for none.
     """
 
     def __init__(self, etcd: Etcd, keys: Keys, cluster: str, fail: Callable[[BaseException], None]) -> None:
@@ -59,6 +60,7 @@ class History:
         self._waiting: list[tuple[Sequence[Read], Callable[[Done | EtcdError], None]]] = []
         self.last = Head()
         self.log_ms = 0
+        self.entry_version = 0
 
     @property
     def epoch(self) -> Epoch:
@@ -84,6 +86,7 @@ class History:
         """Advance over committed entries."""
         self.last = Head(entries[-1].index, entries[-1].term)
         self.log_ms = max(self.log_ms, *map(log_time_of, entries))
+        self.entry_version = max(self.entry_version, *map(version_of_entry, entries))
 
     def verify_if_due(self) -> None:
         """Start a verification if one is due, so that an idle node does not wait for a read."""

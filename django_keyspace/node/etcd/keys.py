@@ -137,6 +137,10 @@ class Keys:
         """Return the key of a term that starts at an index. The keys count down, so a range from here finds an entry's term."""
         return self._terms + b"%0*d" % (INDEX_DIGITS, 2**64 - index)
 
+    def term_start(self, key: bytes) -> int:
+        """Return the index at which the term with this key starts."""
+        return 2**64 - int(key[-INDEX_DIGITS:])
+
     def node(self, name: str) -> bytes:
         """The key of a node."""
         return self.nodes + name.encode()

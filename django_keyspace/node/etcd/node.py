@@ -22,6 +22,7 @@ from django_keyspace.node.etcd.address import EtcdAddress
 from django_keyspace.node.etcd.catching_up import Ask
 from django_keyspace.node.etcd.connecting import connect
 from django_keyspace.node.etcd.driver import EtcdDriver
+from django_keyspace.node.etcd.entry_versions import highest_version
 from django_keyspace.node.etcd.history import Diverged
 from django_keyspace.node.etcd.interfaces import (
     Compare,
@@ -36,7 +37,7 @@ from django_keyspace.node.etcd.interfaces import (
 )
 from django_keyspace.node.etcd.keys import FORMAT, Keys, NodeFacts, require_known_format, value_of
 from django_keyspace.node.etcd.shared_snapshots import SharedSnapshots
-from django_keyspace.node.exit_codes import NeedsRecovery
+from django_keyspace.node.exit_codes import NeedsRecovery, NewerLog
 from django_keyspace.node.io.clock import HostClock
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.io.scheduler import LoopScheduler
@@ -45,7 +46,7 @@ from django_keyspace.node.raft import make_membership
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.served_member import ServedMember, stop_threads
 from django_keyspace.node.runtime_settings import RuntimeSettings
-from django_keyspace.node.state.entries import ENTRY_VERSION
+from django_keyspace.node.state.entries import ENTRY_VERSION, require_readable
 from django_keyspace.node.state.generations import snapshot_to_start_from
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, group_id
@@ -126,6 +127,7 @@ class EtcdMember(ServedMember):
         self._scheduler = LoopScheduler(loop)
         self._standby = Standby()
         self._keys = Keys(address.name)
+        self._entry_version = 0
         self._etcd: Etcd = connect(address, config.etcd, loop)
         self.settings: RuntimeSettings = replace(
             config.runtime_settings(), group_bytes_max=GROUP_BYTES, apply_here_bytes_max=APPLY_HERE_BYTES
@@ -139,6 +141,7 @@ class EtcdMember(ServedMember):
         Raises:
             ConfigurationError: the folder belongs to another log, or the log's format is unknown.
             EtcdError: etcd keeps refusing the node.
+            NewerLog: the log has entries of a newer release.
         """
         self.config = replace(self.config, port=listening.getsockname()[1])
         self.config.require_reachable()
@@ -163,12 +166,18 @@ class EtcdMember(ServedMember):
                 f"The log {self._address} {state}, and the folder {folder.path} belongs to cluster {known}. Check --log. "
                 f"If it is correct, etcd has lost the log.\n{self._recovery_steps(store)}"
             )
+        self._entry_version = await highest_version(keys, self._read)
+        require_readable(self._entry_version)
         self.waits_for = ""
         identity = folder.identity.with_incarnation()
         folder.become(identity if known else identity.in_cluster(found, make_membership(())))
 
     async def settle(self, listening: socket.socket) -> None:
         """No-op: nodes do not vote, so a copy of a data folder is as good as the original."""
+
+    async def _read(self, read: Read) -> Sequence[KeyValue]:
+        (found,) = await self._transact([], [read], [])
+        return found
 
     async def _transact(
         self, compares: Sequence[Compare], success: Sequence[Put | Read], failure: Sequence[Read]
@@ -228,6 +237,7 @@ class EtcdMember(ServedMember):
             SharedSnapshots(HostDisk(shared_folder), cluster, config.node_id) if shared_folder is not None else None
         )
         self.runtime = EtcdDriver(facts, cluster, parts, self._etcd, self._keys, self._ask, shared)
+        self.runtime.history.entry_version = self._entry_version
         self.staleness_publisher = StalenessPublisher(
             folder.path, self.seen, self._scheduler, FRESHNESS_MS, self.store_facts, group
         )
@@ -285,7 +295,7 @@ class EtcdMember(ServedMember):
         if isinstance(failure, Diverged):
             self._give_up(NeedsRecovery(f"{reason}\n{self._recovery_steps(self._folder.path / self.machine.folder)}"))
         else:
-            self._give_up(failure if isinstance(failure, ConfigurationError) else reason)
+            self._give_up(failure if isinstance(failure, ConfigurationError | NewerLog) else reason)
 
     def _recovery_steps(self, store: Path) -> str:
         file = f"{self._address.name}.keyspace"

@@ -11,7 +11,7 @@ all calls: only a new process can find out whether the failed write reached the 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from typing import Final
@@ -39,7 +39,7 @@ from django_keyspace.node.journal.recovery import REMEDY, Recovery
 from django_keyspace.node.journal.segments import Segments
 from django_keyspace.node.raft.errors import require
 from django_keyspace.node.raft.membership import membership_from_bytes
-from django_keyspace.node.raft.messages import Entry, SnapshotMeta
+from django_keyspace.node.raft.messages import COMMANDS, Entry, SnapshotMeta
 from django_keyspace.node.raft.storage import HardState
 
 logger = logging.getLogger("django_keyspace.node")
@@ -70,6 +70,8 @@ class Journal:
         segment_bytes: size of the next file.
         keep_free_bytes: disk space reserved for the next snapshot. Entries cannot start a new file that would use it.
         closed_well: whether the last process closed the journal, as opposed to being killed or losing power.
+        entry_version: the highest version among the entries that were found at the start or appended since; 0 for none.
+            The version is the first byte of an entry with commands: see ``state/entries.py``.
     """
 
     def __init__(self, disk: Disk, folder: str, segment_bytes: int, remedy: str) -> None:
@@ -92,6 +94,7 @@ class Journal:
         bootstrap: SnapshotMeta | None = None,
         segment_bytes: int = SEGMENT_BYTES,
         remedy: str = REMEDY,
+        check_version: Callable[[int], None] | None = None,
     ) -> Journal:
         """Open a journal: read it, truncate a torn tail, and verify the rest.
 
@@ -101,6 +104,7 @@ class Journal:
             bootstrap: the snapshot after which a new node's log starts. Without it, the journal must exist.
             segment_bytes: size of a file; a larger batch gets a larger one.
             remedy: the command that lets the node join again, for the message of :class:`DamagedJournal`.
+            check_version: receives :attr:`entry_version` before any segment is changed, and may raise an error.
         Raises:
             DamagedJournal: data that this node has acknowledged is missing.
             DiskFailed, NoSpace: the disk failed, or has no room for a new journal.
@@ -112,7 +116,11 @@ class Journal:
             if bootstrap is None:
                 raise journal._recovery.damaged("the journal is missing")
             journal._begin(bootstrap)
-        journal._recover()
+        try:
+            journal._recover(check_version)
+        except BaseException:
+            journal.abandon()
+            raise
         return journal
 
     def _begin(self, bootstrap: SnapshotMeta) -> None:
@@ -129,8 +137,8 @@ class Journal:
         self._segments.make(1, self.segment_bytes, encode([(Kind.SEGMENT, head.pack())], 1, 1, 0).data)
         self._segments.close()
 
-    def _recover(self) -> None:
-        found = self._recovery.run()
+    def _recover(self, check_version: Callable[[int], None] | None) -> None:
+        found = self._recovery.run(check_version)
         self._log = StoredLog(self._segments, found.index)
         self._durable_base = found.index.base_index
         self._term = found.term
@@ -146,6 +154,7 @@ class Journal:
         self._size = self._sizes[self._number]
         self._filled_until = 0
         self.closed_well = found.closed
+        self.entry_version = found.entry_version
         if found.tail.torn:
             logger.warning(
                 "The journal ended with an incomplete, unacknowledged write. It was truncated at %s, byte %d.",
@@ -315,6 +324,8 @@ class Journal:
                 require(
                     False, f"Entry {index} of term {entry_term} cannot be written at index {expected} in term {term}."
                 )
+            if kind == COMMANDS and data and data[0] > self.entry_version:
+                self.entry_version = data[0]
             head = pack(index, entry_term, kind)
             records.append(
                 (record_kind, head + data if len(data) <= SEARCHED_BYTES else LongBody(head, data, self._moved))

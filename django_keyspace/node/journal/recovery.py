@@ -7,6 +7,7 @@ told apart.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -26,6 +27,7 @@ from django_keyspace.node.journal.records import (
     used_bytes,
 )
 from django_keyspace.node.journal.segments import Segments
+from django_keyspace.node.raft.messages import COMMANDS
 
 REMEDY: Final = "start it with an empty data folder, and with --join and the address of another member."
 
@@ -41,6 +43,7 @@ class Recovered:
         tail: the last file's scan.
         begins: for each file, the index that the next entry would have had when the file was created.
         closed: whether the journal was closed cleanly.
+        entry_version: see :class:`Journal`.
     """
 
     index: LogIndex
@@ -51,6 +54,7 @@ class Recovered:
     tail: Scan = field(default_factory=lambda: Scan([]))
     begins: dict[int, int] = field(default_factory=dict)
     closed: bool = False
+    entry_version: int = 0
 
 
 class Recovery:
@@ -67,9 +71,11 @@ class Recovery:
         self._state = Recovered(LogIndex())
         self._at = ""  # the file being read, for error messages
 
-    def run(self) -> Recovered:
+    def run(self, check_version: Callable[[int], None] | None = None) -> Recovered:
         """Read all segments, truncate a torn tail, and make the result durable.
 
+        Arguments:
+            check_version: see :meth:`Journal.open`.
         Raises:
             DamagedJournal: data that this node has acknowledged is missing or corrupt.
             DiskFailed: a file cannot be read.
@@ -91,6 +97,8 @@ class Recovery:
             self._state.tail = found
         self._at = "In the journal as a whole"
         self._require_complete()
+        if check_version is not None:
+            check_version(self._state.entry_version)
         self._settle_tail(file, data)
         found.batches.clear()  # a segment's records can take more memory than the rest of the node
         return self._state
@@ -161,6 +169,8 @@ class Recovery:
         if index <= self._state.commit:
             raise self.damaged(f"entry {index} was written again after it was committed")
         log.put(index, term, kind, position)
+        if kind == COMMANDS and len(body) > ENTRY_HEAD.size:
+            self._state.entry_version = max(self._state.entry_version, body[ENTRY_HEAD.size])
 
     def _replay_head(self, number: int, head: SegmentHead) -> None:
         state = self._state

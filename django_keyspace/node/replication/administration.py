@@ -11,7 +11,7 @@ from django_keyspace.node.identity import member_info, name_of
 from django_keyspace.node.raft import MOVE, PROMOTE, Change, Membership
 from django_keyspace.node.replication.log_driver import ChangeDone
 from django_keyspace.node.replication.parts import RuntimeStatus
-from django_keyspace.node.state.entries import ENTRY_VERSION
+from django_keyspace.node.state.entries import ENTRY_VERSION, oldest_release
 from django_keyspace.operations import Call
 
 if TYPE_CHECKING:
@@ -131,6 +131,7 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
         "first_index": core.first_index,
         "last_index": core.last_index,
         "last_term": core.last_term,
+        "oldest_release": oldest_release(runtime.parts.journal.entry_version),
         "heard_ms_ago": status.heard_ms_ago,
         "is_caught_up": runtime.reads.check_caught_up(),
         "log_ms": status.log_ms,

@@ -119,6 +119,7 @@ class RaftDriver(LogDriver):
         """Stop the node after a fatal error, and make the process exit."""
         if self.is_over:
             return
+        self.failure = error
         reason = str(error) or type(error).__name__
         is_ours = isinstance(error, KeyspaceError | consensus.RaftError)
         state = self.raft.describe()

@@ -56,6 +56,7 @@ class LogDriver(ABC):
     Attributes:
         name: the node's name, for messages.
         is_over: whether it has been stopped, or has failed.
+        failure: the error that stopped the node, if any.
         is_full: whether the disk is full. The node then accepts no writes, and leaves leadership to others.
         on_group: called for each entry of this node with its number of writes and its duration in seconds.
     """
@@ -66,6 +67,7 @@ class LogDriver(ABC):
         self.name = name_of(node)
         self.settings = parts.settings
         self.is_over = self.is_full = False
+        self.failure: BaseException | None = None
         self.on_group: Callable[[int, float], None] | None = None
         self._clock = parts.clock
         self._scheduler = parts.scheduler
@@ -172,6 +174,7 @@ class LogDriver(ABC):
         Returns:
             Plain data. ``heard_ms_ago`` is how long ago it heard from its leader. A member's ``match``, ``lag`` (entries),
             ``flow`` and ``heard_ms_ago`` are what the leader knows of it, and None on other nodes.
+            ``oldest_release`` is the oldest release that can read the log, as far as this node has it.
         """
 
     @abstractmethod

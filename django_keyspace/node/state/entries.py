@@ -15,7 +15,9 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from django_keyspace import __version__
 from django_keyspace.exceptions import InvalidArgument
+from django_keyspace.node.exit_codes import NewerLog
 from django_keyspace.node.raft import COMMANDS, BrokenInvariant, Entry
 from django_keyspace.operations import BLOCKS, OPERATIONS, Call, collections, unwrap
 from django_keyspace.protocol.arriving import LONG_BYTES, ArrivingBody
@@ -27,10 +29,9 @@ ENTRY_VERSION: Final[int] = max(
     *(operation.since for operation in OPERATIONS.values()),
     *(command.since for command in (collections.COMMANDS | collections.OWN_COMMANDS).values()),
 )
-"""The newest version that this release writes and reads.
-
-Release 0.3.0 added version 2, 0.4.0 version 3, 0.6.0 version 4, and 0.13.0 version 5.
-"""
+"""The newest version that this release writes and reads."""
+FIRST_RELEASES: Final = {1: "0.1.0", 2: "0.3.0", 3: "0.4.0", 4: "0.6.0", 5: "0.13.0"}
+"""The first release that reads each version."""
 ENTRY_VERSION_OLDEST: Final = 1
 """The version that a member is assumed to support until it reports a newer one."""
 _VERSIONS: Final = frozenset(range(ENTRY_VERSION_OLDEST, ENTRY_VERSION + 1))
@@ -79,7 +80,7 @@ def logged_calls(entry: Entry) -> LoggedCalls:
     """Decode an entry.
 
     Raises:
-        BrokenInvariant: the entry is damaged, or this release does not know its version. The node must stop.
+        BrokenInvariant, NewerLog: the entry is damaged, or a newer release wrote it. The node must stop.
     """
     if entry.kind != COMMANDS:
         return LoggedCalls(entry.index, 0, ())
@@ -95,10 +96,23 @@ def logged_calls(entry: Entry) -> LoggedCalls:
 def _require_known(entry: Entry) -> None:
     data = entry.data
     if not data or data[0] not in _VERSIONS:
-        raise BrokenInvariant(
-            f"Entry {entry.index} has version {data[0] if data else 'none'}, but this release supports "
-            f"{', '.join(map(str, sorted(_VERSIONS)))}. The leader runs a newer release. Upgrade this node."
+        require_readable(version_of_entry(entry))
+        raise BrokenInvariant(f"Entry {entry.index} cannot be read: it has no version.")
+
+
+def require_readable(version: int) -> None:
+    """Raise :class:`NewerLog` unless this release reads entries of a version."""
+    if version > ENTRY_VERSION:
+        raise NewerLog(
+            f"The log has entries of version {version}, but release {__version__} reads only up to version "
+            f"{ENTRY_VERSION}. The node's data is intact. Start it with the newer release that wrote the log. To return "
+            'to this release anyway, see "Downgrading" in the manual.'
         )
+
+
+def oldest_release(version: int) -> str:
+    """Return the oldest release that reads a log whose highest version is this one. An empty log has version 0."""
+    return FIRST_RELEASES.get(max(version, ENTRY_VERSION_OLDEST), __version__)
 
 
 def version_needed(call: Call) -> int:
@@ -135,7 +149,7 @@ def readable_log_time_of(entry: Entry | None) -> int:
     """Like :func:`log_time_of`, but returns 0 for an entry of a newer release. Applying that entry raises the error."""
     try:
         return log_time_of(entry)
-    except BrokenInvariant:
+    except (BrokenInvariant, NewerLog):
         return 0
 
 

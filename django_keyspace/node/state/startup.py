@@ -2,8 +2,8 @@
 
 The order matters, because a crash may have come between any two steps of an earlier run:
 
-1. open the snapshots, and the current store if it can be trusted (after a power cut it cannot);
-2. open the journal, without which a node that has run before must not take part, since it may have voted;
+1. open the journal, without which a node that has run before must not take part, since it may have voted;
+2. open the snapshots, and the current store if it can be trusted (after a power cut it cannot);
 3. if a snapshot was installed in the store but not yet in the journal, finish that;
 4. rebuild a store that is untrusted or older than the journal's start, from a snapshot or from scratch;
 5. check that the journal reaches the store's applied index.
@@ -18,6 +18,7 @@ from django_keyspace.node.journal import Journal
 from django_keyspace.node.journal.journal import SEGMENT_BYTES
 from django_keyspace.node.journal.recovery import REMEDY
 from django_keyspace.node.raft import SnapshotMeta
+from django_keyspace.node.state.entries import require_readable
 from django_keyspace.node.state.generations import snapshot_to_start_from
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.state_machine import Machine
@@ -46,18 +47,27 @@ def open_state(
     Raises:
         DamagedJournal, DamagedSnapshot: data that this node has acknowledged is missing.
         DiskFailed, NoSpace: a disk operation failed.
+        NewerLog: the journal has entries of a newer release.
     """
     snapshots = SnapshotStore(disk)
-    journal = Journal.open(disk, bootstrap=bootstrap, segment_bytes=segment_bytes, remedy=remedy)
+    journal = open_journal(disk, bootstrap, remedy, segment_bytes)
     try:
-        _bring_together(machine, journal, snapshots, remedy)
+        bring_together(machine, journal, snapshots, remedy)
     except BaseException:
         journal.abandon()
         raise
     return journal, snapshots
 
 
-def _bring_together(machine: Machine, journal: Journal, snapshots: SnapshotStore, remedy: str) -> None:
+def open_journal(disk: Disk, bootstrap: SnapshotMeta | None, remedy: str, segment_bytes: int) -> Journal:
+    """Open the journal, if this release reads all its entries. Even applied ones count: a power cut has them replayed."""
+    return Journal.open(
+        disk, bootstrap=bootstrap, segment_bytes=segment_bytes, remedy=remedy, check_version=require_readable
+    )
+
+
+def bring_together(machine: Machine, journal: Journal, snapshots: SnapshotStore, remedy: str) -> None:
+    """Make the store and the journal consistent. Raises as :func:`open_state` does."""
     if machine.is_trustworthy:
         _take_over(machine.applied_index, journal, snapshots)
     if not machine.is_trustworthy or machine.applied_index + 1 < journal.first_index():

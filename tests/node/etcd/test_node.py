@@ -24,6 +24,7 @@ from django_keyspace.node.process import NodeDidNotStart, RunningNode, free_port
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import ask_node, await_found
 from tests.certificates import Certificates
+from tests.cluster.releases import NEXT, OURS, files_of, make_release
 from tests.earlier_releases import release_source
 from tests.node.etcd.servers import RealEtcd
 from tests.node.replicas import incr, put
@@ -277,3 +278,28 @@ def test_a_node_of_the_previous_release_shares_the_log(make: Make, tmp_path: Pat
 def _equal(*nodes: RunningNode) -> bool | None:
     """True as soon as the nodes hold the same."""
     return len({ask(node, "node_digest") for node in nodes}) == 1 or None
+
+
+@pytest.mark.node
+@pytest.mark.slow
+def test_a_newer_entry_of_an_earlier_term_is_reported_and_refused(make: Make, tmp_path: Path) -> None:
+    node = make("n1")
+    node.root = make_release(tmp_path / "next", NEXT)
+    start(node)
+    ask(node, *incr())
+    assert ask_node(node, "node_status")["oldest_release"] == "0.1.0"
+    ask(node, "double", 0, b"n")
+    assert ask_node(node, "node_status")["oldest_release"] == "99.1"
+    assert node.stop() == 0
+    start(node)
+    ask(node, *incr())  # the new term begins with the oldest version again
+    assert ask_node(node, "node_status")["oldest_release"] == "99.1"
+    assert node.stop() == 0
+
+    before = files_of(tmp_path / "n1")
+    node.root = OURS
+    with pytest.raises(NodeDidNotStart, match="Start it with the newer release"):
+        node.start()
+    assert node.wait(30) == 2
+    assert "Traceback" not in node.errors()
+    assert files_of(tmp_path / "n1") == before

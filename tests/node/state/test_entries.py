@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_keyspace.exceptions import InvalidArgument, NotSupported
+from django_keyspace.node.exit_codes import NewerLog
 from django_keyspace.node.raft import CHANGE, COMMANDS, NOOP, BrokenInvariant, Entry
 from django_keyspace.node.state import entries
 from django_keyspace.node.state.entries import ENTRY_VERSION, LoggedCalls, log_time_of, logged_calls, pack_calls
@@ -74,10 +75,35 @@ def test_unserializable_operations_are_refused(value: Any) -> None:
         pack_calls(1, [("set", value)])
 
 
-@pytest.mark.parametrize("data", [b"", b"\x00", bytes((ENTRY_VERSION + 1,)) + pack_calls(1, [])[1:]])
-def test_rule_34_entry_of_an_unknown_version_is_refused(data: bytes) -> None:
-    with pytest.raises(BrokenInvariant, match=r"Entry 9 has version .* Upgrade this node"):
+@pytest.mark.parametrize("data", [b"", b"\x00"])
+def test_rule_34_entry_without_a_version_is_refused(data: bytes) -> None:
+    with pytest.raises(BrokenInvariant, match="Entry 9 cannot be read"):
         logged_calls(Entry(9, 1, COMMANDS, data))
+
+
+def test_rule_34_entry_of_an_unknown_version_is_refused() -> None:
+    with pytest.raises(NewerLog, match="Start it with the newer release"):
+        logged_calls(Entry(9, 1, COMMANDS, pack_calls(1, [], ENTRY_VERSION + 1)))
+
+
+def test_each_version_names_its_first_release() -> None:
+    assert list(entries.FIRST_RELEASES) == list(range(1, ENTRY_VERSION + 1))
+
+
+def test_each_member_reports_the_oldest_release_that_reads_its_log(cluster: Cluster) -> None:
+    def reported() -> set[str]:
+        return {node.runtime.describe((), {})["oldest_release"] for node in cluster}
+
+    leader = cluster.leader()
+    leader.entry_versions |= {follower.id: ENTRY_VERSION for follower in cluster.followers()}
+    assert reported() == {"0.1.0"}
+    leader.write(put(b"page", bytes(20_000), kept=False))
+    cluster.settle()
+    assert reported() == {"0.6.0"}
+    for node in cluster:
+        node.shut_down()
+        node.start()
+    assert reported() == {"0.6.0"}
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x93\x01\x02\x03", b"\x05", pack_calls(1, [put(b"k")])[1:-1]])
@@ -101,11 +127,12 @@ def test_rule_34_node_stops_at_an_unknown_entry_and_resumes_after_an_upgrade(
         cluster.until(lambda: leader.here(b"n") == other.here(b"n") == b"2")
     cluster.cut()
     cluster.until(lambda: not old.is_up)
-    assert "Upgrade this node" in old.reason
+    assert "newer release" in old.reason
     assert leader.write(incr()) == [3], "the others go on"
-    old.start()
-    assert not old.is_up and "Upgrade this node" in old.reason, "it skips nothing, however often it is started"
+    with pytest.raises(NewerLog):
+        old.start()
     with monkeypatch.context() as newer:
+        newer.setattr(entries, "ENTRY_VERSION", ENTRY_VERSION + 1)
         newer.setattr(entries, "_VERSIONS", range(1, ENTRY_VERSION + 2))
         old.start()
         cluster.settle()
