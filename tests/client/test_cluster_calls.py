@@ -62,6 +62,20 @@ def engine_of() -> Iterator[Callable[..., RemoteEngine]]:
         engine.close()
 
 
+@pytest.fixture(params=["new client", "known leader"])
+def client_of(request: pytest.FixtureRequest, engine_of: Any) -> Callable[..., RemoteEngine]:
+    """Only a client that knows its leader makes a first attempt before it prepares for retries, as a running site does."""
+
+    def client_of(addresses: list[str], **options: Any) -> RemoteEngine:
+        engine = engine_of(addresses, **options)
+        if request.param == "known leader":
+            engine.execute("members")
+            assert engine.cluster.leader is not None
+        return engine
+
+    return client_of
+
+
 @every_way
 def test_hints_are_followed(make: Any, engine_of: Any, do: Do) -> None:
     cluster = make(leader=None, a="->b", b="->c", c="ok")
@@ -85,10 +99,10 @@ def test_one_address_discovers_the_cluster(make: Any, engine_of: Any, do: Do) ->
 @every_way
 @pytest.mark.parametrize("script", ["break", "leadership-lost", "silent"])
 def test_write_is_retried_at_the_next_leader_with_the_same_sequence(
-    make: Any, engine_of: Any, do: Do, script: str
+    make: Any, client_of: Any, do: Do, script: str
 ) -> None:
     cluster = make(a=f"{script} ->b", b="->a ok" if script == "silent" else "ok", c="->b")
-    engine = engine_of(cluster.addresses, timeout_ms=8_000)
+    engine = client_of(cluster.addresses, timeout_ms=8_000)
     assert do(engine, *SET) is True
     (first, *_), last = cluster["a"].calls, cluster["b"].calls[-1]
     assert first[0] == last[0] == "once"
@@ -102,10 +116,10 @@ def test_write_is_retried_at_the_next_leader_with_the_same_sequence(
 )
 @every_way
 def test_a_long_call_is_sent_once_to_a_leader_that_is_busy_with_it(
-    make: Any, engine_of: Any, do: Do, call: Any
+    make: Any, client_of: Any, do: Do, call: Any
 ) -> None:
     cluster = make(a="busy")
-    engine = engine_of(cluster.addresses, timeout_ms=4_000)
+    engine = client_of(cluster.addresses, timeout_ms=4_000)
     assert do(engine, *call) is True
     assert cluster.asked() == {"a": 1, "b": 0, "c": 0}
 
@@ -132,9 +146,9 @@ def test_unreachable_or_silent_nodes_cause_no_error(make: Any, engine_of: Any, d
 
 
 @every_way
-def test_unanswered_write_has_an_unknown_outcome(make: Any, engine_of: Any, do: Do) -> None:
+def test_unanswered_write_has_an_unknown_outcome(make: Any, client_of: Any, do: Do) -> None:
     cluster = make(a="silent")
-    engine = engine_of(cluster.addresses, timeout_ms=2_500)
+    engine = client_of(cluster.addresses, timeout_ms=2_500)
     with pytest.raises(UnknownOutcome, match="may or may not have been applied"):
         do(engine, *SET)
     places = {call[1:3] for call in cluster["a"].calls}
@@ -154,16 +168,16 @@ def test_no_leader(make: Any, engine_of: Any, do: Do) -> None:
 
 
 @every_way
-def test_leaders_refusal_is_raised(make: Any, engine_of: Any, do: Do) -> None:
-    engine = engine_of(make(a="missing-key").addresses)
+def test_leaders_refusal_is_raised(make: Any, client_of: Any, do: Do) -> None:
+    engine = client_of(make(a="missing-key").addresses)
     with pytest.raises(MissingKey):
         do(engine, "incr", 0, b"k", 1, None, None, 0)
 
 
 @every_way
-def test_unreachable_cluster_fails_soon_and_then_fast(make: Any, engine_of: Any, do: Do) -> None:
+def test_unreachable_cluster_fails_soon_and_then_fast(make: Any, client_of: Any, do: Do) -> None:
     cluster = make()
-    engine = engine_of(cluster.addresses)
+    engine = client_of(cluster.addresses)
     cluster.close()
     for _ in range(8):
         with pytest.raises(NoConnection):
@@ -191,9 +205,9 @@ def test_a_node_of_another_cluster_is_left_out(make: Any, engine_of: Any, do: Do
 
 
 @every_way
-def test_writes_and_reads_advance_the_session_index(make: Any, engine_of: Any, do: Do) -> None:
+def test_writes_and_reads_advance_the_session_index(make: Any, client_of: Any, do: Do) -> None:
     cluster = make(b="ok", c="ok")
-    engine = engine_of(cluster.addresses)
+    engine = client_of(cluster.addresses)
     with levels.session() as seen:
         cluster["a"].index = 500
         do(engine, *SET)

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_keyspace.client import consistency
+from django_keyspace.client import async_pool, cluster_calls, consistency, sync_pool, timers
+from django_keyspace.client.cluster_calls import BlockingCluster, LoopCluster
 from django_keyspace.client.deduplication import Request, Sessions
 from django_keyspace.client.errors import connection_broke, no_connection, time_is_over
-from django_keyspace.client.retries import HINTS_MAX, Ask, Pause
+from django_keyspace.client.retries import HINTS_MAX, Ask
 from django_keyspace.client.retry_limits import NO_WAITING, Failure, RestartPolicy
-from django_keyspace.client.router import FailedAttempt, Router
+from django_keyspace.client.router import Router
 from django_keyspace.client.topology import ASIDE_S_MOST, FORGET_S, LEARN_INTERVAL_S, Cluster
 from django_keyspace.client.work_time import extended_s
 from django_keyspace.exceptions import (
@@ -35,7 +37,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations import CHANGES
 from django_keyspace.protocol.addresses import Endpoint
-from django_keyspace.protocol.frames import OK, NodeHello
+from django_keyspace.protocol.frames import NodeHello
 
 NAMES = "abc"
 AT = {name: Endpoint(f"10.0.0.{number}", 7080) for number, name in enumerate(NAMES, 1)}
@@ -47,6 +49,8 @@ GET = ("get", 0, b"k")
 DIRTY = ("at", "dirty", 0, None, GET)
 SESSION = ("at", "session", 0, None, GET)
 
+Make = Callable[..., "World"]
+
 
 @pytest.fixture(autouse=True)
 def own_session() -> Iterator[consistency.Seen]:
@@ -54,10 +58,18 @@ def own_session() -> Iterator[consistency.Seen]:
         yield seen
 
 
-@pytest.fixture(autouse=True, params=["first attempt apart", "all steps"])
+@pytest.fixture(autouse=True, params=["blocking", "async", "all steps"])
 def way(request: pytest.FixtureRequest) -> None:
     """How the calls of a test are driven."""
-    World.first_apart = request.param == "first attempt apart"
+    World.way = request.param
+
+
+@pytest.fixture(params=["new client", "known leader"])
+def make_world(request: pytest.FixtureRequest) -> Make:
+    """Only a client that knows its leader makes a first attempt before it prepares for retries, as a running site does."""
+    if request.param == "new client":
+        return World
+    return lambda **scripts: World(**scripts).know()
 
 
 def end_of(ask: Ask) -> float:
@@ -65,10 +77,17 @@ def end_of(ask: Ask) -> float:
     return extended_s(ask.until_s, ask.latest_s, (ask.name, ask.arguments))
 
 
-def first_attempt(router: Router, request: Request, now_s: float, prefers_leader: bool = False) -> Ask | None:
+def first_attempt(router: Router, request: Request, now_s: float) -> Ask | None:
     if request.name in CHANGES:
         return router.first_write(request, now_s)
-    return router.first_read(request.name, request.arguments, now_s, prefers_leader)
+    return router.first_read(request.name, request.arguments, now_s)
+
+
+def without_a_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Return the result of a coroutine that never has to wait."""
+    with pytest.raises(StopIteration) as stopped:
+        coroutine.send(None)
+    return stopped.value.value
 
 
 class World:
@@ -79,8 +98,8 @@ class World:
     ``->b`` (does not lead, names b), ``->`` (does not lead, knows nobody), and codes of errors.
     """
 
-    first_apart = True
-    """Whether the first attempt is driven as the package's drivers do it, or with all others."""
+    way = "blocking"
+    """Which of the package's drivers makes the calls. With "all steps", the retries also plan the first attempt."""
 
     def __init__(self, a: str = "ok", b: str = "->a", c: str = "->a", *, leader: str | None = "a") -> None:
         self.script = {"a": a.split(), "b": b.split(), "c": c.split()}
@@ -115,38 +134,47 @@ class World:
     ) -> Any:
         """Do a call; its result, or its error is raised."""
         self.asked, self.asks, self.pauses_s, begin_s = [], [], [], self.now_s
-        request = Request(self.sessions, call[0], call[1:])
-        router = Router(self.cluster, timeout_ms, leader_timeout_ms, restarts, jitter=lambda: 0.5)
+        name, arguments = call[0], call[1:]
 
-        def attempt(ask: Ask) -> Any:
+        def attempt(ask: Ask, **options: Any) -> Any:
+            assert len(self.asks) < 2000, "a storm"
             assert self.now_s < end_of(ask) <= begin_s + timeout_ms / 1000 + 0.01
             return self.ask(ask)
 
+        async def async_attempt(ask: Ask, extra: Any = None) -> Any:
+            return attempt(ask)
+
+        is_async = self.way == "async"
+        pool = SimpleNamespace(ask=async_attempt if is_async else attempt, calls_in_flight=lambda: 0)
+        kind = LoopCluster if is_async else BlockingCluster
+        driver = kind(self.cluster, lambda endpoint: pool, self.sessions, timeout_ms, leader_timeout_ms, restarts)
+        driver._router._jitter = lambda: 0.5
         try:
-            first = None
-            if self.first_apart and (ask := first_attempt(router, request, begin_s, prefers_leader)) is not None:
-                outcome = attempt(ask)
-                if type(outcome) is tuple and outcome[1] == OK:
-                    arguments = request.arguments if request.name in CHANGES else ask.arguments
-                    return router.result(ask.endpoint, request.name, arguments, outcome, self.now_s)
-                first = FailedAttempt(ask, outcome, self.now_s)
-            steps = router.steps(request, begin_s, first, prefers_leader)
-            intent = next(steps)
-            while True:
-                assert len(self.asks) < 2000, "a storm"
-                outcome = None
-                if isinstance(intent, Pause):
-                    assert 0 < intent.seconds < 1
-                    self.pauses_s.append(intent.seconds)
-                    self.now_s += intent.seconds
-                else:
-                    outcome = attempt(intent)
-                intent = steps.send((outcome, self.now_s))
-        except StopIteration as stop:
-            return stop.value
+            with pytest.MonkeyPatch.context() as patch:
+                self.replace_clocks(patch)
+                if self.way == "all steps":
+                    patch.setattr(Router, "first_read", lambda *arguments: None)
+                    patch.setattr(Router, "first_write", lambda *arguments: None)
+                result = driver.execute(name, arguments, prefers_leader=prefers_leader)
+                return without_a_loop(result) if is_async else result
         finally:
-            request.end()
             assert self.now_s - begin_s <= timeout_ms / 1000 + 0.1, "never much longer than its time"
+
+    def replace_clocks(self, patch: pytest.MonkeyPatch) -> None:
+        """Make the drivers use this world's time."""
+
+        def sleep(seconds: float) -> None:
+            assert 0 < seconds < 1
+            self.pauses_s.append(seconds)
+            self.now_s += seconds
+
+        async def asleep(seconds: float) -> None:
+            sleep(seconds)
+
+        patch.setattr(sync_pool, "sleep", sleep)
+        patch.setattr(timers, "asleep", asleep)
+        for module in (cluster_calls, sync_pool, async_pool):
+            patch.setattr(module, "steady_s", lambda: self.now_s)
 
     def ask(self, ask: Ask) -> Any:
         self.asks.append(ask)
@@ -250,8 +278,8 @@ def test_frozen_leader_is_abandoned_after_one_attempt() -> None:
     assert world.asked == ["c"]
 
 
-def test_a_slow_leader_gets_more_time_with_each_attempt() -> None:
-    world = World(a="frozen frozen ok")
+def test_a_slow_leader_gets_more_time_with_each_attempt(make_world: Make) -> None:
+    world = make_world(a="frozen frozen ok")
     assert world.run(*SET, timeout_ms=20_000) is True
     times_s = [end_of(ask) for ask in world.asks if OF[ask.endpoint] == "a" and ask.name == "once"]
     assert len(times_s) == 3
@@ -281,16 +309,16 @@ def test_leader_search_uses_the_whole_timeout_with_backoff() -> None:
     assert max(world.pauses_s) == pytest.approx(0.2)
 
 
-def test_hints_are_followed_a_few_times_only() -> None:
-    world = World(a="->b", b="->c", c="->a")
+def test_hints_are_followed_a_few_times_only(make_world: Make) -> None:
+    world = make_world(a="->b", b="->c", c="->a")
     with pytest.raises(NoLeader):
         world.run(*GET)
     in_order = 1 + HINTS_MAX
     assert "".join(world.asked[:3]) == "abc" and len(world.asked) > in_order
 
 
-def test_all_nodes_unreachable() -> None:
-    world = World(a="dead", b="dead", c="dead")
+def test_all_nodes_unreachable(make_world: Make) -> None:
+    world = make_world(a="dead", b="dead", c="dead")
     with pytest.raises(NoConnection) as caught:
         world.run(*SET)
     assert not caught.value.reached
@@ -308,8 +336,8 @@ def test_all_nodes_unreachable() -> None:
     assert world.run(*GET) == b"record"
 
 
-def test_calls_wait_for_a_restart_of_all_nodes_but_not_through_an_outage() -> None:
-    world = World()
+def test_calls_wait_for_a_restart_of_all_nodes_but_not_through_an_outage(make_world: Make) -> None:
+    world = make_world()
     run = partial(world.run, restarts=RestartPolicy(wait_s=5))
     run(*GET)
     world.script = {"a": ["dead"] * 12 + ["ok"], "b": ["dead"], "c": ["dead"]}
@@ -325,8 +353,8 @@ def test_calls_wait_for_a_restart_of_all_nodes_but_not_through_an_outage() -> No
     assert run(*GET) == b"record"
 
 
-def test_all_nodes_unreachable_with_a_leader_timeout() -> None:
-    world = World(a="dead", b="dead", c="dead")
+def test_all_nodes_unreachable_with_a_leader_timeout(make_world: Make) -> None:
+    world = make_world(a="dead", b="dead", c="dead")
     with pytest.raises(NoLeader, match="within 700 ms") as caught:
         world.run(*SET, leader_timeout_ms=700)
     assert not caught.value.reached
@@ -334,8 +362,8 @@ def test_all_nodes_unreachable_with_a_leader_timeout() -> None:
 
 
 @pytest.mark.parametrize("script", ["frozen", "broken", "leadership-lost"])
-def test_possibly_applied_write_is_retried_until_its_timeout(script: str) -> None:
-    world = World(a=script, b="->a", c="->a")
+def test_possibly_applied_write_is_retried_until_its_timeout(make_world: Make, script: str) -> None:
+    world = make_world(a=script, b="->a", c="->a")
     with pytest.raises(UnknownOutcome, match="may or may not have been applied") as caught:
         world.run(*SET)
     assert caught.value.__cause__ is not None
@@ -346,17 +374,17 @@ def test_possibly_applied_write_is_retried_until_its_timeout(script: str) -> Non
         world.run(*GET)
 
 
-def test_a_write_that_was_lost_with_the_leader_is_done_by_the_next_one() -> None:
+def test_a_write_that_was_lost_with_the_leader_is_done_by_the_next_one(make_world: Make) -> None:
     for script in ("broken dead", "leadership-lost", "frozen dead"):
-        world = World(a=f"{script} dead", b="-> ok", c="->b")
+        world = make_world(a=f"{script} dead", b="-> ok", c="->b")
         assert world.run(*SET) is True
         assert world.done == 1
         last = world.asks[-1]
         assert last.arguments[3] is True, "it says that it comes again"
 
 
-def test_expired_session_is_renewed_unless_the_write_may_have_been_applied() -> None:
-    world = World(a="session-expired ok")
+def test_expired_session_is_renewed_unless_the_write_may_have_been_applied(make_world: Make) -> None:
+    world = make_world(a="session-expired ok")
     assert world.run(*SET) is True
     assert world.asked == ["a", "a"]
     assert [(ask.name, ask.is_new) for ask in world.asks[-2:]] == [("members", True), ("once", False)], (
@@ -364,30 +392,30 @@ def test_expired_session_is_renewed_unless_the_write_may_have_been_applied() -> 
     )
     first, second = (ask.arguments[0] for ask in world.asks if ask.name == "once")
     assert first != second
-    world = World(a="broken session-expired")
+    world = make_world(a="broken session-expired")
     with pytest.raises(UnknownOutcome) as caught:
         world.run(*SET)
     assert isinstance(caught.value.__cause__, SessionExpired)
 
 
-def test_overload_ends_a_call_after_a_few_attempts() -> None:
-    world = World(a="overloaded")
+def test_overload_ends_a_call_after_a_few_attempts(make_world: Make) -> None:
+    world = make_world(a="overloaded")
     with pytest.raises(Overloaded):
         world.run(*SET)
     assert world.asked.count("a") == 4
 
 
-def test_leaders_refusal_is_not_retried() -> None:
-    world = World(a="missing-key")
+def test_leaders_refusal_is_not_retried(make_world: Make) -> None:
+    world = make_world(a="missing-key")
     with pytest.raises(MissingKey):
         world.run("incr", 0, b"k", 1, None, None, 0)
     assert world.asked == ["a"]
 
 
-def test_foreign_node_does_not_fail_a_call_that_others_can_serve() -> None:
-    world = World(a="stranger", b="ok")
+def test_foreign_node_does_not_fail_a_call_that_others_can_serve(make_world: Make) -> None:
+    world = make_world(a="stranger", b="ok")
     assert world.run(*GET) == b"record"
-    world = World(a="stranger", b="dead", c="dead")
+    world = make_world(a="stranger", b="dead", c="dead")
     with pytest.raises(AuthenticationFailed):
         world.run(*GET)
 
@@ -441,16 +469,16 @@ def test_dirty_reads_prefer_a_near_node() -> None:
     assert {cluster.next_reader((), START_S) for _ in range(10)} == set(all_near)
 
 
-def test_leader_answers_when_all_other_nodes_are_too_stale() -> None:
-    world = World(a="too-stale ok", b="too-stale", c="too-stale")
+def test_leader_answers_when_all_other_nodes_are_too_stale(make_world: Make) -> None:
+    world = make_world(a="too-stale ok", b="too-stale", c="too-stale")
     assert world.run("at", "dirty", 0, 100, GET)[0] == b"record"
-    world = World(a="->", b="too-stale", c="too-stale")
+    world = make_world(a="->", b="too-stale", c="too-stale")
     with pytest.raises(TooStale):
         world.run("at", "dirty", 0, 100, GET, leader_timeout_ms=300)
 
 
-def test_a_session_reads_what_it_wrote_and_read(own_session: consistency.Seen) -> None:
-    world = World(b="ok", c="ok")
+def test_a_session_reads_what_it_wrote_and_read(make_world: Make, own_session: consistency.Seen) -> None:
+    world = make_world(b="ok", c="ok")
     world.run(*SESSION)
     assert world.asks[-1].arguments[1] == 0
     world.script["a"] = ["ok"]
@@ -466,16 +494,24 @@ def test_a_session_reads_what_it_wrote_and_read(own_session: consistency.Seen) -
     assert world.asks[-1].arguments[1] == 250, "what was read counts, too"
 
 
-def test_session_read_falls_back_to_the_leader_when_a_node_lags() -> None:
+@pytest.mark.parametrize(("wanted", "sent"), [(50, 77), (90, 90)])
+def test_a_session_read_asks_for_the_callers_index_if_that_is_higher(make_world: Make, wanted: int, sent: int) -> None:
+    world = make_world(b="ok", c="ok")
+    with consistency.session({"c1": 77}):
+        world.run("at", "session", wanted, 900, GET)
+    assert world.asks[-1].arguments == ("session", sent, 900, GET)
+
+
+def test_session_read_falls_back_to_the_leader_when_a_node_lags(make_world: Make) -> None:
     for word in ("too-stale", "->a", "no-leader"):
-        world = World(b=word, c=word)
+        world = make_world(b=word, c=word)
         for _ in range(4):
             assert world.run(*SESSION)[3] == "a"
             assert len(world.asked) <= 2
 
 
-def test_session_ahead_of_every_node_gets_too_stale() -> None:
-    world = World(a="too-stale", b="too-stale", c="too-stale")
+def test_session_ahead_of_every_node_gets_too_stale(make_world: Make) -> None:
+    world = make_world(a="too-stale", b="too-stale", c="too-stale")
     with pytest.raises(TooStale):
         world.run("at", "session", 10**9, None, GET)
     assert world.now_s - START_S < 1

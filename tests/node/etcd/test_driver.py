@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 
@@ -78,6 +79,24 @@ def test_write_with_a_lost_reply_is_applied_once(fleet: Fleet) -> None:
     fleet.etcd.faults.lost_answer = 0
     assert fleet.etcd.counts["lost_answer"] > 10
     fleet.settle()
+
+
+def test_a_late_copy_of_an_earlier_request_changes_nothing(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise it would move the end of the log back, and the next leader would overwrite an acknowledged entry."""
+    leader = fleet.leader()
+    transact = Mock(wraps=fleet.etcd.transact)
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet.etcd, "transact", transact)
+        leader.write(incr())
+    leader.write(incr())
+    copies = []
+    for request in transact.call_args_list:
+        compares, operations, otherwise = request.args
+        if any(isinstance(operation, Put) and operation.key == fleet.keys.head for operation in operations):
+            copies.append(fleet.etcd.transact(compares, operations, otherwise))
+    assert [copy.succeeded for copy in copies] == [False]
+    leader.end()
+    assert fleet.leader().write(incr()) == [3]
 
 
 # --- Leadership -------------------------------------------------------------------------------------------------------

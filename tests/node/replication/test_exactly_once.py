@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -60,8 +61,24 @@ def test_rule_24_two_copies_of_a_write_in_one_entry_happen_once(cluster: Cluster
     assert answers == [[1], [1]] and leader.get(b"n") == b"1"
 
 
-def test_rule_24_deduplication_survives_a_snapshot_install(cluster: Cluster) -> None:
-    """The stored results are in the store, so they are in its snapshots and survive a full restart."""
+def test_rule_24_deduplication_survives_a_snapshot_install(make_cluster: Callable[..., Cluster]) -> None:
+    cluster = make_cluster(segment_bytes=1_024, snapshot_entries=10, tail_entries=2)
+    leader = cluster.start()
+    behind, _ = cluster.followers()
+    behind.end()
+    session = session_of(leader.runtime.log_time_ms())
+    assert leader.write(once(session, 1, incr())) == [1]
+    index = leader.runtime.applied_index
+    for _ in range(40):
+        leader.write(put(b"other", bytes(200)))
+        cluster.run(100)
+    assert leader.runtime.parts.journal.first_index() > index, "only a snapshot has the write now"
+    behind.start()
+    cluster.until(lambda: behind.runtime.applied_index == leader.runtime.applied_index)
+    assert cluster.elect(behind).write(once(session, 1, incr(), again=True)) == [1]
+
+
+def test_rule_24_deduplication_survives_a_restart_of_all_nodes(cluster: Cluster) -> None:
     leader = cluster.leader()
     session = session_of(leader.runtime.log_time_ms())
     assert leader.write(once(session, 1, incr())) == [1]

@@ -46,6 +46,19 @@ def test_rule_59_only_a_leader_that_has_committed_in_its_term_answers(cluster: C
     assert (payload(record), age_ms) == (b"1", 0)
 
 
+def test_rule_59_a_leader_that_has_one_commit_left_to_apply_does_not_answer(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    leader.write(put(b"k", b"old"))
+    leader.thread_us["applier"] = 500_000
+    padding = put(b"other", bytes(200_000))  # too large to be applied on the loop's thread
+    written = leader.propose(put(b"k", b"new"), padding)
+    cluster.until(lambda: leader.runtime.raft.status().commit == leader.machine.applied_index + 1)
+    assert provisional(leader) is None
+    cluster.until(lambda: bool(written))
+    (record, _, _, _), _ = provisional(leader)
+    assert payload(record) == b"new"
+
+
 def test_errors_listings_and_large_records_are_left_to_a_round(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.write(put(b"k", b"x" * 20_000))
@@ -115,6 +128,20 @@ def test_rule_62_an_expiry_waits_until_a_majority_knows_its_time(cluster: Cluste
     assert leader.get(b"k") is None
     (record, _, _, _), _ = provisional(leader)
     assert record is None and provisional(leader, read)
+
+
+def test_rule_62_holds_in_the_millisecond_of_the_deadline(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    timeout_ms = 20
+    leader.write(put(b"k", b"1", timeout_ms))
+    cluster.cut(leader.name)
+    assert provisional(leader)
+    for _ in range(2 * timeout_ms):
+        cluster.run(0.5)
+        if answer := provisional(leader):
+            (record, _, _, _), _ = answer
+            assert record is not None, "the next leader could still show this record"
+    assert leader.leads and provisional(leader) is None
 
 
 def test_rule_62_the_latest_expiry_of_a_read_counts(cluster: Cluster) -> None:

@@ -255,6 +255,7 @@ def test_rule_49_lease_is_invalid_after_a_pause(make_cluster: Make) -> None:
     cluster = make_cluster(raft_lease_drift_max=0.1)
     old = cluster.start()
     old.write(put(b"k", b"old"))
+    cluster.until(lambda: old.runtime.raft.lease is not None)
     cluster.pause(old)
     cluster.run(4 * ELECTION_MS)
     new = next(node for node in cluster if node.leads and node is not old)

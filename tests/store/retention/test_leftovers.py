@@ -95,6 +95,16 @@ def test_keys_can_be_written_again_before_their_rows_are_freed(store: Store, del
     assert len([row for row, _ in shared_rows(store) if row < b"\x80"]) == len(KEYS), "each has its deadline entry"
 
 
+def test_a_second_clear_also_frees_rows_that_the_first_has_passed(store: Store) -> None:
+    items = [(b"%d" % number, val(b"v")) for number in range(1_000)]
+    for timeout_ms in (2 * HOUR_MS, HOUR_MS):  # the entries of earlier deadlines come first in the table
+        store.write("set_many", 0, items, timeout_ms)
+        store.write(*DELETIONS["clear"])
+        assert store.read_transaction("test", leftovers.first_note).position, "the freeing has stopped midway"
+    store.write(*FREE_ALL)
+    assert shared_rows(store) == []
+
+
 @pytest.mark.parametrize(
     "call", [("delete", 0, b"list"), ("set", 0, b"list", val(b"v"), None, "always"), ("touch", 0, b"list", 0)]
 )
