@@ -10,7 +10,6 @@ from .table import TABLE
 from .tool import complaint_of_test, first_seed
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
-RUNTIME_SEEDS = 250
 
 
 def main() -> int:
@@ -18,12 +17,10 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="mutations to try; by default all")
     parser.add_argument("--seeds", type=int, default=0, metavar="N", help="also try up to N random schedules for each")
     parser.add_argument("--verbose", action="store_true", help="say what the test complained of")
-    parser.add_argument(
-        "--runtime", action="store_true", help="those of the runtime, by seeds of the simulated cluster"
-    )
+    parser.add_argument("--runtime", action="store_true", help="try those of the runtime instead of Raft's")
     options = parser.parse_args()
     if options.runtime:
-        return try_runtime(options.names, options.seeds or RUNTIME_SEEDS)
+        return try_runtime(parser, options.names, options.seeds)
     unknown = set(options.names) - {mutation.name for mutation in TABLE}
     if unknown:
         parser.error(f"no such mutation: {', '.join(sorted(unknown))}")
@@ -47,21 +44,21 @@ def main() -> int:
     return 1 if missed else 0
 
 
-def try_runtime(names: list[str], seeds: int) -> int:
-    """Try each mutation of the runtime with its recorded seed, then with others if that one detects nothing."""
-    from .etcd import TABLE as ETCD_TABLE
-    from .runtime import TABLE as RUNTIME_TABLE
-    from .runtime import first_seed_of_cluster
+def try_runtime(parser: argparse.ArgumentParser, names: list[str], seeds: int) -> int:
+    """Try mutations of the runtime, each with its own check."""
+    from .runtime_checks import MUTATIONS, SEEDS, verdict_on
 
+    unknown = set(names) - set(MUTATIONS)
+    if unknown:
+        parser.error(f"no such mutation: {', '.join(sorted(unknown))}")
     missed = 0
-    print("| mutation | what the node does | seed | says |\n|---|---|---|---|")
-    for mutation in [*RUNTIME_TABLE, *ETCD_TABLE]:
-        if names and mutation.name not in names:
-            continue
-        found = first_seed_of_cluster(mutation, [mutation.seed, *range(seeds)])
-        missed += found is None
-        seed, said = found or ("-", "**nobody**")
-        print(f"| {mutation.name} | {mutation.what} | {mutation.profile} {seed} | {said} |", flush=True)
+    print("| mutation | what the node does | check | result |\n|---|---|---|---|")
+    for name in names or MUTATIONS:
+        mutation = MUTATIONS[name]
+        verdict = verdict_on(mutation, seeds or SEEDS)
+        missed += not verdict.is_noticed
+        result = verdict.reason if verdict.is_noticed else f"**{verdict.reason}**"
+        print(f"| {name} | {mutation.what} | {mutation.check} | {result} |", flush=True)
     if missed:
         print(f"\n{missed} mutations were not noticed.", file=sys.stderr)
     return 1 if missed else 0

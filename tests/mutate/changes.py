@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from django_keyspace.node.raft import PreVoteRequest, Role, reads, replication
@@ -11,7 +12,11 @@ from django_keyspace.node.raft.progress import Flow
 
 def always(value: Any) -> Callable[[Any], Any]:
     """Replace a function by one that returns always the same."""
-    return lambda original: lambda *args, **kwargs: value
+    return partial(_constant, value)  # unlike a lambda, this can be sent to another process
+
+
+def _constant(value: Any, original: Any) -> Any:
+    return lambda *args, **kwargs: value
 
 
 def forget_conflicts(original: Any) -> Any:

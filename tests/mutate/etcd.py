@@ -1,4 +1,4 @@
-"""Mutations of `node/etcd/`, each with a simulator seed that detects it."""
+"""Mutations of `node/etcd/`, each with the check that must notice it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from django_keyspace.node.etcd.history import Diverged
 from django_keyspace.node.etcd.interfaces import Compare, EtcdError
 from tests.mutate.changes import always
-from tests.mutate.runtime import RuntimeMutation
+from tests.mutate.runtime import NamedTest, RuntimeMutation, Search
 
 
 def without_the_last_entry(original: Any) -> Any:
@@ -64,54 +64,41 @@ TABLE = [
         "accepts a restored log that is as long as its own",
         "node.etcd.history.History._verify",
         index_only,
-        7,
-        "restore",
-        "etcd",
+        NamedTest("etcd/test_history.py", "test_node_stops_on_a_diverged_history_of_equal_length"),
     ),
     RuntimeMutation(
         "add-after-any-entry",
         "writes an entry whatever the last one is",
         "node.etcd.appending.Appender._send",
         without_the_last_entry,
-        39,
-        "network",
-        "etcd",
+        NamedTest("etcd/test_driver.py", "test_a_late_copy_of_an_earlier_request_changes_nothing"),
     ),
     RuntimeMutation(
         "read-what-is-here",
         "answers safe reads before it has applied the last entry",
         "node.etcd.reads.EtcdReads._answered",
         do_not_wait,
-        0,
-        "slow appliers",
-        "etcd",
+        Search("slow appliers", log="etcd"),
     ),
     RuntimeMutation(
         "forget-without-snapshots",
         "shortens the log although no other node has a snapshot",
         "node.etcd.pruning.Pruner._covered_index",
         keep_nothing,
-        17,
-        "crash",
-        "etcd",
+        Search("crash", log="etcd"),
     ),
     RuntimeMutation(
         "lose-lease-while-busy",
         "does not renew its lease while its loop is busy",
         "node.etcd.leadership.Leadership.renew_from_standby",
         always(None),
-        0,
-        "busy",
-        "etcd",
+        NamedTest("etcd/test_driver.py", "test_rule_54_a_busy_leader_keeps_its_lease_for_a_bounded_time"),
     ),
     RuntimeMutation(
         "campaign-before-applying",
         "becomes the leader with a long backlog",
         "node.etcd.driver.EtcdDriver.has_backlog",
         always(False),
-        2,
-        "slow appliers",
-        "etcd",
+        Search("slow appliers", log="etcd"),
     ),
 ]
-"""Each seed detected its mutation when it was recorded. Changes to the package change what a seed does."""

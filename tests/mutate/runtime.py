@@ -1,12 +1,11 @@
-"""Mutations of the runtime around the consensus core, each with a simulator seed that detects it.
+"""Mutations of the runtime around the consensus core, each with the check that must notice it.
 
 Each of these leaves the consensus core as it is. What is replaced gets the original first, as in `table.py`.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -16,8 +15,28 @@ from django_keyspace.node.replication.disk_space import Room
 from django_keyspace.node.state.entries import pack_calls
 from django_keyspace.operations.provisional import supporter
 from tests.mutate.changes import always
-from tests.mutate.tool import applied
-from tests.sim.run import run_seed
+
+
+@dataclass(frozen=True)
+class NamedTest:
+    """A test, and its file below ``tests/node/``. If it has several cases, one that fails is enough."""
+
+    file: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"tests/node/{self.file}::{self.name}"
+
+
+@dataclass(frozen=True)
+class Search:
+    """A search through the simulator's first seeds, with one mix of faults. It suits what many seeds notice."""
+
+    profile: str
+    log: str = "bundled"
+
+    def __str__(self) -> str:
+        return f"the mix {self.profile!r} on the {self.log} log"
 
 
 @dataclass(frozen=True)
@@ -29,17 +48,14 @@ class RuntimeMutation:
         what: what the node does then, in words.
         target: dotted name of what is replaced, below `django_keyspace`.
         make: makes the replacement from the original.
-        seed, profile: a seed of the simulator that notices, and the mix of faults in which it does.
-        log: who orders the writes there.
+        check: what must notice the mutation.
     """
 
     name: str
     what: str
     target: str
     make: Callable[[Any], Any]
-    seed: int
-    profile: str
-    log: str = "bundled"
+    check: NamedTest | Search
 
 
 def answer_at_once(original: Any) -> Any:
@@ -255,7 +271,7 @@ def blind_to_the_disk(original: Any) -> Any:
             self.snapshot_bytes = parts.settings.snapshot_bytes
 
         def measure(self, **_: Any) -> Room:
-            return Room(False, 0, 2**60)
+            return self.first_room._replace(store_bytes_max=2**60, volume_bytes=2**60)
 
     return Blind
 
@@ -310,307 +326,270 @@ TABLE = [
         "has clients that count a witness in another term",
         "operations.provisional.supporter",
         any_term,
-        2,
-        "stranded",
+        Search("stranded"),
     ),
     RuntimeMutation(
         "count-a-learner",
         "has clients that count a witness without a vote",
         "operations.provisional.is_confirmed",
         count_learners,
-        20,
-        "stranded",
+        Search("stranded"),
     ),
     RuntimeMutation(
         "count-a-voter-twice",
         "has clients that count replies instead of voters",
         "operations.provisional.is_confirmed",
         count_replies,
-        2,
-        "stranded",
+        Search("stranded"),
     ),
     RuntimeMutation(
         "reuse-a-late-reply",
         "has clients that count the replies to an earlier read",
         "operations.provisional.is_confirmed",
         reuse_replies,
-        1,
-        "stranded",
+        Search("stranded"),
     ),
     RuntimeMutation(
         "claim-before-the-first-commit",
         "answers provisionally before it has committed in its term",
         "node.raft.core.Raft.provisional_index",
         claim_before_the_first_commit,
-        34,
-        "network",
+        NamedTest(
+            "replication/test_provisional.py", "test_rule_59_only_a_leader_that_has_committed_in_its_term_answers"
+        ),
     ),
     RuntimeMutation(
         "claim-before-applying",
         "answers provisionally before it has applied what is committed",
         "node.raft.core.Raft.provisional_index",
         claim_before_applying,
-        1,
-        "slow appliers",
+        NamedTest(
+            "replication/test_provisional.py", "test_rule_59_a_leader_that_has_one_commit_left_to_apply_does_not_answer"
+        ),
     ),
     RuntimeMutation(
         "claim-an-expired-key",
         "hides a record provisionally, by a time that no majority knows",
         "node.replication.reading.reads.NodeReads._has_unconfirmed_expiry",
         always(False),
-        11,
-        "clocks",
+        Search("clocks"),
     ),
     RuntimeMutation(
         "let-older-copies-in",
         "takes part with a data folder that is older than the member's last start",
         "node.cluster.fencing.Fence.require_newest",
         always(None),
-        1,
-        "places",
+        NamedTest("cluster/test_fencing.py", "test_older_copy_detects_that_it_is_stale"),
     ),
     RuntimeMutation(
         "copies-are-moves",
         "accepts a copy on another address as the member",
         "node.cluster.relocation.decide",
         believe_that_it_was_moved,
-        6,
-        "places",
+        Search("places"),
     ),
     RuntimeMutation(
         "forget-moves",
         "does not store the new address of a member",
         "node.raft.membership.Membership.after",
         forget_moves,
-        5,
-        "places",
+        Search("places"),
     ),
     RuntimeMutation(
         "answer-before-applied",
         "answers a write when its entry is proposed",
         "node.replication.proposals.Proposals.add_in_flight",
         answer_at_once,
-        0,
-        "calm",
+        Search("calm"),
     ),
     RuntimeMutation(
         "do-not-wait-for-the-disk",
         "reports a batch as durable before it is written",
         "node.replication.persistence.Persistence._write",
         durable_at_once,
-        0,
-        "crash",
+        Search("crash"),
     ),
     RuntimeMutation(
         "apply-by-own-time",
         "applies entries by its own clock",
         "store.replicated.ReplicatedStore._apply_entry",
         own_time,
-        0,
-        "clocks",
+        Search("clocks"),
     ),
     RuntimeMutation(
         "log-without-sessions",
         "logs writes without session and sequence number",
         "node.replication.entry_builder.pack_calls",
         without_sessions,
-        0,
-        "network",
+        Search("network"),
     ),
     RuntimeMutation(
         "forget-missed-ticks",
         "does not notice that it was paused",
         "node.replication.ticks.Ticks.take",
         one_tick_at_a_time,
-        122,
-        "clocks",
+        NamedTest("replication/test_reads.py", "test_rule_49_lease_is_invalid_after_a_pause"),
     ),
     RuntimeMutation(
         "evict-by-itself",
         "evicts records of its own choice, not those in the log",
         "store.replicated.ReplicatedStore._apply_entry",
         evict_by_itself,
-        38,
-        "calm",
+        NamedTest("replication/test_periodic_work.py", "test_evictions_are_logged_with_the_write_that_needs_room"),
     ),
     RuntimeMutation(
         "read-without-a-majority",
         "answers safe reads without asking whether it still leads",
-        "node.replication.log_reads.LogReads.read",
+        "node.replication.reading.log_reads.LogReads.read",
         read_at_once,
-        43,
-        "clocks",
+        NamedTest("replication/test_reads.py", "test_rule_19_safe_read_waits_for_a_majority_after_it_arrives"),
     ),
     RuntimeMutation(
         "read-before-applied",
         "answers reads before the confirmed entry is applied",
-        "node.replication.pending_reads.WaitingReads.wait_for",
+        "node.replication.reading.pending_reads.WaitingReads.wait_for",
         read_when_confirmed,
-        7,
-        "everything",
+        NamedTest("replication/test_reads.py", "test_rule_19_a_read_waits_until_its_index_is_applied"),
     ),
     RuntimeMutation(
         "forget-what-a-session-saw",
         "answers session reads from any state",
-        "node.replication.log_reads.LogReads.read",
+        "node.replication.reading.log_reads.LogReads.read",
         forget_the_session,
-        3,
-        "network",
+        Search("network"),
     ),
     RuntimeMutation(
         "lost-is-refused",
         "reports writes with an unknown outcome as not done",
         "node.replication.proposals.Proposals.leadership_ended",
         call_it_refused,
-        78,
-        "network",
+        NamedTest("replication/test_proposals.py", "test_step_down_marks_inflight_unknown_and_rejects_queued"),
     ),
     RuntimeMutation(
         "answer-from-another-term",
         "mistakes another leader's entry for its own",
         "node.replication.log_driver.Proposals",
         any_entry_there,
-        2,
-        "network",
+        NamedTest("replication/test_proposals.py", "test_step_down_marks_inflight_unknown_and_rejects_queued"),
     ),
     RuntimeMutation(
         "log-time-of-heartbeats-only",
         "starts to lead without reading the times in its log",
         "node.raft.core.Raft.newest_commands",
         forget_the_log,
-        1,
-        "crash",
+        NamedTest("replication/test_reads.py", "test_rule_30_log_time_includes_the_time_since_restart"),
     ),
     RuntimeMutation(
         "survive-unreadable-disk",
         "continues when the journal cannot be read",
         "node.replication.driver.RaftDriver.fail",
         let_errors_pass,
-        0,
-        "disk",
+        NamedTest("replication/test_disk_trouble.py", "test_rule_42_a_journal_that_cannot_be_read_ends_the_process"),
     ),
     RuntimeMutation(
         "drop-older-snapshot",
         "ignores a later snapshot that it has",
         "node.state.snapshot_transfer.SnapshotReceiver._take_beginning",
         drop_the_older,
-        117,
-        "membership",
+        NamedTest("journal/test_transfer.py", "test_damaged_later_snapshot_does_not_satisfy_the_transfer"),
     ),
     RuntimeMutation(
         "journal-before-snapshot",
         "does not update the journal when a snapshot replaces the store",
         "node.journal.journal.Journal.restore",
         journal_stays,
-        4,
-        "membership",
+        NamedTest("journal/test_units.py", "test_restore_from_a_received_snapshot"),
     ),
     RuntimeMutation(
         "full-is-durable",
         "reports a write that a full disk refused as durable",
         "node.replication.persistence.Persistence._write",
         full_is_written,
-        2,
-        "disk",
+        NamedTest(
+            "replication/test_persistence.py",
+            "test_rule_43_full_disk_is_reported_once_and_inflight_batches_are_dropped",
+        ),
     ),
     RuntimeMutation(
         "read-by-own-clock",
         "hides records that expired by a time that no majority knows",
-        "node.replication.reads.NodeReads._confirmed_view",
+        "node.replication.reading.reads.NodeReads._confirmed_view",
         own_clock_for_reads,
-        0,
-        "clocks",
+        NamedTest("replication/test_reads.py", "test_rule_30_lease_read_expires_records_by_a_time_the_majority_knows"),
     ),
     RuntimeMutation(
         "upkeep-is-an-answer",
         "returns the result of an eviction to the first caller",
         "node.replication.proposals.Group.results",
         upkeep_is_an_answer,
-        38,
-        "calm",
+        NamedTest("replication/test_periodic_work.py", "test_evictions_are_logged_with_the_write_that_needs_room"),
     ),
     RuntimeMutation(
         "trust-after-power-cut",
         "uses a store that a power cut may have damaged",
         "node.state.state_machine.Machine.open",
         same_boot,
-        1,
-        "crash",
+        Search("crash"),
     ),
     RuntimeMutation(
         "scripts-do-not-hold",
         "lets other writes in between a script's reads and writes",
         "node.script_barrier.ScriptBarrier.is_held",
         always(False),
-        7,
-        "calm",
+        NamedTest("test_script_barrier.py", "test_turns_are_granted_in_order_once_writes_have_drained"),
     ),
     RuntimeMutation(
         "snapshot-without-sessions",
         "forgets the sessions when it installs a snapshot",
         "node.state.state_machine.Machine.install",
         sessions_are_lost,
-        4,
-        "membership",
+        NamedTest("replication/test_exactly_once.py", "test_rule_24_deduplication_survives_a_snapshot_install"),
     ),
     RuntimeMutation(
         "drop-first-frame",
         "loses the first frame of each delivery",
         "node.replication.driver.RaftDriver.receive",
         no_bad_messages,
-        0,
-        "calm",
+        Search("calm"),
     ),
     RuntimeMutation(
         "blind-to-the-disk",
         "makes snapshots by the number of entries, regardless of disk space",
         "node.replication.snapshots.DiskSpace",
         blind_to_the_disk,
-        3,
-        "small disks",
+        NamedTest("replication/test_disk_space.py", "test_cache_on_a_small_disk_evicts_and_keeps_accepting_writes"),
     ),
     RuntimeMutation(
         "follow-the-wall-clock",
         "uses the leader's wall clock as the log clock",
         "node.io.clock.LogClock._now_ms",
         follow_the_wall_clock,
-        9,
-        "clocks",
+        NamedTest(
+            "replication/test_periodic_work.py",
+            "test_rule_29_a_leader_whose_clock_is_far_ahead_does_not_let_everything_expire",
+        ),
     ),
     RuntimeMutation(
         "silent-while-busy",
         "sends no signs of life while its loop is busy",
         "node.replication.stalls.StallDetector.is_busy",
         always(False),
-        0,
-        "busy",
+        NamedTest(
+            "replication/test_driver.py", "test_rule_54_only_a_late_loop_that_works_gives_signs_and_not_for_ever"
+        ),
     ),
     RuntimeMutation(
         "lead-with-a-backlog",
         "keeps the leadership while it applies a long backlog",
         "node.raft.backlogs.must_give_way",
         always(False),
-        4,
-        "slow appliers",
+        Search("slow appliers"),
     ),
     RuntimeMutation(
         "read-while-joining",
         "answers reads from the empty store of a new member",
         "node.replication.driver.RaftDriver.can_read",
         always(True),
-        3,
-        "membership",
+        NamedTest("replication/test_reads.py", "test_rule_23_reads_wait_until_known_commits_are_applied"),
     ),
 ]
-"""Each seed detected its mutation when it was recorded. Changes to the package change what a seed does."""
-
-
-def first_seed_of_cluster(mutation: RuntimeMutation, seeds: Iterable[int]) -> tuple[int, str] | None:
-    """The first of these seeds of the simulated cluster that notices a mutation, and what it says."""
-    with applied(mutation, "django_keyspace"):
-        for seed in seeds:
-            failure = run_seed(seed, mutation.profile, log=mutation.log).failure
-            if failure:
-                complaint = re.search(r"^[\w.]*(?:Violated|BadHistory|Error): (.*)$", failure, re.MULTILINE)
-                return seed, complaint[1][:90].replace("|", "/") if complaint is not None else "a failure"
-    return None

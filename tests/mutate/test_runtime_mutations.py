@@ -1,43 +1,52 @@
-"""Mutations of the runtime that almost any seed of the simulated cluster notices. All: `python -m tests.mutate --runtime`."""
+"""Every mutation of the runtime is noticed by its check, and not merely because it crashes."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
 import pytest
 
-from .etcd import TABLE as ETCD_TABLE
-from .runtime import TABLE, first_seed_of_cluster
+from . import etcd, runtime
+from .runtime import NamedTest, Search
+from .runtime_checks import MUTATIONS, verdict_on
 
-QUICK = [
-    "answer-before-applied",
-    "do-not-wait-for-the-disk",
-    "apply-by-own-time",
-    "log-without-sessions",
-    "forget-what-a-session-saw",
-    "full-is-durable",
-    "trust-after-power-cut",
-    "read-what-is-here",
-    "forget-without-snapshots",
-    "lead-with-a-backlog",
-    "campaign-before-applying",
-    "accept-another-term",
-    "count-a-learner",
-    "count-a-voter-twice",
-    "reuse-a-late-reply",
-    "claim-before-the-first-commit",
-    "claim-before-applying",
-    "claim-an-expired-key",
-]
-ALL = [*TABLE, *ETCD_TABLE]
-SEEDS = 200
-"""The number of seeds to try, since changes to the package change what a seed does."""
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", QUICK)
-def test_is_noticed_by_a_seed(name: str) -> None:
-    mutation = next(mutation for mutation in ALL if mutation.name == name)
-    assert first_seed_of_cluster(mutation, [mutation.seed, *range(SEEDS)]) is not None
+@pytest.mark.parametrize("name", MUTATIONS)
+def test_is_noticed(name: str) -> None:
+    mutation = MUTATIONS[name]
+    verdict = verdict_on(mutation)
+    assert verdict.is_noticed, f"{mutation.check}: {verdict.reason}"
 
 
 def test_names_are_unique() -> None:
-    assert len({mutation.name for mutation in ALL}) == len(ALL)
+    assert len(MUTATIONS) == len(runtime.TABLE) + len(etcd.TABLE)
+
+
+def unchanged(original: Any) -> Any:
+    return original
+
+
+def outdated(original: Any) -> Any:
+    """A replacement that lacks the original's arguments."""
+    return lambda: None
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "reason"),
+    [
+        ("forget-missed-ticks", {"make": unchanged}, "passes with the mutation"),
+        ("forget-missed-ticks", {"make": outdated}, "only crashes: TypeError"),
+        ("let-older-copies-in", {"make": outdated}, "only crashes: TypeError"),
+        ("forget-missed-ticks", {"check": NamedTest("test_flags.py", "test_that_was_renamed")}, "did not run"),
+        ("forget-missed-ticks", {"make": unchanged, "check": Search("calm")}, "none of 2 seeds"),
+        ("forget-missed-ticks", {"make": outdated, "check": Search("calm")}, "only crashes"),
+    ],
+    ids=["test passes", "node crashes", "test crashes", "test is gone", "seeds pass", "seeds crash"],
+)
+def test_a_check_that_proves_nothing_does_not_count(name: str, changes: dict[str, Any], reason: str) -> None:
+    verdict = verdict_on(replace(MUTATIONS[name], **changes), seeds=2)
+    assert not verdict.is_noticed
+    assert reason in verdict.reason

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 Place = tuple[bytes, int]
 """A session's id and a sequence."""
+
+UNEXPLAINED_STOP = "gives up, and its disk is well"
 ENDS = (PROCESS.keys() - {"pause", "pause_leader"}) | POWER.keys() | DISK.keys() | {"wipe"}
 """Faults that may end all nodes."""
 PACE_SLACK_MS = 60_000
@@ -103,7 +105,7 @@ class Watch:
     def gave_up(self, node: SimNode, reason: str) -> None:
         """A process exits on its own. An injected fault must explain that."""
         if "simulated" not in reason and not (node.disk.counts["bit_flip"] and "changed" in reason):
-            raise Violated(f"{node.id} gives up, and its disk is well: {reason}. {node.describe()}")
+            raise Violated(f"{node.id} {UNEXPLAINED_STOP}: {reason}. {node.describe()}")
         if "no room" in reason:
             raise Violated(f"{node.id} gives up for want of room: {reason}. {node.describe()}")
 
