@@ -169,6 +169,7 @@ class BlockingCluster(_Driver[BlockingPool]):
                     connection.close()
         if self.witnesses.accepts(claim.reply, replies, now_s, leader_took_s):
             return outcome
+        # Without a claim, the leader asks a majority itself. No witness would check a second claim, so it could be stale.
         return leader.ask(ask)
 
 
@@ -233,7 +234,10 @@ class LoopCluster(_Driver[LoopConnections]):
         for witness, question in zip(witnesses, questions, strict=True):
             if question is None:
                 to_leader = leader.current()
-                if to_leader and now_s - to_leader.opened_s > _BRIEF_LOOP_S and witness.aside_until_s <= now_s:
+                is_lasting_loop = to_leader is not None and now_s - to_leader.opened_s > _BRIEF_LOOP_S
+                # _ask_term has just set the witness aside if it has a connection that is of no use.
+                is_set_aside = witness.aside_until_s > now_s
+                if is_lasting_loop and not is_set_aside:
                     self._connect(witness, ask.endpoint)
                 continue
             if not question.done():
@@ -241,10 +245,12 @@ class LoopCluster(_Driver[LoopConnections]):
             answer = question.result() if question.done() else None
             if answer is None and (connection := self._nodes[witness.endpoint].current()):
                 connection.is_late = True
+            report = answer[2] if _succeeded(answer) else None  # the result follows the id and the status
             before_s, now_s = now_s, steady_s()
-            replies.append((witness, answer[2] if _succeeded(answer) else None, now_s - before_s))
+            replies.append((witness, report, now_s - before_s))
         if self.witnesses.accepts(claim.reply, replies, now_s, leader_took_s):
             return outcome
+        # Without a claim, the leader asks a majority itself. No witness would check a second claim, so it could be stale.
         return await leader.ask(ask)
 
     def _ask_term(self, witness: Witness, until_s: float) -> asyncio.Future[Answer | Failure] | None:

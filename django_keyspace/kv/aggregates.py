@@ -72,6 +72,7 @@ class Accumulator:
         """Add a value."""
         if value is None:
             return
+        # A time with a zone arrives as a subclass (see without_zone in queries/times.py), so the exact type has no zone.
         if type(value) is datetime.time:
             self._has_plain_time = True
         if self._seen is not None:
