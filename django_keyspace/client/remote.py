@@ -81,7 +81,7 @@ class RemoteEngine(Steppable):
         if len(self.endpoints) > 1:
             self._become_cluster()
         else:
-            make_link = partial(Link, meet=self._meet_single, secret=security.secret)
+            make_link = partial(Link, meet=self._meet_single, secret=security.secret, secret_file=security.secret_file)
             # Each gets its own breaker.
             retries = partial(SingleNode, self.endpoints[0], timeout_ms, leader_timeout_ms, self._restarts)
             self._blocking = BlockingSingleNode(retries(), security, self._sessions, make_link)
@@ -114,7 +114,7 @@ class RemoteEngine(Steppable):
             self._hello = node
 
         def make_link(endpoint: Endpoint) -> Link:
-            return Link(endpoint, meet=meet, secret=security.secret, wants_index=True)
+            return Link(endpoint, meet=meet, secret=security.secret, secret_file=security.secret_file, wants_index=True)
 
         def make_pool(endpoint: Endpoint) -> BlockingPool:
             return BlockingPool(endpoint, attempt_ms, security, sessions, make_link, cluster)
@@ -235,7 +235,7 @@ def meet_node(endpoint: Endpoint, *, timeout_ms: int, security: Security | None 
     """
     security = security or make_security(uses_tls=False)
     connection = BlockingConnection(
-        Link(endpoint, secret=security.secret),
+        Link(endpoint, secret=security.secret, secret_file=security.secret_file),
         security=security,
         deadline_at_s=steady_s() + timeout_ms / 1000,
         timeout_ms=timeout_ms,
@@ -262,7 +262,7 @@ def ask_node(endpoint: Endpoint, security: Security, name: str, *arguments: Any,
     """
     deadline_at_s = steady_s() + timeout_ms / 1000
     # Accept any node at this address, whether it is a cluster member or a single node.
-    link = Link(endpoint, secret=security.secret)
+    link = Link(endpoint, secret=security.secret, secret_file=security.secret_file)
     connection = BlockingConnection(link, security=security, deadline_at_s=deadline_at_s, timeout_ms=timeout_ms)
     try:
         _, status, result = connection.exchange_within(name, arguments, deadline_at_s)

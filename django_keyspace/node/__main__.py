@@ -5,6 +5,11 @@
 
 from __future__ import annotations
 
+from django_keyspace._platform.reload_signal import hold_reload
+
+if __name__ == "__main__":
+    hold_reload()  # before the other imports, which take most of a start
+
 import argparse
 import logging
 import sys

@@ -15,6 +15,7 @@ from django_keyspace import __version__
 from django_keyspace._platform.allocator import keep_freed_memory
 from django_keyspace._platform.features import HAS_UNIX_SOCKETS, require_cluster_members
 from django_keyspace._platform.processes import handle_signals, on_stdin_closed
+from django_keyspace._platform.reload_signal import hold_reload, take_held_reload
 from django_keyspace._platform.sockets import new_event_loop
 from django_keyspace._utils.build_form import BUILD_FORM
 from django_keyspace.exceptions import ConfigurationError, KeyspaceError, StorageError
@@ -71,6 +72,7 @@ def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str],
     Raises:
         KeyspaceError: the node could not start, or failed.
     """
+    hold_reload()
     if config.log is not None or config.seeks_cluster:
         require_cluster_members()
     config = replace(config, connections_max=limit_connections(config.connections_max), attended=attended)
@@ -92,23 +94,34 @@ def run(config: NodeConfig, *, attended: bool = False, on_ready: Callable[[str],
         warn_about_loopback(config, process.listening)
         if store is not None:
             config = replace(config, port=process.listening.getsockname()[1])
-            is_member = _run_standalone(config, folder, store, process)
+            node = _run_standalone(config, folder, store, process)
+            is_member = node.conversion.is_done and not process.is_exiting
             if is_member:
+                config = replace(config, secret=node.credentials.secret)  # it may have been rotated since the start
                 standalone.close()
                 process.probes = _probes(config, stack)
         if is_member:
-            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            with _runner() as runner:
                 runner.run(_serve_member(config, folder, process))
     logger.info("Node %s has stopped; the store is synced and closed", config.node_id)
 
 
-def _run_standalone(config: NodeConfig, folder: DataFolder, store: Store, process: Process) -> bool:
-    """Serve a store. Returns True if the node has become the first member of a cluster and must continue as such."""
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+@contextlib.contextmanager
+def _runner() -> Iterator[asyncio.Runner]:
+    try:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            yield runner
+    finally:
+        hold_reload()  # a closed loop no longer handles the signal
+
+
+def _run_standalone(config: NodeConfig, folder: DataFolder, store: Store, process: Process) -> StandaloneNode:
+    """Serve a store until the node stops, or has become the first member of a cluster."""
+    with _runner() as runner:
         node = StandaloneNode(config, folder, runner.get_loop(), store)
         runner.run(serve(node, process))
     process.waiting = node.conversion.placeholder
-    return node.conversion.is_done and not process.is_exiting
+    return node
 
 
 async def _serve_member(config: NodeConfig, folder: DataFolder, process: Process) -> None:
@@ -249,6 +262,8 @@ def _handle_signals(node: Node, process: Process) -> None:
             "It cannot receive signals in this process, because gevent or eventlet has patched threads, or it does not run "
             f"in the main thread. Start it without Django, and add its other flags:\n  {plain_command(node.config)}"
         ) from error
+    if take_held_reload():
+        node.credentials.reload()
     if node.config.attended:
         on_stdin_closed(loop, stop)
 

@@ -24,7 +24,7 @@ from django_keyspace.protocol.frames import (
     connection_error,
 )
 from django_keyspace.protocol.process_name import process_name, site_name
-from django_keyspace.protocol.shared_secret import PROOF, client_proof, new_nonce, node_proof, shared_secret
+from django_keyspace.protocol.shared_secret import PROOF, SecretFile, client_proof, new_nonce, node_proof, shared_secret
 
 _TLS_ALERT: Final = b"\x15\x03"
 """The start of a TLS server's reply to a client that does not use TLS."""
@@ -57,6 +57,7 @@ class Link:
         endpoint: the node, for messages.
         meet: checks the node's hello, and raises if it is the wrong node. None accepts any node.
         secret: the shared secret, or None.
+        secret_file: supplies a newer secret if the node has another one; None if the secret is not from a file.
         wants_index: whether a cluster should report the log index of writes.
     """
 
@@ -66,6 +67,7 @@ class Link:
         "_nonce",
         "_reader",
         "_secret",
+        "_secret_file",
         "_wants_index",
         "decode",
         "endpoint",
@@ -81,11 +83,13 @@ class Link:
         *,
         meet: Meet | None = None,
         secret: bytes | None = None,
+        secret_file: SecretFile | None = None,
         wants_index: bool = False,
     ) -> None:
         self.endpoint = endpoint
         self._secret = secret
         """The secret, or two secrets during a rotation. After the node's hello, the one that both sides share."""
+        self._secret_file = secret_file
         self._nonce = new_nonce() if secret is not None else None
         self.node: NodeHello | None = None
         """The node's hello; None until it has arrived."""
@@ -213,12 +217,20 @@ class Link:
                 "KEYSPACE_SECRET_FILE, KEYSPACE_SECRET or the secret option."
             )
         facts = self._nonce, node.nonce, node.node, node.cluster
-        sentence = (
-            f"The secret of node {node.node} at {self.endpoint} differs from this client's. Nothing was sent. Check "
-            "KEYSPACE_SECRET_FILE, KEYSPACE_SECRET or the secret option."
-        )
+
+        def expected_proof(secret: bytes) -> bytes:
+            return node_proof(secret, *facts)
+
+        problem = f"The secret of node {node.node} at {self.endpoint} differs from this client's. Nothing was sent."
         proofs = (node.proof, *node.more_proofs)
-        self._secret = shared_secret(self._secret, proofs, lambda one: node_proof(one, *facts), sentence)
+        if self._secret_file is not None:
+            self._secret = self._secret_file.shared(self._secret, proofs, expected_proof, problem)
+            return
+        remedy = (
+            "Check KEYSPACE_SECRET or the secret option, and restart the site after changing it. "
+            "A secret in KEYSPACE_SECRET_FILE can change without a restart."
+        )
+        self._secret = shared_secret(self._secret, proofs, expected_proof, f"{problem} {remedy}")
 
     def named(self, error: ProtocolError) -> ProtocolError:
         """Return the protocol error with the node's address added, which the decoder does not know."""

@@ -18,7 +18,7 @@ from django_keyspace.exceptions import (
     ProtocolError,
 )
 from django_keyspace.protocol.certificates import set_policy
-from django_keyspace.protocol.shared_secret import NoSecret, check_secret, find_secret
+from django_keyspace.protocol.shared_secret import NoSecret, SecretFile, check_secret, find_secret, secret_file
 
 logger = logging.getLogger("django_keyspace.backend")
 
@@ -51,11 +51,13 @@ class Security:
         secret: the secret that both sides must know, None for nodes without one.
         tls: the TLS settings, or None without TLS.
         expiry_is_outage: whether a node with an expired certificate counts as unreachable. It is refused either way.
+        secret_file: the file that the secret came from, if any.
     """
 
     secret: bytes | None = field(default=None, repr=False)
     tls: Tls | None = None
     expiry_is_outage: bool = False
+    secret_file: SecretFile | None = None
 
     def context(self) -> ssl.SSLContext | None:
         """Return the TLS context for a new connection, or None without TLS. Replaced certificate files are reloaded.
@@ -84,10 +86,16 @@ def make_security(
     """
     if secret is not None and not isinstance(secret, str | bytes):
         raise ConfigurationError(f"Option secret must be str or bytes, not {type(secret).__name__}.")
-    found = check_secret(secret) if secret else find_secret(None, {} if isinstance(secret, NoSecret) else environment)
+    found = None
+    file = None
+    if secret:
+        found = check_secret(secret)
+    elif not isinstance(secret, NoSecret):
+        found = find_secret(None, environment)
+        file = SecretFile.at(secret_file(None, environment))
     if tls is not None and not uses_tls:
         raise ConfigurationError("Option tls is set, but LOCATION does not use TLS: write keyspaces:// in LOCATION.")
-    return Security(found, _make_tls(tls) if uses_tls else None)
+    return Security(found, _make_tls(tls) if uses_tls else None, secret_file=file)
 
 
 def _make_tls(options: Any) -> Tls:

@@ -13,10 +13,12 @@ uses the secret that both know.
 
 from __future__ import annotations
 
+import contextlib
 import hmac
 import os
 import stat
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from django_keyspace._platform import HAS_FILE_MODES, is_mounted_read_only
@@ -170,6 +172,39 @@ def shared_secret(secret: bytes, proofs: Sequence[object], make: Callable[[bytes
         if any(type(proof) is bytes and hmac.compare_digest(expected, proof) for proof in proofs):
             return one
     raise AuthenticationFailed(sentence)
+
+
+@dataclass(slots=True, unsafe_hash=True)
+class SecretFile:
+    """The file from which a client took its secret. It lets a running site follow a rotation.
+
+    Attributes:
+        path: its absolute path.
+        rotated: the later content that a node has accepted, if any. From then on, the first secret is no longer trusted.
+    """
+
+    path: str
+    rotated: bytes | None = field(default=None, repr=False, compare=False)
+
+    @classmethod
+    def at(cls, path: str | None) -> SecretFile | None:
+        """Return the file at a path, or None if there is none. A pipe does not count, since it can be read only once."""
+        if path is None or not os.path.isfile(path):
+            return None
+        return cls(os.path.abspath(path))
+
+    def shared(self, first: bytes, proofs: Sequence[object], make: Callable[[bytes], bytes], problem: str) -> bytes:
+        """Like :func:`shared_secret`, but read the file again if no proof matches. ``first`` is what it held at first."""
+        with contextlib.suppress(AuthenticationFailed):
+            return shared_secret(self.rotated or first, proofs, make, problem)
+        try:
+            current = read_secret(self.path)
+        except ConfigurationError as error:
+            raise AuthenticationFailed(f"{problem} Reading {self.path} again failed. {error}") from error
+        remedy = f"Put the node's secret into {self.path}. If the node's own file has changed, send the node SIGHUP."
+        shared = shared_secret(current, proofs, make, f"{problem} {remedy}")
+        self.rotated = current
+        return shared
 
 
 def node_proof(secret: bytes, client_nonce: bytes, node_nonce: bytes, node: str, cluster: str | None) -> bytes:

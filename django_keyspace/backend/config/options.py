@@ -25,6 +25,7 @@ from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.operations import LEVELS
 from django_keyspace.protocol.locations import EMBEDDED_SCHEME, parse_store_location
 from django_keyspace.protocol.security import NO_SECURITY, Security, Tls, make_security
+from django_keyspace.protocol.shared_secret import SecretFile
 from django_keyspace.store.options import StoreOptions
 
 logger = logging.getLogger("django_keyspace.conf")
@@ -82,6 +83,7 @@ class Config:
     model_prefix: str | None = None
     original: Config | None = None
     request_check: str = "safe"
+    secret_file: SecretFile | None = None
 
     @property
     def as_written(self) -> Config:
@@ -91,7 +93,7 @@ class Config:
     @property
     def security(self) -> Security:
         """The shared secret and TLS settings for connections to nodes."""
-        return Security(self.secret, self.tls)
+        return Security(self.secret, self.tls, secret_file=self.secret_file)
 
     @property
     def node_level(self) -> str:
@@ -224,6 +226,7 @@ def read_config(location: Any, options: Mapping[str, Any]) -> Config:
         store=store,
         database=database,
         secret=security.secret,
+        secret_file=security.secret_file,
         tls=security.tls,
         replica=replica,
         replica_by_default=replica is not None and options.get("replica") is None,

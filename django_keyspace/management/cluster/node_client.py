@@ -27,7 +27,7 @@ from django_keyspace.management.cluster.diagnosis import Answer, Answers, why_no
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.protocol.locations import parse_store_location
 from django_keyspace.protocol.security import Security, make_security
-from django_keyspace.protocol.shared_secret import find_secret
+from django_keyspace.protocol.shared_secret import SecretFile, read_secret
 
 ASK_TIMEOUT_MS: Final = 2_000
 ASKED_AT_ONCE: Final = 16
@@ -117,8 +117,8 @@ def _nodes_of_location(options: dict[str, Any]) -> NodeGroup:
     found = parse_location(location)
     tls = {name: options[f"tls_{name}"] for name in ("ca", "cert", "key") if options.get(f"tls_{name}")}
     security = make_security(uses_tls=found.uses_tls, tls=tls or None)
-    if options.get("secret_file"):
-        security = Security(find_secret(options["secret_file"], {}), security.tls)
+    if path := options.get("secret_file"):
+        security = Security(read_secret(path), security.tls, secret_file=SecretFile.at(path))
     return NodeGroup(found.endpoints, security, location)
 
 

@@ -37,7 +37,7 @@ from django_keyspace.operations import Call
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.name_lookup import connect_socket
 from django_keyspace.protocol.security import Security, make_security
-from django_keyspace.protocol.shared_secret import find_secret
+from django_keyspace.protocol.shared_secret import SecretFile, read_secret
 from django_keyspace.store.clock import revision_floor
 from django_keyspace.store.records.record import ValueType
 from django_keyspace.store.records.tag_records import RESERVED_PREFIX
@@ -210,7 +210,8 @@ def _ask_others(findings: Findings, options: Options) -> list[Answer]:
     """Ask the other members. If they answer, perhaps nothing needs to be recovered."""
     security = make_security(uses_tls=False)
     if options["secret_file"]:
-        security = Security(find_secret(options["secret_file"], {}))
+        path = options["secret_file"]
+        security = Security(read_secret(path), secret_file=SecretFile.at(path))
     answers = []
     for name, member, address in findings.others:
         if address is None:

@@ -92,7 +92,7 @@ class NodeSource:
     @contextmanager
     def copy(self) -> Iterator[tuple[dict[str, Any], Iterator[bytes]]]:
         """See :meth:`Source.copy`."""
-        link = Link(self._endpoint, secret=self._security.secret)
+        link = Link(self._endpoint, secret=self._security.secret, secret_file=self._security.secret_file)
         deadline_at_s = steady_s() + PIECE_TIMEOUT_MS / 1000
         connection = BlockingConnection(
             link, security=self._security, deadline_at_s=deadline_at_s, timeout_ms=PIECE_TIMEOUT_MS

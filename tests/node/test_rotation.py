@@ -1,0 +1,86 @@
+"""Real nodes and their clients follow a rotated secret file, whenever SIGHUP arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from django_keyspace.backend import KeyspaceCache
+from django_keyspace.exceptions import AuthenticationFailed
+from django_keyspace.testing import RunningNode, running_node
+from tests.management.conftest import run
+from tests.waiting import await_condition
+
+pytestmark = [pytest.mark.node, pytest.mark.slow]
+OLD = "old-" * 8
+NEW = "new-" * 8
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunningNode]:
+    for name in ("node.secret", "site.secret"):
+        (tmp_path / name).touch(0o600)
+        (tmp_path / name).write_text(OLD)
+    monkeypatch.setenv("KEYSPACE_SECRET_FILE", str(tmp_path / "site.secret"))
+    with running_node(data=tmp_path / "data", secret_file=tmp_path / "node.secret") as running:
+        yield running
+
+
+def restart_with(node: RunningNode, secret: str) -> None:
+    node.stop()
+    (node.data.parent / "node.secret").write_text(secret)
+    node.start()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_client_reads_its_file_again(node: RunningNode, tmp_path: Path, is_async: bool) -> None:
+    cache = KeyspaceCache(node.location, {"OPTIONS": {"replica": False}})
+
+    def count() -> int:
+        return asyncio.run(cache.aincr("visits", default=0)) if is_async else cache.incr("visits", default=0)
+
+    assert count() == 1
+    restart_with(node, NEW)
+    with pytest.raises(AuthenticationFailed, match=r"Put the node's secret into .*site\.secret"):
+        count()
+    (tmp_path / "site.secret").unlink()
+    with pytest.raises(AuthenticationFailed, match="cannot be read"):
+        count()
+    (tmp_path / "site.secret").touch(0o600)
+    (tmp_path / "site.secret").write_text(NEW)
+    assert count() == 2
+    restart_with(node, OLD)
+    with pytest.raises(AuthenticationFailed):
+        count()
+
+
+def test_a_secret_in_an_option_needs_a_restart(node: RunningNode) -> None:
+    with pytest.raises(AuthenticationFailed, match="restart the site"):
+        KeyspaceCache(node.location, {"OPTIONS": {"secret": NEW}}).set("visits", 1)
+
+
+def test_a_node_keeps_its_rotated_secret_when_it_becomes_a_cluster(node: RunningNode, tmp_path: Path) -> None:
+    for name in ("node.secret", "site.secret"):
+        (tmp_path / name).write_text(NEW)
+    node.send_signal(signal.SIGHUP)
+    await_condition(lambda: "Reloaded the secret" in node.errors())
+    assert run("keyspace_members", "create", "--location", node.location).error is None
+
+
+def test_a_reload_during_the_imports_is_done_later(
+    node: RunningNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import signal, sys\n"
+        "def hang_up(event, arguments):\n"
+        "    if event == 'import' and arguments[0] == 'lmdb':\n"
+        "        signal.raise_signal(signal.SIGHUP)\n"
+        "sys.addaudithook(hang_up)\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    restart_with(node, OLD)
+    assert node.errors().count("Reloaded the secret") == 1
