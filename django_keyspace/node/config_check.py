@@ -23,13 +23,16 @@ def check(config: NodeConfig) -> list[str]:
     Raises:
         KeyspaceError: a certificate, a key or a script cannot be used, or a package is missing.
     """
-    if config.log is not None or config.seeks_cluster:
+    is_member = config.log is not None or config.seeks_cluster
+    if is_member:
         require_cluster_members()
     if config.log is not None:
         require_packages()
     tls = tls_of(config)
-    if tls is not None and config.tls_peer_ca:
+    # A single node does not know which CAs its clients trust, so its chain cannot be verified.
+    if tls is not None and (is_member or config.tls_peer_ca):
         tls.meet_peers(config.tls_peer_ca)
+        tls.verify_chain()
     if config.scripts:
         with tempfile.TemporaryDirectory(prefix="keyspace-check-") as folder:
             store = open_store(folder, StoreOptions(durability="none"))

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable
 from typing import Final
 
+from django_keyspace._utils.textfiles import without_comments
 from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.tls import ServerTls
-from django_keyspace.protocol.shared_secret import read_secret
+from django_keyspace.protocol.certificates import validity_of
+from django_keyspace.protocol.shared_secret import check_private, find_secret, read_secret
 
 logger = logging.getLogger("django_keyspace.node")
 
@@ -34,6 +37,8 @@ class CredentialReloader:
 
     def __init__(self, config: NodeConfig, tls: ServerTls | None) -> None:
         self._file = config.secret_file
+        self._can_reread = os.path.isfile(self._file or "")  # a pipe can be read only once
+        self._etcd_cert = config.etcd.cert
         self._tls = tls
         self._watch: asyncio.TimerHandle | None = None
         self._warn_at_s = 0.0
@@ -70,8 +75,30 @@ class CredentialReloader:
             self._watch.cancel()
 
     def warnings(self) -> list[str]:
-        """Return warnings about certificates that expire soon."""
-        return self._tls.warnings() if self._tls is not None else []
+        """Return warnings about the secret and the certificates: what would fail a later connection or the next start."""
+        found = self._tls.warnings() if self._tls is not None else []
+        if about_secret := self._about_secret_file():
+            found.append(about_secret)
+        if self._etcd_cert is not None:
+            for validity in validity_of(self._etcd_cert):
+                if when := validity.ending():
+                    found.append(f"A certificate in {self._etcd_cert} {when}. Replace the file.")
+        return found
+
+    def _about_secret_file(self) -> str | None:
+        """Return a warning if a restart would refuse the secret file, or would find another secret in it."""
+        if self._file is None or not self._can_reread:
+            return None
+        try:
+            stored = _secret_at_restart(self._file)
+        except ConfigurationError as error:
+            return f"A restart would fail. {error}"
+        if without_comments(stored) == without_comments(self.secret or b""):
+            return None
+        return (
+            f"The secret file {self._file} has changed, so a restart would change the secret. "
+            "Send the node SIGHUP to load it, or restore the file."
+        )
 
     def _announce(self) -> None:
         for listener in self.listeners:
@@ -81,3 +108,17 @@ class CredentialReloader:
     def _warn(self) -> None:
         for warning in self.warnings():
             logger.warning("%s", warning)
+
+
+def _secret_at_restart(path: str) -> bytes:
+    """Return the secret that a restart would load. Raises :class:`ConfigurationError` if it would refuse the file."""
+    if not os.path.isfile(path):
+        raise ConfigurationError(f"The node cannot find its secret file {path}. Restore it.")
+    check_private(path, "The secret file")
+    try:
+        secret = read_secret(path)
+    except ConfigurationError:
+        # That error has the length of the file's content, and the status reveals nothing about a secret.
+        raise ConfigurationError(f"The secret file {path} holds no valid secret. Restore it.") from None
+    find_secret(path, os.environ)  # raises if the environment has another secret
+    return secret

@@ -64,7 +64,9 @@ def management_command(config: NodeConfig, name: str, *arguments: str, members: 
     return shlex.join(words)
 
 
-def joining_command(name: str, members: Sequence[str], options: Mapping[str, str | None]) -> str:
+def joining_command(
+    name: str, members: Sequence[str], options: Mapping[str, str | None], shared: Mapping[str, str]
+) -> str:
     """Return the command that starts another node, to be run on that node's host.
 
     If all members are on this machine, so is the new one, on a free port. Otherwise the shell fills in the host's
@@ -73,12 +75,18 @@ def joining_command(name: str, members: Sequence[str], options: Mapping[str, str
     Arguments:
         name: the new node's name.
         members: the addresses of the members.
-        options: the files for the new node: ``secret_file``, and ``tls_`` with ``ca``, ``cert`` and ``key``.
+        options: the files for the new node: ``secret_file``, ``tls_cert`` and ``tls_key``.
+        shared: the flags that the members share, with their values.
     """
     places = [parse_listen(member) for member in members]
     first_host, first_port = places[0]
-    words = ["-m", NODE_MODULE, "--id", name, "--join", ",".join(members)]
-    words += _files(options)
+    words = ["-m", NODE_MODULE, "--id", name]
+    if "--log" not in shared:  # nodes find each other through etcd
+        words += ["--join", ",".join(members)]
+    # For a command, --tls-ca names the CAs of the nodes. A node with that flag would demand client certificates.
+    words += _files({**options, "tls_ca": None})
+    for flag, value in shared.items():
+        words += [flag, value]
     folder = f"keyspace-{name}"
     if all(is_loopback(host) for host, _ in places):
         python = shlex.quote(sys.executable or "python")
@@ -106,7 +114,7 @@ def adding_command(names: Sequence[str], location: str, options: Mapping[str, st
     Arguments:
         names: the names of the members.
         location: a member's location; empty if the site's settings name the cluster.
-        options: the files for the command, as for :func:`joining_command`; and ``using``, the alias in the settings.
+        options: the files for the command, including ``tls_ca``; and ``using``, the alias in the settings.
     """
     candidates = (f"n{number}" for number in itertools.count(1))
     name = next(candidate for candidate in candidates if candidate not in names)

@@ -15,15 +15,13 @@ from typing import Final
 
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.protocol.certificates import Validity, set_policy, validity_of
+from django_keyspace.protocol.certificates import Validity, checksum_of, set_policy, validity_of
 from django_keyspace.protocol.shared_secret import check_private
 
 logger = logging.getLogger("django_keyspace.node")
 
-WARN_S: Final = 14 * 86_400
-"""The node warns this long before a certificate expires."""
-WARN_PART: Final = 0.2
-"""For a short-lived certificate, the warning starts when this fraction of its lifetime is left."""
+_OTHER_HOST: Final = (62, 64)
+"""OpenSSL's codes for a certificate that lacks a host's name, and for one that lacks its IP address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +33,14 @@ class _Contexts:
         dialling: for connections of this node to others; None before :meth:`ServerTls.meet_peers`.
         contents: what the files held just before they were loaded.
         validities: the path and validity of each loaded certificate.
+        checksums: the checksum of each file of certificates, by its path.
     """
 
     accepting: ssl.SSLContext
     dialling: ssl.SSLContext | None
     contents: list[bytes | None]
     validities: list[tuple[str, Validity]]
+    checksums: dict[str, str]
 
     def link(self, host: str | None = None) -> None:
         """Run a handshake between two nodes with these files, in memory. Verifies ``host``, if given."""
@@ -89,6 +89,8 @@ class ServerTls:
         self._host: str | None = None
         self._meets_peers = False
         self._seen: list[bytes | None] = []
+        self._refusal: str | None = None  # why the files in _seen were not loaded
+        self._verified: _Contexts | None = None
         self._log = RateLimitedLog(logger, 600)
         self._now = self._read()
         self.context = self._now.accepting
@@ -98,6 +100,11 @@ class ServerTls:
     def dialling(self) -> ssl.SSLContext | None:
         """The context for connections that this node opens to others; None before :meth:`meet_peers`."""
         return self._now.dialling
+
+    @property
+    def checksums(self) -> dict[str, str]:
+        """The checksum of the certificates that were loaded from each file, by its path."""
+        return self._now.checksums
 
     def meet_peers(self, ca: str | None, host: str | None = None) -> None:
         """Enable mutual TLS for links between nodes. Call it before anything listens.
@@ -129,6 +136,7 @@ class ServerTls:
         The files must be the same as at the previous call, because half of a chain or a bundle can look valid.
         """
         before = self._seen
+        self._refusal = None
         self._seen = self._contents()
         if self._seen != before or self._seen == self._now.contents:
             return False
@@ -136,8 +144,10 @@ class ServerTls:
             self._require_current()
             renewed = self._read(password="")  # otherwise OpenSSL would prompt for it, and block the node
             self._require_trusted(renewed)
+            self._require_host(renewed)
             self._now = renewed
         except ConfigurationError as error:
+            self._refusal = str(error)
             self._log.log(logging.ERROR, (str(error),), f"Keeping the previous certificate: {error}")
             return False
         logger.info("Reloaded the certificate from %s", self._cert)
@@ -180,7 +190,8 @@ class ServerTls:
             self._show(context, password)
         files = dict.fromkeys(filter(None, (self._cert, self._ca, self._peer_ca)))
         validities = [(path, validity) for path in files for validity in validity_of(path)]
-        return _Contexts(accepting, dialling, contents, validities)
+        checksums = {path: checksum_of(path) for path in files}
+        return _Contexts(accepting, dialling, contents, validities, checksums)
 
     def _show(self, context: ssl.SSLContext, password: str | None) -> None:
         try:
@@ -199,16 +210,46 @@ class ServerTls:
         return min(ends) - _now_s() if ends else None
 
     def warnings(self) -> list[str]:
-        """Return warnings about loaded certificates that expire soon or have expired."""
+        """Return warnings about what would fail a later connection or the next start."""
         found = []
         for path, validity in self._now.validities:
-            left_s = validity.end_s - _now_s()
-            if left_s < min(WARN_S, WARN_PART * (validity.end_s - validity.begin_s)):
-                when = "has ended" if left_s <= 0 else f"ends in {_duration(left_s)}"
+            if when := validity.ending():
                 found.append(
                     f"A certificate in {path} {when}. Replace the file. If you already have, see the node's log."
                 )
+        try:
+            self.verify_chain()
+        except ConfigurationError as error:
+            found.append(str(error))
+        if about_files := self._about_files():
+            found.append(about_files)
         return found
+
+    def verify_chain(self) -> None:
+        """Raise :class:`ConfigurationError` if other nodes would refuse the loaded certificate.
+
+        A start and SIGHUP load even such a certificate.
+        """
+        if self._verified is not self._now:
+            # With a host, the handshake leaves check_hostname on. Another thread may be dialling with this context.
+            self._require_trusted(self._now, self._host)
+            self._verified = self._now
+
+    def _about_files(self) -> str | None:
+        """Return a warning if a restart would refuse the files, or would not find the loaded certificates in them."""
+        try:
+            if not Path(self._key).is_fifo():  # opening a pipe again would block
+                check_key(self._key)
+        except (ConfigurationError, OSError) as error:
+            return f"A restart would fail. {error}"
+        contents = self._contents()
+        if contents == self._now.contents:
+            return None
+        if contents == self._seen and self._refusal is not None:
+            return (
+                f"The changed certificate files were not loaded. {self._refusal} Correct them before the node restarts."
+            )
+        return "The certificate files have changed, and are not loaded yet. Check again in ten seconds."
 
     def _require_current(self) -> None:
         """Raise :class:`ConfigurationError` if clients would refuse the certificate in the file because of its dates."""
@@ -218,17 +259,22 @@ class ServerTls:
                     f"The certificate {self._cert} has expired or is not valid yet. Check its dates and this host's clock."
                 )
 
-    def _require_trusted(self, contexts: _Contexts) -> None:
+    def _require_trusted(self, contexts: _Contexts, host: str | None = None) -> None:
         """Raise :class:`ConfigurationError` if two nodes with these files could not link. All nodes may get them at once."""
         try:
-            contexts.link()
+            contexts.link(host)
         except ssl.SSLCertVerificationError as error:
+            if error.verify_code in _OTHER_HOST:
+                return  # the chain is verified first, and other nodes may reach this one by another name
             raise ConfigurationError(
                 f"Other nodes would refuse the certificate {self._cert}: {error.verify_message}. "
-                "It needs its whole chain, a CA that the nodes trust, and the key usages serverAuth and clientAuth."
+                "It needs its whole chain, a CA that is in --tls-peer-ca, and the key usages serverAuth and clientAuth."
             ) from error
-        except ssl.SSLError as error:
+        except (ssl.SSLError, ValueError) as error:
             raise ConfigurationError(f"The certificate {self._cert} cannot be used: {_why(error)}.") from error
+
+    def _require_host(self, contexts: _Contexts) -> None:
+        """Raise :class:`ConfigurationError` if a renewed certificate no longer names the advertised host."""
         # If the loaded certificate lacks the name too, this node is reached by another one.
         if self._host and not contexts.is_valid_for(self._host) and self._now.is_valid_for(self._host):
             raise ConfigurationError(
@@ -266,10 +312,6 @@ def _trust(context: ssl.SSLContext, ca: str) -> None:
 
 def _now_s() -> float:
     return datetime.now(UTC).timestamp()
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds / 86_400:.0f} days" if seconds >= 2 * 86_400 else f"{seconds / 3600:.1f} hours"
 
 
 def _why(error: Exception) -> str:

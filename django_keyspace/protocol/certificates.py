@@ -1,11 +1,18 @@
-"""Sets one certificate policy for all Python versions, and reads the validity periods of certificates."""
+"""Sets one certificate policy for all Python versions, and reads the validity periods and checksums of certificates."""
 
 from __future__ import annotations
 
+import hashlib
+import os
 import re
 import ssl
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
+
+WARN_S: Final = 14 * 86_400
+"""A certificate gets a warning this long before it expires."""
+WARN_PART: Final = 0.2
+"""For a short-lived certificate, the warning starts when this fraction of its lifetime is left."""
 
 _PEM: Final = re.compile(r"(?<![#; ])-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 """Like OpenSSL, this skips a certificate that was commented out."""
@@ -19,6 +26,18 @@ class Validity(NamedTuple):
 
     begin_s: float
     end_s: float
+
+    def ending(self) -> str | None:
+        """Return "ends in 5 days" or "has ended" if the certificate needs renewing, and otherwise None."""
+        left_s = self.end_s - datetime.now(UTC).timestamp()
+        lifetime_s = self.end_s - self.begin_s
+        if left_s >= min(WARN_S, WARN_PART * lifetime_s):
+            return None
+        if left_s <= 0:
+            return "has ended"
+        if left_s < 2 * 86_400:
+            return f"ends in {left_s / 3600:.1f} hours"
+        return f"ends in {left_s / 86_400:.0f} days"
 
 
 def set_policy(context: ssl.SSLContext) -> None:
@@ -35,10 +54,25 @@ def set_policy(context: ssl.SSLContext) -> None:
 def validity_of(path: str) -> list[Validity]:
     """Return the validity of each certificate in a PEM file; empty if it cannot be read."""
     try:
+        return [_validity(der) for der in _certificates_in(path)]
+    except (ValueError, IndexError):
+        return []
+
+
+def checksum_of(path: str) -> str:
+    """Return a checksum of the certificates in a PEM file. Their order, repetitions and comments do not count."""
+    certificates = sorted(set(_certificates_in(path)))
+    return hashlib.sha256(b"".join(certificates)).hexdigest()
+
+
+def _certificates_in(path: str) -> list[bytes]:
+    if not os.path.isfile(path):
+        return []  # a pipe can be read only once
+    try:
         with open(path, encoding="ascii", errors="replace") as file:
             blocks = _PEM.findall(file.read())
-        return [_validity(ssl.PEM_cert_to_DER_cert(block)) for block in blocks]
-    except (OSError, ValueError, IndexError):
+        return [ssl.PEM_cert_to_DER_cert(block) for block in blocks]
+    except (OSError, ValueError):
         return []
 
 

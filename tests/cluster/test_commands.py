@@ -81,7 +81,7 @@ def test_start_command_printed_by_add_works_verbatim(tmp_path: Path, monkeypatch
 
 
 def test_the_command_for_another_host_has_an_address_of_that_host() -> None:
-    command = joining_command("n4", ["10.0.0.1:7081", "10.0.0.2:7080"], {})
+    command = joining_command("n4", ["10.0.0.1:7081", "10.0.0.2:7080"], {}, {})
     words = subprocess.run(
         f"printf '%s\\n' {command}", shell=True, capture_output=True, text=True, check=True
     ).stdout.split("\n")

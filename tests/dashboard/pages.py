@@ -25,6 +25,7 @@ from django_keyspace.management.top import Top
 from django_keyspace.operations import MODELS_BASE
 from django_keyspace.store.stats import fill_history
 from django_keyspace.store.stats.slow_calls import note_in_folder
+from django_keyspace.testing import running_node
 from tests.management.conftest import KINDS, Place, alias_at, one_node, place_of, three_nodes
 
 __all__ = ["one_node", "three_nodes"]
@@ -84,7 +85,7 @@ def test_the_list_counts_the_records_of_each_alias(place: Place) -> None:
     place.put("player", "x", MODELS_BASE)
     client = client_of("view_store")
     assert b">2 <small>and 1 for models" in client.get(reverse("admin:django_keyspace_store_changelist")).content
-    assert b">3 <small>and 1 for models" in client.get(STORE).content
+    assert b">3 <small>and 1 for models, including index records" in client.get(STORE).content
 
 
 def test_a_missing_and_a_nearly_full_store(tmp_path: Path, settings: Any) -> None:
@@ -95,6 +96,20 @@ def test_a_missing_and_a_nearly_full_store(tmp_path: Path, settings: Any) -> Non
     caches["default"].set("a", os.urandom(850_000))
     for page in pages:
         assert re.search("WARNING.*Non-evictable data takes", client.get(page).content.decode())
+
+
+def test_a_risk_is_shown_on_both_pages(tmp_path: Path, settings: Any) -> None:
+    secret_file = tmp_path / "secret"
+    secret_file.touch(0o600)
+    secret_file.write_text("s" * 32)
+    client = client_of("view_store")
+    pages = (STORE, reverse("admin:django_keyspace_store_changelist"))
+    with running_node(secret_file=secret_file) as node:
+        settings.CACHES = {"default": alias_at(node.location, secret="s" * 32)}
+        assert not any(b"RISK" in client.get(page).content for page in pages)
+        secret_file.unlink()
+        for page in pages:
+            assert re.search("RISK.*n1: A restart would fail", client.get(page).content.decode())
 
 
 def test_misses_by_prefix(place: Place) -> None:

@@ -206,6 +206,12 @@ def count_a_view(alias: dict[str, Any]) -> int:
     return KeyspaceCache(alias["LOCATION"], alias).incr("views")
 
 
+def passes_strict_check(alias: dict[str, Any]) -> bool:
+    command = [sys.executable, "-m", "django_keyspace.management", "keyspace_status", "--check", "--strict"]
+    command += ["--location", alias["LOCATION"], "--tls-ca", alias["OPTIONS"]["tls"]["ca"]]
+    return subprocess.run(command).returncode == 0
+
+
 def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
     (text,) = (text for text in BLOCKS if text.startswith('"LOCATION": "keyspaces://'))
     alias = ast.literal_eval("{" + text.replace("/etc/keyspace", str(folder)) + "}")
@@ -231,9 +237,10 @@ def play(pods: StatefulSet, folder: Path, timeout_ms: int) -> None:
         pods.follow("delete pvc data-keyspace-2")
         await_condition(lambda: pods.answers("keyspace-2", "/readyz"))
         assert not pods.passes("keyspace-2", "readiness"), "the budget would let a voter go"
-        pods.follow("promote keyspace-2")
+        pods.follow("add keyspace-2")
         pods.await_probes("keyspace-2")
         await_condition(lambda: pods.serves(renewed), what="the old certificate is still served")
+        await_condition(lambda: passes_strict_check(alias), what="the manifest has a risk")
         yield
 
     pods.start(*pods.hosts)

@@ -127,12 +127,12 @@ asyncio.run(application({"type": "lifespan"}, events.get, asyncio.Queue().put))
 
 @pytest.mark.node
 def test_the_records_follow_the_site_to_a_node(host: Host) -> None:
-    (copy,) = re.findall("^shop-manage keyspace_copy .*", read("docs/deploy/node.md"), re.MULTILINE)
+    (copy,) = re.findall("^python manage.py (keyspace_copy records keyspace:.*)", BACKUPS, re.MULTILINE)
     host.site(WRITE)
     with running_node() as node:
+        host.shell(f"shop-manage {copy.replace('10.0.0.1:7080', node.address)}")
         with (host.root / "env").open("a") as file:
             file.write(f"CACHE_LOCATION=keyspace://{node.address}\n")
-        host.shell(copy.replace("/var/lib/shop", str(host.root)))
         assert host.site(READ) == "[None, 2, None]"
 
 

@@ -291,7 +291,7 @@ def test_members_that_are_behind_are_a_warning_however_many_there_are(voters: in
     leader = status("n1", "leader", members=members)
     assert health_of_nodes(answers_of(leader, status("n2"))).health is Health.OK, "earlier releases do not tell"
     behind = [status(name, is_caught_up=False) for name in ("n2", "n3")]
-    health, sentence = health_of_nodes(answers_of(leader, *behind))
+    health, sentence, _ = health_of_nodes(answers_of(leader, *behind))
     assert health is Health.WARNING and "n2 has not caught up" in sentence and "n3 has not caught up" in sentence
 
 

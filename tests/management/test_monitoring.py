@@ -131,3 +131,43 @@ def test_hits_and_misses(kind: str, request: pytest.FixtureRequest, tmp_path: Pa
         place.engine.execute("get_many", 0, [b"a", b"none"])
         after = counts()
     assert (after[0] - before[0], after[1] - before[1]) == (2, 2)
+
+
+HEALTHY = {
+    'keyspace_cluster_voters{instance="n1"}': 3,
+    'keyspace_cluster_voters_connected{instance="n1"}': 3,
+    'keyspace_cluster_voters{instance="n2"}': 3,
+    'keyspace_cluster_voters_connected{instance="n2"}': 3,
+    'keyspace_cluster_role{instance="web",role="learner"}': 1,
+    'keyspace_cluster_voters{instance="web"}': 3,
+    'keyspace_cluster_voters_connected{instance="web"}': 2,
+    'keyspace_cluster_setting_info{instance="n1",setting="max_bytes",value="9"}': 1,
+    'keyspace_cluster_setting_info{instance="n2",setting="max_bytes",value="9"}': 1,
+    'keyspace_cluster_setting_info{instance="n2",setting="extras",value="lua"}': 1,
+    'keyspace_credential_warnings{instance="n1"}': 0,
+}
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool comes with Prometheus")
+@pytest.mark.parametrize(
+    ("alert", "changed"),
+    [
+        (None, {}),
+        ("KeyspaceVoterUnlinked", {'keyspace_cluster_voters_connected{instance="n2"}': 2}),
+        ("KeyspaceVotersDiffer", {'keyspace_cluster_setting_info{instance="n3",setting="max_bytes",value="1"}': 1}),
+        ("KeyspaceLearnerNotPromoted", {'keyspace_cluster_voters{instance="n1"}': 1}),
+        ("KeyspaceLearnerNotPromoted", {'keyspace_cluster_voters{instance="n1"}': 2}),
+        ("KeyspaceCredentialsAtRisk", {'keyspace_credential_warnings{instance="n1"}': 1}),
+    ],
+)
+def test_each_risk_fires_its_own_alert(alert: str | None, changed: dict[str, int], tmp_path: Path) -> None:
+    (tmp_path / "alerts.yml").write_text(run("keyspace_monitoring", "alerts").out)
+    series = [{"series": name, "values": f"{value}+0x20"} for name, value in (HEALTHY | changed).items()]
+    firing = {
+        "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "20m",
+        "exp_samples": [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else [],
+    }
+    case = {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["alerts.yml"], "tests": [case]}))
+    subprocess.run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path, check=True)

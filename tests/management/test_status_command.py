@@ -203,3 +203,11 @@ def test_only_the_commands_about_nodes_work_without_a_project(tmp_path: Path) ->
         timeout=60,
     )
     assert done.returncode == 2 and "Choose from keyspace_status" in done.stderr
+
+
+def test_the_newest_log_decides_which_release_can_read_it(cluster: FakeCluster) -> None:
+    assert "Oldest release" not in run("--location", LOCATION)[0]
+    cluster.statuses["n1"]["oldest_release"] = "0.6.0"
+    cluster.statuses["n2"]["oldest_release"] = "0.13.0"
+    assert "Oldest release that can read the log: 0.13.0\n" in run("--location", LOCATION)[0]
+    assert json.loads(run("--location", LOCATION, "--json")[0])["oldest_release"] == "0.13.0"

@@ -90,6 +90,16 @@ def lag_of(answer: Answer, answers: Answers) -> int | None:
     return int(commit - answer.facts["applied"])
 
 
+def oldest_release(answers: Answers) -> str | None:
+    """Return the oldest release that can read the log of every member. Members up to release 0.13.0 do not report it."""
+    releases = [status["oldest_release"] for status in answers.statuses if status.get("oldest_release")]
+    return max(releases, key=_release_numbers, default=None)
+
+
+def _release_numbers(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", release)]
+
+
 # --- Why there is no leader ---------------------------------------------------------------------------------------------
 
 
@@ -276,12 +286,7 @@ def _about_members(answers: Answers) -> list[str]:
             f"There are {len(voters)} voters: that tolerates no more failures than {len(voters) - 1}. Add a voter to "
             "get an odd number."
         )
-    learners = [member["name"] for member in known["members"] if member["role"] == "learner"]
-    if len(voters) == 1 and learners:
-        found.append(
-            f"{voters[0]['name']} is the only voter, so the cluster stops if it fails. Learners do not vote: "
-            f"{', '.join(learners)}. To promote one, run keyspace_members promote {learners[0]}."
-        )
+    found += about_lone_voter(known["members"])
     if leader is None:
         return found
     found += [
@@ -299,6 +304,18 @@ def _about_members(answers: Answers) -> list[str]:
         elif member["flow"] == "snapshot":
             found.append(f"{member['name']} is too far behind for the log; it is being sent a snapshot.")
     return found
+
+
+def about_lone_voter(members: list[dict[str, Any]]) -> list[str]:
+    """Return a warning if a cluster has learners, but only one voter."""
+    voters = [member["name"] for member in members if member["role"] == "voter"]
+    learners = [member["name"] for member in members if member["role"] == "learner"]
+    if len(voters) != 1 or not learners:
+        return []
+    return [
+        f"{voters[0]} is the only voter, so the cluster stops if it fails. Learners do not vote: "
+        f"{', '.join(learners)}. To promote one, run keyspace_members promote {learners[0]}."
+    ]
 
 
 def about_lag(answers: Answers) -> list[str]:
@@ -327,12 +344,17 @@ def _about_nodes(statuses: list[dict[str, Any]]) -> list[str]:
             found.append(f"{name} is shutting down.")
         if status["role"] == "removed":
             found.append(f"{name} was removed from the cluster but is still running. Stop it.")
-        found += [f"{name}: {warning}" for warning in status.get("warnings") or []]
+        found += about_credentials(status)
         if status.get("etcd_warning"):
             found.append(f"{name}: {status['etcd_warning']}")
         if status["store"] is None:
             found.append(f"{name} is replacing its store with a snapshot.")
     return found
+
+
+def about_credentials(status: dict[str, Any]) -> list[str]:
+    """Return a node's own warnings, which concern its secret and its certificates."""
+    return [f"{status['node']}: {warning}" for warning in status.get("warnings") or []]
 
 
 def _about_releases(statuses: list[dict[str, Any]]) -> list[str]:
@@ -341,6 +363,6 @@ def _about_releases(statuses: list[dict[str, Any]]) -> list[str]:
         nodes.setdefault(status["release"], []).append(status["node"])
     if len(nodes) < 2:
         return []
-    oldest_first = sorted(nodes, key=lambda release: [int(number) for number in re.findall(r"\d+", release)])
+    oldest_first = sorted(nodes, key=_release_numbers)
     releases = ", ".join(f"{release} ({', '.join(nodes[release])})" for release in oldest_first)
     return [f"The nodes have different releases: {releases}. This is expected during an upgrade."]

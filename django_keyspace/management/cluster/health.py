@@ -16,9 +16,9 @@ from django_keyspace.management.cluster.diagnosis import (
     about_headroom,
     about_lag,
     lag_of,
-    warnings_of,
     why_no_leader,
 )
+from django_keyspace.management.cluster.risks import Risk, other_warnings
 from django_keyspace.management.output.tables import counted, size
 
 HEARD_MS_MAX: Final = 3_000
@@ -46,31 +46,51 @@ class Health(IntEnum):
 
 
 class Verdict(NamedTuple):
-    """The health of a store or a cluster, and a line that says why."""
+    """The health of a store or a cluster, a sentence that says why, and its risks, which do not count for its health."""
 
     health: Health
     sentence: str
+    risks: tuple[Risk, ...] = ()
+
+    @property
+    def reason(self) -> str:
+        """The sentence, followed by the risks."""
+        risks = [f"Risk: {risk.message}" for risk in self.risks]
+        return " ".join([self.sentence, *risks])
 
     @property
     def line(self) -> str:
         """The output line of a check."""
-        return f"{self.health.name}: {' '.join(self.sentence.split())}"
+        return f"{self.health.name}: {' '.join(self.reason.split())}"
+
+    def with_finding(self, finding: Verdict) -> Verdict:
+        """Return the worse health of the two, with the sentences and risks of both."""
+        sentence = f"{self.sentence} {finding.sentence}".strip()
+        risks = dict.fromkeys(self.risks + finding.risks)
+        return Verdict(max(self.health, finding.health), sentence, tuple(risks))
+
+    def strictly(self) -> Verdict:
+        """Return the verdict of ``--strict``, for which a risk is a warning."""
+        if self.risks and self.health == Health.OK:
+            return self._replace(health=Health.WARNING)
+        return self
 
 
-def health_of_nodes(answers: Answers) -> Verdict:
+def health_of_nodes(answers: Answers, risks: tuple[Risk, ...] = ()) -> Verdict:
     """Return the health of a node or a cluster.
 
     Arguments:
         answers: the nodes' replies.
+        risks: their risks.
     """
-    health, sentence = _availability(answers)
+    availability = _availability(answers, other_warnings(answers, risks))
+    verdict = availability._replace(risks=risks)
     is_lone_node = answers.freshest is None  # only the nodes of a cluster have a member list
-    if health > Health.WARNING or is_lone_node:
-        return Verdict(health, sentence)
-    files = about_files_of_nodes(answers)
-    if not files:
-        return Verdict(health, sentence)
-    return Verdict(Health.WARNING, " ".join([sentence, *files]))
+    if verdict.health > Health.WARNING or is_lone_node:
+        return verdict
+    for warning in about_files_of_nodes(answers):
+        verdict = verdict.with_finding(Verdict(Health.WARNING, warning))
+    return verdict
 
 
 def about_files_of_nodes(answers: Answers) -> list[str]:
@@ -98,7 +118,7 @@ def about_file(figures: dict[str, Any]) -> list[str]:
     ]
 
 
-def _availability(answers: Answers) -> Verdict:
+def _availability(answers: Answers, warnings: list[str]) -> Verdict:
     if not answers.statuses:
         return Verdict(Health.UNKNOWN, " ".join(why_no_leader(answers)))
     if answers.freshest is None:  # a lone node has no member list
@@ -117,7 +137,7 @@ def _availability(answers: Answers) -> Verdict:
             status.get("is_full") or status.get("etcd_trouble") or status.get("is_log_long")
             for status in answers.statuses
         )
-        return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings_of(answers)]))
+        return Verdict(Health.WARNING if has_trouble else Health.OK, " ".join([sentence, *warnings]))
     voters = [member for member in leader.facts["members"] if member["role"] == "voter"]
     full = {status["member_id"] for status in answers.statuses if status.get("is_full")}
     down = [voter["name"] for voter in voters if not _takes_part(voter)]
@@ -134,7 +154,7 @@ def _availability(answers: Answers) -> Verdict:
     if len(voters) > 1 and there - 1 < needed:
         return Verdict(Health.WARNING, " ".join([f"{sentence}; one more loss stops writes.", *disks, *behind]))
     has_lost_voter = there < len(voters)
-    more = disks if has_lost_voter and not needs_attention else warnings_of(answers)
+    more = disks if has_lost_voter and not needs_attention else warnings
     return Verdict(Health.WARNING if needs_attention else Health.OK, " ".join([f"{sentence}; lag {lag:,}.", *more]))
 
 

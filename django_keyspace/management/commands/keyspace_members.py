@@ -149,9 +149,11 @@ class Command(KeyspaceCommand):
             addresses = [member["address"] for member in known["members"] if member["address"]]
             if addresses and not has_explained:
                 has_explained = True
+                shared = _shared_flags(known, nodes)
+                needs = _needs(nodes, options, known)
                 self.stderr.write(
-                    f"There is no member {name} yet. Waiting for you to run this on its host{_needs(nodes, options)}:\n  "
-                    f"{joining_command(name, addresses, options)}"
+                    f"There is no member {name} yet. Waiting for you to run this on its host{needs}:\n  "
+                    f"{joining_command(name, addresses, options, shared)}"
                 )
             if monotonic() >= give_up_s:
                 raise CommandError(f"{name} has not joined within {options['wait']} s. Nothing was changed.")
@@ -291,13 +293,31 @@ class Command(KeyspaceCommand):
         self.stdout.write(self.style.SUCCESS(sentence))
 
 
-def _needs(nodes: NodeGroup, options: Options) -> str:
+def _shared_flags(leader: dict[str, Any], nodes: NodeGroup) -> dict[str, str]:
+    """Return the flags that make a new node equal to the leader."""
+    if "shared_flags" in leader:
+        return dict(leader["shared_flags"])
+    # Leaders up to release 0.13.0 do not report their flags.
+    flags = {}
+    if leader["store"] is not None:
+        flags["--max-bytes"] = str(leader["store"]["max_bytes"])
+    tls = nodes.security.tls
+    if tls is not None and tls.ca is not None:
+        # A leader that has admitted this command without a certificate does not have --tls-ca.
+        flag = "--tls-ca" if tls.cert else "--tls-peer-ca"
+        flags[flag] = os.path.abspath(tls.ca)
+    return flags
+
+
+def _needs(nodes: NodeGroup, options: Options, leader: dict[str, Any]) -> str:
     """Return what a new node needs besides its command line."""
-    needs = (
-        ["the cluster's secret in KEYSPACE_SECRET_FILE"] if nodes.security.secret and not options["secret_file"] else []
-    )
-    if nodes.security.tls is not None and not (options["tls_cert"] and options["tls_key"]):
+    needs = []
+    if nodes.security.secret and not options["secret_file"]:
+        needs.append("the cluster's secret in KEYSPACE_SECRET_FILE")
+    if nodes.security.tls is not None:
         needs.append("its certificate in --tls-cert and --tls-key")
+    if "shared_flags" not in leader:
+        needs.append("the other shared settings of the leader, whose release does not report them")
     return f", with {' and '.join(needs)}" if needs else ""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from django.core.management.base import CommandError
@@ -18,6 +18,7 @@ from django_keyspace.management.cluster.diagnosis import (
     Answers,
     about_headroom,
     lag_of,
+    oldest_release,
     warnings_of,
     why_no_leader,
 )
@@ -30,6 +31,7 @@ from django_keyspace.management.cluster.health import (
     health_of_store,
 )
 from django_keyspace.management.cluster.node_client import add_timeout_argument, ask_all, count_model_records
+from django_keyspace.management.cluster.risks import Risk, other_warnings, risks_of
 from django_keyspace.management.evictable_records import EvictableRecords
 from django_keyspace.management.output.tables import counted, duration, plain, size, table
 from django_keyspace.management.signatures import UNKNOWN_KEY_REMEDY, count_signatures
@@ -69,7 +71,7 @@ class Command(KeyspaceCommand):
         "member for its role, log position, lag, disk space and release; without a leader, explain why and exit "
         "with code 1."
     )
-    example = "keyspace_status --location keyspace://10.0.0.1:7080 --check"
+    example = "keyspace_status --location keyspace://10.0.0.1:7080 --check --strict"
     json_help = "Print all details as JSON."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -83,10 +85,16 @@ class Command(KeyspaceCommand):
             help="For monitoring: print one line and exit with 0 (OK), 1 (warning), 2 (no leader) or 3 (unreachable). "
             "Without --alias or --location, trouble in any other alias is a warning.",
         )
+        flag(
+            "--strict",
+            action="store_true",
+            help="Like --check, but also exit with 1 for a risk: something that works now, and would fail at the next "
+            "failover, restart or connection.",
+        )
 
     def run(self, options: Options) -> None:
         """Print the report."""
-        if options["check"]:
+        if options["check"] or options.get("strict"):
             self._check(options)
             return
         target = target_from(options)
@@ -96,24 +104,40 @@ class Command(KeyspaceCommand):
         answers = ask_all(target.nodes, options["timeout"])
         reasons = why_no_leader(answers)
         notes = about_location(target, answers)
+        risks = risks_of(answers, target.nodes)
         if options["json"]:
-            self.write_json(as_json(answers) | {"notes": notes})
+            self.write_json(as_json(answers) | {"notes": notes, "risks": _risks_as_json(risks)})
         else:
             self.write_lines(status_lines(answers))
+            if oldest := oldest_release(answers):
+                self.stdout.write(f"Oldest release that can read the log: {plain(oldest)}")
             self.write_lines(cache_lines(answers))
             if models := count_model_records(target.nodes, answers, options["timeout"]):
                 self.stdout.write(f"The records column leaves out {counted(models, 'model record')}.")
                 self.write_hint(MODEL_RECORDS, options)
-            for warning in warnings_of(answers) + about_files_of_nodes(answers):
-                self.stdout.write(self.style.WARNING(f"! {plain(warning)}"))
+            self._show_warnings(other_warnings(answers, risks) + about_files_of_nodes(answers))
             self.write_lines([plain(note) for note in notes])
+            if risks:
+                self.stdout.write("Risks for the next failover or restart:")
+                self._show_warnings([risk.message for risk in risks])
         if reasons:
             raise CommandError("\n  ".join(["No node leads.", *reasons] if answers.statuses else reasons))
 
+    def _show_warnings(self, warnings: list[str]) -> None:
+        for warning in warnings:
+            self.stdout.write(self.style.WARNING(f"! {plain(warning)}"))
+
     def _check(self, options: Options) -> None:
         verdict = verdict_of(options)
+        if options.get("strict"):
+            verdict = verdict.strictly()
         if options["json"]:
-            found = {"status": verdict.health.name.lower(), "code": verdict.health.value, "reason": verdict.sentence}
+            found = {
+                "status": verdict.health.name.lower(),
+                "code": verdict.health.value,
+                "reason": verdict.reason,
+                "risks": _risks_as_json(verdict.risks),
+            }
             self.write_json(found)
         else:
             self.stdout.write(plain(verdict.line))
@@ -136,27 +160,26 @@ def verdict_of(options: Options) -> Verdict:
     checked: list[Target] = []
     try:
         checked.append(target_from(options))
-        health, sentence = _health_of(checked[0], options)
+        verdict = _health_of(checked[0], options)
     except (KeyspaceError, CommandError) as error:
-        health = Health.UNKNOWN
-        sentence = str(error)
+        verdict = Verdict(Health.UNKNOWN, str(error))
     if options["location"]:
-        return Verdict(health, sentence)
+        return verdict
     first = options["using"] or "default"
-    failed = [*checked] if health > Health.WARNING else []
+    failed = [*checked] if verdict.health > Health.WARNING else []
     for alias in [first] if options["using"] else keyspace_aliases():
-        if alias != first or health <= Health.WARNING:
-            for found in _findings(alias, options, checked, failed):
-                health = max(health, found.health)
-                sentence = f"{sentence} {found.sentence}"
-    return Verdict(health, sentence)
+        if alias != first or verdict.health <= Health.WARNING:
+            for finding in _findings(alias, options, checked, failed):
+                verdict = verdict.with_finding(finding)
+    return verdict
 
 
 def _health_of(target: Target, options: Options) -> Verdict:
     if target.nodes is not None:
         answers = ask_all(target.nodes, options["timeout"])
-        health, sentence = health_of_nodes(answers)
-        return Verdict(health, " ".join([sentence, *about_location(target, answers)]))
+        verdict = health_of_nodes(answers, risks_of(answers, target.nodes))
+        notes = " ".join(about_location(target, answers))
+        return verdict.with_finding(Verdict(Health.OK, notes))
     figures = target.folder_status()
     return health_of_store(f"The store {figures['path']} can be read", figures)
 
@@ -171,7 +194,8 @@ def _findings(alias: str, options: Options, checked: list[Target], failed: list[
         target = target_from({"using": alias})
         if not any(map(target.is_same_as, checked)):
             checked.append(target)
-            health, sentence = _health_of(target, options)
+            health, sentence, risks = _health_of(target, options)
+            yield _risks_of_alias(alias, risks)
             if health > Health.WARNING:
                 failed.append(target)
                 raise CommandError(sentence)
@@ -179,6 +203,10 @@ def _findings(alias: str, options: Options, checked: list[Target], failed: list[
                 yield Verdict(health, f"The alias {alias!r} needs attention: {sentence}")
         if any(map(target.is_same_as, failed)):
             return
+        if not any(_connects_alike(target, other) for other in checked):
+            # Its cluster was checked, but its own addresses and certificates were not.
+            checked.append(target)
+            yield Verdict(Health.OK, "", _health_of(target, options).risks)
         counts = count_signatures(alias, SIGNATURE_SCAN_S)
         evictable = EvictableRecords(alias, target).count(SIGNATURE_SCAN_S)
     except UnusedStore as error:  # no warning, since a new site has no store either
@@ -203,6 +231,22 @@ def _findings(alias: str, options: Options, checked: list[Target], failed: list[
             yield Verdict(Health.WARNING, f"{counts.unknown_sentence(alias)} {UNKNOWN_KEY_REMEDY}")
         elif not counts.is_complete:
             yield Verdict(Health.OK, f"Signatures in {alias!r} were checked in part; check --deploy reads all.")
+
+
+def _connects_alike(one: Target, other: Target) -> bool:
+    if one.nodes is None or other.nodes is None:
+        return one.is_same_as(other)
+    return one.nodes.endpoints == other.nodes.endpoints and one.nodes.security == other.nodes.security
+
+
+def _risks_of_alias(alias: str, risks: Sequence[Risk]) -> Verdict:
+    """Return the risks of a further store as a finding. They name its alias, since two clusters may both have an n1."""
+    named = [Risk(risk.nodes, f"Alias {alias!r}: {risk.message}") for risk in risks]
+    return Verdict(Health.OK, "", tuple(named))
+
+
+def _risks_as_json(risks: Sequence[Risk]) -> list[dict[str, Any]]:
+    return [risk._asdict() for risk in risks]
 
 
 def about_location(target: Target, answers: Answers) -> list[str]:
@@ -303,6 +347,7 @@ def as_json(answers: Answers) -> dict[str, Any]:
         "cluster": known.get("cluster"),
         "leader": leader.name if leader else None,
         "term": leader.facts["term"] if leader else None,
+        "oldest_release": oldest_release(answers),
         "no_leader": why_no_leader(answers),
         "warnings": warnings_of(answers),
         "nodes": [

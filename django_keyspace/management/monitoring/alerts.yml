@@ -42,6 +42,37 @@ groups:
           summary: "{{ $labels.job }} stops accepting writes if one more node fails"
           description: "{{ $value }} voters reach each other. keyspace_status names the missing ones."
 
+      - alert: KeyspaceVoterUnlinked
+        expr: |
+          keyspace_cluster_voters_connected < keyspace_cluster_voters
+            unless on (job, instance) keyspace_cluster_role{role=~"learner|removed"}
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Voter {{ $labels.instance }} has no link to another voter"
+          description: "The next election may fail. keyspace_status names both voters."
+
+      - alert: KeyspaceVotersDiffer
+        expr: count by (job, setting) (count by (job, setting, value) (keyspace_cluster_setting_info)) > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The voters of {{ $labels.job }} differ in {{ $labels.setting }}"
+          description: "The cluster will behave differently after a failover. keyspace_status shows each voter's value."
+
+      - alert: KeyspaceLearnerNotPromoted
+        expr: |
+          max by (job) (keyspace_cluster_voters == 1 or keyspace_cluster_voters % 2 == 0)
+            and on (job) keyspace_cluster_role{role="learner"}
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has learners, but one voter or an even number of them"
+          description: "It survives fewer failures than it could. Promote a learner with keyspace_members add."
+
       - alert: KeyspaceNotReady
         expr: keyspace_ready == 0
         for: 2m
@@ -129,3 +160,12 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Replace its files. If you already have, the node's log says why it cannot load them."
+
+      - alert: KeyspaceCredentialsAtRisk
+        expr: keyspace_credential_warnings > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The secret or a certificate of {{ $labels.instance }} needs attention"
+          description: "A restart or a later connection would fail. keyspace_status names the file and the remedy."

@@ -19,6 +19,7 @@ from django_keyspace.node.replication.administration import REMOVED
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.server.interfaces import ReadStore
 from django_keyspace.node.server.monitoring.metrics import Metrics
+from django_keyspace.node.shared_settings import shared_flags
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher
 from django_keyspace.node.write_queue import Done
@@ -74,7 +75,8 @@ class Control:
         links: the links to the other nodes; None for a standalone node.
         staleness_publisher: publishes the state of the store to local replicas.
         more_figures: returns the store's statistics that the operation ``status`` lacks.
-        warnings: returns further warnings for operators.
+        warnings: returns warnings about the secret and the certificates.
+        shared_settings: returns the settings that should be equal on all voters.
         duplicate_addresses: returns the addresses of duplicate members, by member id.
         handlers: the handlers of the other requests of ``operations.CONTROLS``, by name.
     """
@@ -87,6 +89,7 @@ class Control:
         self.duplicate_addresses: Callable[[], dict[str, str]] = dict
         self.more_figures: Callable[[], dict[str, int]] = dict
         self.warnings: Callable[[], list[str]] = list
+        self.shared_settings: Callable[[], dict[str, str]] = dict
 
     @property
     def runtime(self) -> LogDriver | None:
@@ -164,6 +167,8 @@ class Control:
             "store": self._store_figures(),
             "no_leader": None,
             "warnings": self.warnings(),
+            "shared_settings": self.shared_settings(),
+            "shared_flags": shared_flags(config),
         }
         runtime = self.runtime
         if runtime is not None:

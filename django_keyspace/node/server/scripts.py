@@ -70,7 +70,7 @@ class ScriptService:
         self._log = log
         self._threads = pool
         self._current = current or (lambda: store)
-        self._sources = sources
+        self.sources = sources
         self._in_flight: dict[tuple[bytes, int], list[Done]] = {}  # callbacks, by session and sequence number
 
     def submit(self, call: Call, done: Done, writer: int = 0) -> None:
@@ -133,7 +133,7 @@ class ScriptService:
                 return run_clear_slice(store, orderer, call, CLEAR_WAIT_S)
             if unwrap_once(call)[0] == "clear_expiries":
                 return self._clear_expiries(call, store, orderer)
-            return ScriptRunner(store, orderer, self._sources, hosts={LIBRARY: RedisDatabase}).run(call)
+            return ScriptRunner(store, orderer, self.sources, hosts={LIBRARY: RedisDatabase}).run(call)
         except KeyspaceError as error:
             return error
         except Exception as error:

@@ -220,6 +220,7 @@ SHARED_COUNTERS: Final = ("hits", "misses", "evicted")
 MORE_GAUGES: Final = {
     "disk_free_bytes": "Free space on the disk of the data folder.",
     "store_reader_slots": "Reader slots that are taken now.",
+    "credential_warnings": "Warnings about the secret and the certificates, which keyspace_status shows.",
     "certificate_expiry_timestamp_seconds": "When the node's certificate expires, in seconds since the epoch.",
 }
 """The gauges that only some nodes have."""
@@ -271,6 +272,13 @@ def gauges_text(gauges: Mapping[str, float]) -> str:
     """Return some of the :data:`GAUGES` in Prometheus's text format."""
     families = (_family(name, "gauge", GAUGES[name], [({}, value)]) for name, value in gauges.items())
     return "".join(f"{line}\n" for family in families for line in family)
+
+
+def settings_text(settings: Mapping[str, str]) -> str:
+    """Return a voter's shared settings in Prometheus's text format."""
+    samples: list[Sample] = [({"setting": word, "value": value}, 1) for word, value in settings.items()]
+    lines = _family("cluster_setting_info", "gauge", "1 for this voter's value of each shared setting.", samples)
+    return "".join(f"{line}\n" for line in lines)
 
 
 def _store_lines(store: Mapping[str, Any], counters: Mapping[str, int]) -> list[str]:

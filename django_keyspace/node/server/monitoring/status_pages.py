@@ -16,9 +16,10 @@ from django_keyspace.node.replication.administration import LEARNER
 from django_keyspace.node.replication.served_member import ServedMember
 from django_keyspace.node.server.backup_copies import Copies
 from django_keyspace.node.server.monitoring.http import Pages
-from django_keyspace.node.server.monitoring.metrics import Metrics, process_figures
+from django_keyspace.node.server.monitoring.metrics import Metrics, process_figures, settings_text
 from django_keyspace.node.server.monitoring.reports import Reports
 from django_keyspace.node.server.server import Server
+from django_keyspace.node.shared_settings import shared_values
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.store import WritableStore
 from django_keyspace.store.files.file_ownership import ignore_os_errors
@@ -58,6 +59,7 @@ def pages_of(server: Server, current: Callable[[], WritableStore], cluster: Serv
             "ready": 0 if not_ready() else 1,
             "disk_free_bytes": free_disk_bytes(server.config.data),
             "store_reader_slots": reader_slots(current()),
+            "credential_warnings": len(server.control.warnings()),
             **process_figures(),
             **certificate_figures(server.tls),
         }
@@ -67,7 +69,11 @@ def pages_of(server: Server, current: Callable[[], WritableStore], cluster: Serv
         return cluster.describe() if cluster is not None else None
 
     def metrics() -> str:
-        return server.metrics.text(gauges(), store_figures(), current().counters.as_dict(), figures())
+        described = figures()
+        text = server.metrics.text(gauges(), store_figures(), current().counters.as_dict(), described)
+        if described is None or _is_learner(described):
+            return text
+        return text + settings_text(_shared_settings(server))
 
     def status() -> dict[str, Any]:
         config = server.config
@@ -103,6 +109,13 @@ def _extend_control(server: Server, current: Callable[[], WritableStore]) -> Non
     }
     created_ms = _created_ms(server.config.data, current())
     server.control.more_figures = lambda: headroom(current()) | {"created_ms": created_ms}
+    server.control.shared_settings = lambda: _shared_settings(server)
+
+
+def _shared_settings(server: Server) -> dict[str, str]:
+    sources = server.scripts.sources if server.scripts is not None else ()
+    checksums = server.tls.checksums if server.tls is not None else {}
+    return shared_values(server.config, [text for _, text in sources], checksums)
 
 
 def _is_learner(cluster: dict[str, Any] | None) -> bool:

@@ -1,0 +1,212 @@
+"""Lists what works now, but would fail at the next failover, restart or connection.
+
+Open connections and loaded files hide such faults from the leader, so this module compares the answers of all nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import combinations
+from typing import Any, NamedTuple
+
+from django_keyspace.exceptions import AuthenticationFailed, ProtocolError
+from django_keyspace.management.cluster.diagnosis import (
+    Answers,
+    about_credentials,
+    about_lone_voter,
+    warnings_of,
+    without_start_advice,
+)
+from django_keyspace.management.cluster.node_client import NodeGroup
+from django_keyspace.management.output.tables import size
+from django_keyspace.node.shared_settings import SHARED
+from django_keyspace.protocol.certificates import validity_of
+from django_keyspace.protocol.security import Tls
+
+
+class Risk(NamedTuple):
+    """Something that would fail later.
+
+    Attributes:
+        nodes: the names of the nodes that it concerns; empty if it lies with the caller.
+        message: what would fail, and the remedy.
+    """
+
+    nodes: tuple[str, ...]
+    message: str
+
+
+def risks_of(answers: Answers, group: NodeGroup) -> tuple[Risk, ...]:
+    """Return the risks of a node or a cluster.
+
+    Arguments:
+        answers: the nodes' replies.
+        group: the addresses and credentials with which the caller asked.
+    """
+    risks = [*_of_own_certificates(group.security.tls), *_of_credentials(answers)]
+    # Behind a load balancer, only a follower may have answered.
+    if answers.freshest is not None and answers.freshest["leader"]:
+        members = answers.freshest["members"]
+        # With a log in etcd, no member is called a voter, but each can lead.
+        voters = [member for member in members if member["role"] != "learner"]
+        risks += _of_settings(answers, voters)
+        risks += _of_unusable_voters(answers, voters, group)
+        risks += _of_links(answers, voters)
+        risks += _of_learners(members)
+        risks += _of_location(answers, members, group)
+    return tuple(dict.fromkeys(risks))  # two addresses may lead to one node
+
+
+def other_warnings(answers: Answers, risks: Sequence[Risk]) -> list[str]:
+    """Return the warnings that no risk repeats."""
+    messages = " ".join(risk.message for risk in risks)
+    return [warning for warning in warnings_of(answers) if warning not in messages]
+
+
+def _statuses_by_id(answers: Answers) -> dict[str, dict[str, Any]]:
+    return {answer.member_id: answer.status for answer in answers.answers if answer.status is not None}
+
+
+# --- Secrets and certificates -------------------------------------------------------------------------------------------
+
+
+def _of_credentials(answers: Answers) -> Iterator[Risk]:
+    for status in answers.statuses:
+        for message in about_credentials(status):
+            yield Risk((status["node"],), message)
+
+
+def _of_own_certificates(tls: Tls | None) -> Iterator[Risk]:
+    if tls is None:
+        return
+    if tls.cert:
+        for validity in validity_of(tls.cert):
+            if when := validity.ending():
+                yield Risk((), f"This client's certificate in {tls.cert} {when}. Replace the file.")
+    if tls.ca:
+        # A bundle may hold expired CAs that nothing uses, so only the one that lasts longest counts.
+        last = max(validity_of(tls.ca), key=lambda validity: validity.end_s, default=None)
+        if last is not None and (when := last.ending()):
+            yield Risk((), f"This client's CA certificate in {tls.ca} {when}. Change the CA.")
+
+
+# --- Voters that differ -------------------------------------------------------------------------------------------------
+
+
+def _of_settings(answers: Answers, voters: list[dict[str, Any]]) -> Iterator[Risk]:
+    statuses = _statuses_by_id(answers)
+    settings = {voter["name"]: _settings_of(statuses[voter["id"]]) for voter in voters if voter["id"] in statuses}
+    for word in (*SHARED, "extras"):
+        values = {name: reported[word] for name, reported in settings.items() if word in reported}
+        if len(set(values.values())) > 1:
+            yield Risk(tuple(values), f"The voters differ in {word}: {_listed(word, values)}. {_advice(word)}")
+
+
+def _settings_of(status: dict[str, Any]) -> dict[str, str]:
+    """Return a node's shared settings. Nodes up to release 0.13.0 report only their size limit."""
+    if "shared_settings" in status:
+        return dict(status["shared_settings"])
+    max_bytes = (status["store"] or {}).get("max_bytes")
+    return {"max_bytes": str(max_bytes)} if max_bytes else {}
+
+
+def _listed(word: str, values: dict[str, str]) -> str:
+    """Return each value of a setting with the nodes that have it, given the value of each node."""
+    names: dict[str, list[str]] = {}
+    for name, value in values.items():
+        shown = f"{value} ({size(int(value))})" if word == "max_bytes" else value
+        names.setdefault(shown, []).append(name)
+    return "; ".join(f"{value} on {', '.join(nodes)}" for value, nodes in names.items())
+
+
+def _advice(word: str) -> str:
+    if word == "extras":
+        return (
+            "A call fails while the leader lacks its extra. Install the same extras for all voters, and restart them."
+        )
+    if word in ("tls_ca", "tls_peer_ca"):
+        return f"{SHARED[word]} Give all voters the same CAs in that setting."
+    return f"{SHARED[word]} Give all voters the same {word}, and restart those that you change."
+
+
+# --- Too few voters -----------------------------------------------------------------------------------------------------
+
+
+def _of_learners(members: list[dict[str, Any]]) -> Iterator[Risk]:
+    """Yield a risk if a promotion was left undone."""
+    voters = [member["name"] for member in members if member["role"] == "voter"]
+    learners = [member["name"] for member in members if member["role"] == "learner"]
+    for message in about_lone_voter(members):
+        yield Risk(tuple(voters), message)
+    # A replaced voter returns as a learner, which leaves an even number.
+    if learners and len(voters) % 2 == 0:
+        yield Risk(
+            tuple(learners),
+            f"With one more voter, the cluster would survive one more failure. Learners do not vote: {', '.join(learners)}. "
+            f"To promote one, run keyspace_members add {learners[0]}.",
+        )
+
+
+# --- Who reaches whom ---------------------------------------------------------------------------------------------------
+
+
+def _is_down(voter: dict[str, Any], answers: Answers) -> bool:
+    return not voter["is_connected"] and voter["id"] not in _statuses_by_id(answers)
+
+
+def _of_unusable_voters(answers: Answers, voters: list[dict[str, Any]], group: NodeGroup) -> Iterator[Risk]:
+    errors = {answer.member_id: answer.error for answer in answers.answers if answer.error is not None}
+    is_balanced = _is_behind_one_address(answers, voters, group)
+    for voter in voters:
+        name = voter["name"]
+        error = errors.get(voter["id"])
+        if isinstance(error, AuthenticationFailed | ProtocolError):
+            yield Risk((name,), f"{name} is unreachable from here. Calls would fail while it leads. {error}")
+        elif _is_down(voter, answers):
+            yield Risk((name,), f"{name} is unreachable from here and from the leader. Start it, or replace it.")
+        elif error is not None and not is_balanced:
+            yield Risk(
+                (name,),
+                f"{name} is unreachable from here. Calls would fail while it leads. {without_start_advice(str(error))} "
+                "Check its address, its log and the firewall.",
+            )
+
+
+def _is_behind_one_address(answers: Answers, voters: list[dict[str, Any]], group: NodeGroup) -> bool:
+    """Return whether the caller has a single address, such as a load balancer's, and reaches no voter at its own."""
+    answering = {str(answer.endpoint) for answer in answers.answers if answer.status is not None}
+    advertised = {voter["address"] for voter in voters}
+    return len(group.endpoints) == 1 and answering.isdisjoint(advertised)
+
+
+def _of_links(answers: Answers, voters: list[dict[str, Any]]) -> Iterator[Risk]:
+    unlinked = set()
+    for member_id, status in _statuses_by_id(answers).items():
+        for other in status.get("members") or []:
+            if not other["is_connected"]:
+                unlinked.add(frozenset((member_id, other["id"])))
+    running = [voter for voter in voters if not _is_down(voter, answers)]
+    for one, other in combinations(running, 2):
+        if frozenset((one["id"], other["id"])) in unlinked:
+            yield Risk(
+                (one["name"], other["name"]),
+                f"{one['name']} and {other['name']} have no link, so they cannot vote for each other. "
+                "Check the network between them, and their logs.",
+            )
+
+
+def _of_location(answers: Answers, members: list[dict[str, Any]], group: NodeGroup) -> Iterator[Risk]:
+    """Yield a risk if a location has several addresses, but no two of them lead to members."""
+    ids = {member["id"] for member in members}
+    listed = [answer for answer in answers.answers if answer.endpoint in group.endpoints]
+    current = [answer.name for answer in listed if answer.member_id in ids]
+    former = [str(answer.endpoint) for answer in listed if answer.member_id not in ids]
+    if not former or len(current) > 1:
+        return
+    addresses = [member["address"] for member in members if member["role"] != "learner" and member["address"]]
+    way_in = current[0] if current else "a former member"
+    yield Risk(
+        tuple(current),
+        f"LOCATION lists {', '.join(former)}, where no member answers, so new processes find the cluster only through "
+        f"{way_in}. Start any missing node, or list these: {','.join(addresses)}.",
+    )

@@ -1,0 +1,185 @@
+"""``keyspace_status`` names what would fail next, and ``--strict`` exits with 1 for it."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import AuthenticationFailed
+from django_keyspace.management.cluster import node_client
+from django_keyspace.management.cluster.node_client import NodeGroup
+from django_keyspace.management.cluster.risks import risks_of
+from django_keyspace.protocol.security import Security, Tls
+from django_keyspace.testing import RunningCluster
+from tests.certificates import Certificates
+from tests.management.conftest import alias_at, run
+from tests.management.fakes import LOCATION, FakeCluster, alone, answers_of, member, status
+
+FIRST = "keyspace://127.0.0.1:7001"
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    found = FakeCluster().install(monkeypatch)
+    for facts in found.statuses.values():
+        facts["shared_settings"] = {"max_bytes": str(2**30), "scripts": "none", "tls_ca": "none", "extras": "lua"}
+    return found
+
+
+def risks(location: str = LOCATION) -> list[dict[str, Any]]:
+    """Return the risks of a working cluster. Each output must show each of them once."""
+    command = ("keyspace_status", "--location", location)
+    found = run(*command, "--json").json["risks"]
+    plain = run(*command, "--check")
+    strict = run(*command, "--check", "--strict")
+    assert (plain.code, strict.code) == (0, 1 if found else 0), strict.out
+    assert json.loads(run(*command, "--strict", "--json").out)["risks"] == found
+    for risk in found:
+        for ran in (run(*command), plain, strict):
+            assert ran.out.count(risk["message"]) == 1
+    return found
+
+
+def add(cluster: FakeCluster, name: str, role: str = "voter", **facts: Any) -> None:
+    members = [*cluster.members(), member(name, role, **facts)]
+    cluster.statuses[name] = status(name)
+    for one in cluster.statuses.values():
+        one["members"] = members
+
+
+def test_equal_voters_have_no_risk(cluster: FakeCluster) -> None:
+    assert risks() == risks(FIRST) == []
+
+
+@pytest.mark.parametrize("word", ["max_bytes", "scripts", "tls_ca", "extras"])
+def test_a_voter_that_differs(cluster: FakeCluster, word: str) -> None:
+    cluster.statuses["n3"]["shared_settings"][word] = "1024"
+    (risk,) = risks()
+    assert f"differ in {word}" in risk["message"] and "on n1, n2; 1024" in risk["message"]
+
+
+def test_an_older_voter_is_compared_by_its_size_limit(cluster: FakeCluster) -> None:
+    del cluster.statuses["n3"]["shared_settings"]
+    assert risks() == []
+    cluster.statuses["n3"]["store"]["max_bytes"] = 2**23
+    assert "(8.0 MiB) on n3" in risks()[0]["message"]
+
+
+def test_a_learner_may_be_smaller_unlinked_or_down(cluster: FakeCluster) -> None:
+    add(cluster, "n4", "learner", is_connected=False)
+    cluster.statuses["n4"]["store"]["max_bytes"] = 2**23
+    assert risks() == []
+    del cluster.statuses["n4"]
+    assert risks() == []
+
+
+def test_nodes_on_etcd_are_compared_like_voters(cluster: FakeCluster) -> None:
+    for facts in cluster.statuses.values():
+        facts |= {"log": "etcd", "members": [member(name, "node") for name in cluster.statuses]}
+    assert risks() == []
+    cluster.statuses["n2"]["shared_settings"]["extras"] = "none"
+    assert "none on n2" in risks()[0]["message"]
+
+
+@pytest.mark.parametrize("location", [LOCATION, FIRST])
+def test_a_voter_that_only_the_leader_reaches(cluster: FakeCluster, location: str) -> None:
+    del cluster.statuses["n3"]
+    (risk,) = risks(location)
+    assert risk["nodes"] == ["n3"] and "firewall" in risk["message"]
+
+
+def test_a_voter_that_refuses_the_caller(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def ask(endpoint: Any, *call: Any, **options: Any) -> Any:
+        if endpoint.port == 7002:
+            raise AuthenticationFailed("The secret differs.")
+        return cluster.ask(endpoint, *call, **options)
+
+    monkeypatch.setattr(node_client, "ask_node", ask)
+    (risk,) = risks()
+    assert risk["nodes"] == ["n2"] and risk["message"].endswith("The secret differs.")
+
+
+def test_voters_behind_one_address_need_not_answer_at_their_own(cluster: FakeCluster) -> None:
+    cluster.statuses = {"n1": status("n1", "leader", address="127.0.0.1:7999")}
+    assert risks("keyspace://127.0.0.1:7999") == []
+
+
+def test_a_voter_of_five_that_is_down_is_one_risk(cluster: FakeCluster) -> None:
+    add(cluster, "n4")
+    add(cluster, "n5", is_connected=False)
+    del cluster.statuses["n5"]
+    (risk,) = risks()
+    assert risk["nodes"] == ["n5"] and "Start it" in risk["message"]
+
+
+def test_followers_without_a_link(cluster: FakeCluster) -> None:
+    cluster.statuses["n2"]["members"][2]["is_connected"] = False
+    cluster.statuses["n3"]["members"][1]["is_connected"] = False
+    (risk,) = risks()
+    assert risk["nodes"] == ["n2", "n3"] and "no link" in risk["message"]
+
+
+def test_a_lone_voter_is_a_risk_only_with_learners(cluster: FakeCluster) -> None:
+    cluster.statuses = {"n1": status("n1", "leader", members=[member("n1")])}
+    assert risks(FIRST) == []
+    add(cluster, "n2", "learner")
+    (risk,) = risks(FIRST)
+    assert risk["nodes"] == ["n1"] and "only voter" in risk["message"]
+
+
+def test_a_replacement_that_was_not_promoted(cluster: FakeCluster) -> None:
+    add(cluster, "n4")
+    add(cluster, "n5", "learner")
+    (risk,) = risks()
+    assert "keyspace_members add n5" in risk["message"]
+
+
+def test_a_location_needs_two_members(cluster: FakeCluster) -> None:
+    assert risks(f"{FIRST},127.0.0.1:7002,127.0.0.1:7009") == []
+    cluster.statuses["n8"] = status("n8", "removed", leader=None)
+    (risk,) = risks(f"{FIRST},127.0.0.1:7008,127.0.0.1:7009")
+    assert "lists 127.0.0.1:7008, 127.0.0.1:7009" in risk["message"]
+    assert LOCATION.removeprefix("keyspace://") in risk["message"]
+
+
+@pytest.mark.slow
+@pytest.mark.node
+def test_the_location_of_each_alias_is_checked(three_nodes: RunningCluster, settings: Any) -> None:
+    settings.CACHES = {
+        "default": alias_at(three_nodes.location),
+        "records": alias_at(f"keyspace://{three_nodes.addresses['n1']},127.0.0.1:1/1"),
+    }
+    assert "LOCATION lists 127.0.0.1:1," in run("keyspace_status", "--strict").out
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_a_nodes_own_warning(cluster: FakeCluster, is_alone: bool) -> None:
+    if is_alone:
+        cluster.statuses = {"n1": alone()}
+    cluster.statuses["n1"]["warnings"] = ["A certificate ends."]
+    assert risks(FIRST) == [{"nodes": ["n1"], "message": "n1: A certificate ends."}]
+
+
+def test_strict_does_not_soften_an_outage(cluster: FakeCluster) -> None:
+    cluster.statuses = {"n2": status("n2", leader=None, warnings=["A certificate has ended."])}
+    ran = run("keyspace_status", "--location", LOCATION, "--strict")
+    assert ran.code == 2 and "Risk: n2: A certificate has ended." in ran.out
+
+
+def test_the_sites_own_certificates(tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    ending, _ = files.issue("site", "site", not_after=datetime.now(UTC) + timedelta(days=3))
+    bundle = tmp_path / "bundle.pem"
+    bundle.write_text(Path(ending).read_text() + Path(files.ca).read_text())
+
+    def messages(**tls: str) -> str:
+        group = NodeGroup((), Security(tls=Tls(**tls)), "")
+        return " ".join(risk.message for risk in risks_of(answers_of(alone()), group))
+
+    assert messages(ca=str(bundle), cert=files.cert) == ""
+    assert f"{ending} ends in 3 days" in messages(cert=ending)
+    assert f"CA certificate in {ending} ends in 3 days" in messages(ca=ending)
