@@ -102,7 +102,9 @@ ALL_COMMANDS = {*COMMANDS, *(name for name in get_commands() if name.startswith(
 def test_commands() -> None:
     named = [name for cells in table_rows(read("docs/reference/commands.md"), "Purpose") for name in codes(cells[1])]
     assert sorted(named) == sorted(ALL_COMMANDS)
-    assert set(re.findall(r"keyspace_members ([a-z]+)", read("docs/deploy/cluster.md"))) | {"list"} == set(ACTIONS)
+    assert set(re.findall(r"keyspace_members ([a-z]+)", read("docs/deploy/cluster.md"))) | {"list", "promote"} == set(
+        ACTIONS
+    )
 
 
 def flags_of(name: str) -> set[str]:
