@@ -219,10 +219,11 @@ def recover_from_a_lost_majority(site: Site, stack: ExitStack) -> None:
     cluster.rejoin("n3")
     *promotions, status = site.commands(CLUSTER, "Return to three voters")
     await_condition(lambda: "Learners do not vote: n2, n3." in run(*status).out)
-    await_condition(lambda: run(*status).code == 0)
+    assert run(*status).code == 1
     for words in promotions:
         succeed(*words)
     await_condition(lambda: "3 of 3 voters" in run(*status).out)
+    await_condition(lambda: run(*status).code == 0)
 
 
 def count_through_a_killed_leader(site: Site) -> None:
