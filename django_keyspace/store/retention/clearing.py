@@ -40,6 +40,8 @@ def clear_in_folder(store: Store, database: int, everything: bool, wait_s: float
     Workers of earlier releases evict or refuse writes until those rows are freed, and the caller may exit before its upkeep runs.
     """
     read_ahead_clear(store, database)
+    # Freeing cannot tell whose rows it finds. If an earlier deletion has left some, each clear would wait for those again.
+    should_free = not store.is_writing and store.leftovers_progress() is None
     if everything:
         deleted: int = store.write("clear", database, True, wait_s=wait_s)
     else:
@@ -52,7 +54,7 @@ def clear_in_folder(store: Store, database: int, everything: bool, wait_s: float
         sleep(pause_s)
         return True
 
-    if not store.is_writing:
+    if should_free:
         with suppress(KeyspaceError):  # the clear has succeeded, and the upkeep continues
             store.free_leftovers(may_continue)
     return deleted
