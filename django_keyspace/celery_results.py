@@ -124,7 +124,7 @@ class Backend(KeyValueStoreBackend):
 
     def mget(self, keys: list[str]) -> dict[str, Any]:
         store = self._store
-        if skips_get(store, "get_many"):
+        if skips_get(store):
             return get_each(store, keys)
         return store.get_many(keys)
 

@@ -1,4 +1,7 @@
-"""The round trips, writes and bytes of everyday calls on a node. Ten times as much stored data must not raise them."""
+"""The round trips, writes and bytes of everyday calls on a node.
+
+Neither ten times as much stored data nor Sentry's cache spans may raise them.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import contextlib
 import uuid
 from collections.abc import Iterator
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 from django.core.cache import cache
@@ -13,6 +17,7 @@ from django.db import models
 from django.test import override_settings
 
 from django_keyspace import kv
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.kv import registry
 from django_keyspace.sessions import SessionStore
 from django_keyspace.testing import running_node
@@ -41,6 +46,9 @@ TAGGED = "cache.set(key, 1, tags=['prices'])"
 BEING_RECOMPUTED = "cache.set(key, 1, 300); cache.set(f'flight:{key}', 'another caller')"
 SESSION = "session = SessionStore(); session['user'] = 1; session.save()"
 OBJECT = "visit = Visit.objects.create(user=key)"
+FINISHED_GROUP = (
+    "task_ids = {key + digit for digit in '0123456789'}; [app.backend.mark_as_done(each, 1) for each in task_ids]"
+)
 COSTS = {
     "values": [
         Row("cache.get(key)", 1, 0, 200, STORED),
@@ -104,6 +112,9 @@ COSTS = {
         Row("task.delay()", 1, 1, 1500),
         Row("channel.basic_get('celery')", 2, 1, 1800),
         Row("message.ack()", 1, 1, 200, "message = channel.basic_get('celery')"),
+        Row("app.send_task('mail', queue=topic_queue, routing_key='shop3.mail')", 2, 1, 3000),
+        Row("events.send('worker-heartbeat')", 2, 1, 4000),
+        Row("list(app.backend.get_many(task_ids, interval=0))", 1, 0, 3500, FINISHED_GROUP),
         Row("app.control.revoke(key)", 2, 1, 1700),
         Row("app.backend.mark_as_done(key, 1)", 2, 1, 500),
         Row("app.backend.mark_as_done(key, 1, in_chord)", 3, 2, 1100, "in_chord.id = key"),
@@ -111,21 +122,61 @@ COSTS = {
     ],
 }
 """The rows, by the fixture that stores their data."""
+WITH_SENTRY = {"session.save()": {"trips": 2, "bytes_max": 500}}
+"""The costs that a wrapped method does raise. The reference of the cache names them."""
 
 
-@pytest.fixture(scope="module", params=[50, 500])
-def size(request: pytest.FixtureRequest) -> int:
-    return request.param
+class SentryCache(KeyspaceCache):
+    """Has Sentry's wrappers, which :func:`sentry_running` keeps out of Django's other caches."""
+
+    def __init__(self, *args: Any) -> None:
+        from sentry_sdk.integrations.django.caching import _patch_cache
+
+        super().__init__(*args)
+        _patch_cache(self)
+
+
+@contextlib.contextmanager
+def sentry_running() -> Iterator[None]:
+    sentry_sdk = pytest.importorskip("sentry_sdk")
+    from sentry_sdk.integrations.django import DjangoIntegration
+
+    with mock.patch.object(DjangoIntegration, "setup_once"):  # its patches would stay for all later tests
+        sentry_sdk.init(dsn="", default_integrations=False, integrations=[DjangoIntegration(cache_spans=True)])
+    try:
+        yield
+    finally:
+        sentry_sdk.get_client().close()
+        sentry_sdk.get_global_scope().set_client(None)
+
+
+class Site(NamedTuple):
+    size: int
+    has_sentry: bool = False
+
+
+@pytest.fixture(scope="module", params=[Site(50), Site(500), Site(50, has_sentry=True)], ids=["50", "500", "sentry"])
+def site(request: pytest.FixtureRequest) -> Iterator[Site]:
+    with sentry_running() if request.param.has_sentry else contextlib.nullcontext():
+        yield request.param
 
 
 @pytest.fixture(scope="module")
-def proxy(size: int) -> Iterator[MeteringProxy]:
+def size(site: Site) -> int:
+    return site.size
+
+
+@pytest.fixture(scope="module")
+def proxy(site: Site) -> Iterator[MeteringProxy]:
     """Puts a cache and the non-evictable alias "jobs" on a new node, behind the proxy."""
     with running_node(durability="none") as node, contextlib.closing(MeteringProxy(node.address)) as proxy:
         aliases = {
             "default": jobs_alias(f"keyspace://{proxy.address}/0", evictable=True, timeout_ms=60_000),
             "jobs": jobs_alias(f"keyspace://{proxy.address}/1", timeout_ms=60_000),
         }
+        if site.has_sentry:
+            for alias in aliases.values():
+                alias["BACKEND"] = f"{__name__}.SentryCache"
         with override_settings(CACHES=aliases, SESSION_CACHE_ALIAS="jobs"):
             yield proxy
 
@@ -165,6 +216,7 @@ def objects(proxy: MeteringProxy, size: int) -> Iterator[Names]:
 def jobs(proxy: MeteringProxy, size: int, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Names]:
     pytest.importorskip("celery")
     from celery.app.task import Context
+    from kombu import Exchange, Queue
 
     with make_app(tmp_path_factory.mktemp("jobs")) as app:
         app.conf.broker_transport_options = {"lease": 86_400}  # no renewal falls into a measurement
@@ -177,13 +229,27 @@ def jobs(proxy: MeteringProxy, size: int, tmp_path_factory: pytest.TempPathFacto
         app.backend.set_chord_size("group", size)
         with app.connection() as connection:
             app.control.mailbox.Node("worker").listen(channel := connection.default_channel)
-            yield {"app": app, "task": task, "channel": channel, "in_chord": Context(group="group", chord=task.s())}
+            queues = [Queue(f"shop{number}", Exchange("shops", "topic"), f"shop{number}.#") for number in range(12)]
+            for queue in queues:
+                queue(channel).declare()
+            for _ in range(3):  # workers listen to each other's heartbeats
+                connection.Consumer(app.events.Receiver(channel).queue, channel, no_ack=True).consume()
+            yield {
+                "app": app,
+                "topic_queue": queues[3],
+                "events": app.events.Dispatcher(connection, hostname="worker"),
+                "task": task,
+                "channel": channel,
+                "in_chord": Context(group="group", chord=task.s()),
+            }
 
 
 @pytest.mark.parametrize(
     ("data", "row"), [pytest.param(data, row, id=row.statement) for data, rows in COSTS.items() for row in rows]
 )
-def test_cost(request: pytest.FixtureRequest, proxy: MeteringProxy, data: str, row: Row) -> None:
+def test_cost(request: pytest.FixtureRequest, site: Site, proxy: MeteringProxy, data: str, row: Row) -> None:
+    if site.has_sentry:
+        row = row._replace(**WITH_SENTRY.get(row.statement, {}))
     names, costs = dict(request.getfixturevalue(data)), []
     for _ in range(REPETITIONS):
         names["key"] = uuid.uuid4().hex

@@ -50,15 +50,15 @@ def _refuses_conditions(decorator: object) -> bool:
     return not {"nx", "xx"}.issubset(code.co_varnames)
 
 
-def skips_get(cache: KeyspaceCache, reader: str) -> bool:
-    """Return whether a site has replaced ``get``, but left a method that reads several values as it was."""
+def skips_get(cache: KeyspaceCache) -> bool:
+    """Return whether a site has replaced ``get``, but left ``get_many`` as it was."""
     for owner in (cache, *type(cache).__mro__):
         if owner is KeyspaceCache or owner is DjangoRedisCache:
             break
         methods = vars(owner)
-        if reader in methods:
+        if "get_many" in methods:
             # A decorator, as for tracing, tells nothing about the classes below it.
-            if not hasattr(methods[reader], "__wrapped__"):
+            if not hasattr(methods["get_many"], "__wrapped__"):
                 return False
         elif "get" in methods:
             return True

@@ -12,7 +12,6 @@ from kombu.transport import virtual
 from kombu.utils import json
 
 from django_keyspace.backend.celery_writes import guarded
-from django_keyspace.backend.overrides import get_each, skips_get
 from django_keyspace.celery_broker.keys import BOUND, INBOX, READY, Lane, quoted
 from django_keyspace.celery_broker.queue_client import QueueClient
 from django_keyspace.celery_broker.session import Message
@@ -93,11 +92,16 @@ class Channel(virtual.Channel):
     def get_table(self, exchange: str) -> list[Any]:
         cache = self.session.cache
         prefix = BOUND + quoted(exchange, "")
-        if skips_get(cache, "list_key_values"):  # the site's set has stored the bindings
-            bindings = get_each(cache, cache.list_keys(prefix))
-        else:
-            bindings = cache.list_key_values(prefix)
-        return [tuple(json.loads(binding)) for binding in bindings.values()]
+        table = []
+        for key, stored in cache.list_key_values(prefix).items():
+            binding = _parse_binding(key, stored)
+            if binding is None:  # the site's set has encoded it, so only its get can read it
+                text = cache.get(key)
+                if text is None:  # it was removed after the listing
+                    continue
+                binding = json.loads(text)
+            table.append(tuple(binding))
+        return table
 
     def _put(self, queue: str, message: Message, **kwargs: Any) -> None:
         text = json.dumps(message)
@@ -211,3 +215,16 @@ class Channel(virtual.Channel):
             return 1
         room: int | None = self.qos.can_consume_max_estimate()  # None if prefetching has no limit
         return min(most, room or most)
+
+
+def _parse_binding(key: str, stored: Any) -> list[Any] | None:
+    """Return the binding that is stored under a key, or None if the value has another form."""
+    try:
+        parsed = json.loads(stored)
+    except (TypeError, ValueError):
+        return None
+    match parsed:
+        # An encrypted value can be JSON too, but does not begin with the routing key.
+        case [str() | None as routing_key, _, _] if key.endswith(quoted("", routing_key)):
+            return list(parsed)
+    return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -112,6 +113,17 @@ class ShortLived(KeyspaceCache):
         return super().touch(key, 60)
 
 
+class EncryptingAsJson(KeyspaceCache):
+    """Stores a list of three strings, which looks like a binding."""
+
+    def set(self, key: Any, value: Any, *args: Any, **kwargs: Any) -> bool:
+        return super().set(key, json.dumps(["nonce", encrypt(value).decode(), "tag"]), *args, **kwargs)
+
+    def get(self, key: Any) -> Any:
+        _, token, _ = json.loads(super().get(key))
+        return decrypt(token.encode())
+
+
 ENCRYPTING = [Encrypting, EncryptingInBulk, EncryptingObject, TracedEncrypting, EncryptingDecorator, NarrowDecorator]
 
 
@@ -208,7 +220,7 @@ def test_a_chord_renews_results_with_an_override_of_touch(app_on: MakeApp) -> No
     assert 0 < caches["jobs"].ttl(f"celery-task-meta-{job.id}") <= 60
 
 
-@pytest.mark.parametrize("backend", ENCRYPTING)
+@pytest.mark.parametrize("backend", [*ENCRYPTING, EncryptingAsJson])
 def test_the_broker_reads_its_bindings_and_leases(
     connect: Connect, settings: Any, store_folder: Path, backend: type
 ) -> None:
