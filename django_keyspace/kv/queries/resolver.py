@@ -161,8 +161,10 @@ class Resolver:
         if plan is None or not plan.is_custom:
             return None
         sources = _field_sources(term)
-        if any(map(_is_key, sources)):
+        if _is_key(term):
             return None  # from_db_value() could not tell a part of a document from a whole one
+        if any(map(_is_key, sources)) and not self.model._meta.orm_hooks:
+            return None  # for the same reason, although the ORM loads a Coalesce or a Case over keys
         applied = {source.name for source in sources if isinstance(source, Function)}
         if plan.loads_by_to_python and not applied <= _KEEP_TO_PYTHON:
             return None
@@ -824,6 +826,8 @@ def _assigned(plan: FieldPlan, value: Any) -> object:
     if value is Json.NULL:
         return None
     value = times.with_zone(value)
+    # A custom field may keep bytes in a column of another type, such as ciphertext in a text column. A cast would store
+    # their repr, or fail to parse them as a date.
     if plan.kind in (str, *DATES) and not (plan.is_custom and isinstance(value, bytes)):
         value = functions.cast(plan.kind, value)
     return Computed(value) if plan.is_custom else value

@@ -90,7 +90,20 @@ def test_parts_of_a_document_are_not_parsed_as_whole_ones(define: Define, orm_ho
         {"x__contains": {"photos": 3}},
     ):
         assert objects.get(**lookup, x__has_key="photos").pk == 1
-    assert objects.values_list(Coalesce("x__missing", "x__photos"), flat=True).get(pk=1) == 3
+    assert objects.values_list("x__photos", flat=True).get(pk=1) == 3
+
+
+@pytest.mark.parametrize("orm_hooks", [False, True])
+@pytest.mark.parametrize(
+    "choice", [Coalesce("x__own", "x__usual"), f.Case(f.When(town="Oslo", then="x__own"), default="x__usual")]
+)
+def test_a_choice_among_keys_is_loaded_only_with_orm_hooks(define: Define, choice: Any, orm_hooks: bool) -> None:
+    class TaggingField(f.JSONField):
+        def from_db_value(self, value: Any, expression: Any, connection: Any) -> Any:
+            return "loaded", super().from_db_value(value, expression, connection)
+
+    objects = holding(define, TaggingField(), {"usual": [3]}, orm_hooks=orm_hooks)
+    assert objects.values_list(choice, flat=True).get() == (("loaded", [3]) if orm_hooks else [3])
 
 
 def test_a_part_of_a_document_gets_no_defaults(define: Define) -> None:
