@@ -25,6 +25,7 @@ from django_keyspace._platform import (
     LMDB_ENGINE,
     free_disk_bytes,
     has_holes,
+    open_file,
     read_ahead,
 )
 from django_keyspace.exceptions import ForeignStore, NoSpace
@@ -35,7 +36,13 @@ from django_keyspace.store.concurrency.reader_table import ReaderTable
 from django_keyspace.store.concurrency.writer_semaphore import WriterSemaphore
 from django_keyspace.store.errors import LostDescriptors, MissingDatabases, OutgrownFile, RetiredFile
 from django_keyspace.store.files.checkpoints import STAMP, STAMP_KEY, Checkpoints
-from django_keyspace.store.files.closed_descriptors import find_descriptors, lowest_free, protect_strangers
+from django_keyspace.store.files.closed_descriptors import (
+    close_unless_reused,
+    find_descriptors,
+    identity_of,
+    lowest_free,
+    protect_strangers,
+)
 from django_keyspace.store.files.disk_space import create_with_room, fill_holes
 from django_keyspace.store.files.file_ownership import give_to_owner, ignore_os_errors, occupy_standard_files
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, Folder, FolderState
@@ -171,10 +178,13 @@ class Environment:
         self._read_only = read_only
         self.limits: Limits = options.limits
         self.lmdb = self._open(is_new)
+        self._held_file = -1
+        self._held_identity: tuple[int, int] | None = None
         try:
+            self._hold_data_file()
             self.readers = ReaderTable(folder.file(READERS_FILE))
         except BaseException:
-            self.lmdb.close()
+            self._close_lmdb()
             raise
         self.begin: Any = self.lmdb.begin
         self.identity = folder.identity()
@@ -225,6 +235,15 @@ class Environment:
         finally:
             for name in (DATA_FILE, READERS_FILE):
                 give_to_owner(self.folder.file(name))
+
+    def _hold_data_file(self) -> None:
+        """Keep the data file's inode in use until py-lmdb has closed the environment. ``readers`` does so for the other file.
+
+        py-lmdb forgets an inode only after closing its file. If that was deleted, another thread's new store could get the
+        same inode in between, and be refused as "already open in this process".
+        """
+        self._held_file = open_file(self.folder.file(DATA_FILE), os.O_RDONLY)
+        self._held_identity = identity_of(self._held_file)
 
     def _open_databases(self, is_new: bool) -> None:
         if not is_new:
@@ -473,9 +492,14 @@ class Environment:
         if self.semaphore is not None:
             self.semaphore.close()
         with protect_strangers(self._descriptors | self.readers.descriptors):
-            self.lmdb.close()
+            self._close_lmdb()
             self.readers.close()
         self._descriptors = self.readers.descriptors = {}
+
+    def _close_lmdb(self) -> None:
+        self.lmdb.close()
+        held_file, self._held_file = self._held_file, -1
+        close_unless_reused(held_file, self._held_identity)
 
     # ------------------------------------------------------------------------------------- inside a transaction
 

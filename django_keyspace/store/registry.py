@@ -23,7 +23,7 @@ _OPEN_MAX: Final = 64
 _FILES_PER_STORE: Final = 16
 """Descriptors budgeted for each open store.
 
-A store takes six and a thread, so a low ``ulimit -n`` allows fewer stores.
+A store takes seven and a thread, so a low ``ulimit -n`` allows fewer stores.
 """
 
 _stores: dict[str, BaseStore] = {}

@@ -6,16 +6,19 @@ import itertools
 import json
 import logging
 import os
+import shutil
 import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from django_keyspace.exceptions import UncleanStore
 from django_keyspace.store import Store, clock
 from django_keyspace.store.files import folder
+from django_keyspace.store.files.closed_descriptors import identity_of
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, READERS_FILE, STATE_FILE
 from tests.store.helpers import got, put, small_options
 from tests.waiting import await_condition
@@ -186,3 +189,26 @@ def test_a_read_only_disk_is_named(tmp_path: Path) -> None:
     if "django_keyspace" not in done.stderr:
         pytest.skip("mounting is not allowed here")
     assert "mounted read-only" in done.stderr.splitlines()[-1]
+
+
+def open_inodes() -> set[object]:
+    return {identity_of(int(name)) for name in os.listdir("/dev/fd")}
+
+
+def test_the_inodes_of_a_deleted_store_are_not_free_until_lmdb_has_forgotten_them(tmp_path: Path) -> None:
+    store = make(tmp_path / "store")
+    put(store, b"k")
+    inodes = {store.folder.identity(DATA_FILE), store.folder.identity(READERS_FILE)}
+    environment = store.handle.environment
+    real_close = environment.lmdb.close
+    held = set()
+
+    def close() -> None:
+        real_close()
+        held.update(open_inodes())
+
+    environment.lmdb = SimpleNamespace(close=close)
+    shutil.rmtree(store.path)
+    store.handle.close()
+    assert inodes <= held
+    assert not inodes & open_inodes()
