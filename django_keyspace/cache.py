@@ -13,7 +13,8 @@ __all__ = ["cache", "get_cache"]
 
 Backend = TypeVar("Backend", bound=KeyspaceCache)
 
-cache = cast("KeyspaceCache", django_cache.cache)
+# Jedi needs the annotation, since it does not follow a cast to a quoted type.
+cache: KeyspaceCache = cast("KeyspaceCache", django_cache.cache)
 """Django's own proxy for the default cache, typed as ``KeyspaceCache``."""
 
 

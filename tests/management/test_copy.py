@@ -116,3 +116,14 @@ def test_bare_name_is_a_relative_folder(folder: Place, tmp_path: Path, monkeypat
     assert run("keyspace_copy", "folder", "new").error is None
     assert run("keyspace_count", "--location", tmp_path / "new").out == "1\n"
     assert "There is no store" in str(run("keyspace_copy", "missing", "new").error)
+
+
+def test_a_prefix_without_a_match_shows_the_form_of_stored_keys(place: Place, folder: Place) -> None:
+    place.put(":1:news", "today")
+    words = (place.location, folder.location, "--keep-existing", "--prefix")
+    ran = run("keyspace_copy", *words, "news")
+    assert ran.code == 0
+    assert "Stored keys look like :1:KEY" in ran.err
+    for copied in (1, 0):
+        ran = run("keyspace_copy", *words, ":1:news", "--json")
+        assert (ran.json["records"], ran.err) == (copied, "")

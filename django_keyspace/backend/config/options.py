@@ -135,6 +135,15 @@ _WHOLE: Final = re.compile(r"\s*[+-]?\d+\s*")
 _logged: set[str] = set()
 _SIZES: Final = ("max_bytes", "map_bytes", "value_bytes_max", "compress_min_bytes", "read_cache_bytes")
 _MAY_BE_NONE: Final = ("max_staleness_ms", "leader_timeout_ms")
+ALIAS_SETTINGS: Final = frozenset({"BACKEND", "LOCATION", "TIMEOUT", "KEY_PREFIX", "KEY_FUNCTION", "VERSION"})
+"""Django's settings that stand beside ``OPTIONS``."""
+_REDIS_PY_ADVICE: Final = {
+    "db": "Rename it to 'database'.",
+    "password": "For a node, rename it to 'secret'. For a folder, remove it.",
+    "socket_timeout": "Use 'timeout_ms', which takes milliseconds.",
+    "socket_connect_timeout": "Use 'timeout_ms', which takes milliseconds and includes connecting.",
+}
+"""For the options that Django's ``RedisCache`` passes to redis-py."""
 
 
 def timeout_problem(timeout: Any) -> str | None:
@@ -271,6 +280,12 @@ def _refuse_unknown(options: Mapping[str, object], is_remote: bool) -> None:
 def _unknown(name: str) -> str:
     problem = f"There is no option {shown(name, 80)} in OPTIONS."
     lower_case = str(name).lower()
+    if name == "timeout":  # pymemcache's name for the limit on a call
+        return f"{problem} Did you mean 'timeout_ms', which limits a call? For expiry, 'TIMEOUT' belongs one level up."
+    if lower_case.upper() in ALIAS_SETTINGS:
+        return f"{problem} {lower_case.upper()!r} belongs one level up, beside OPTIONS."
+    if lower_case in _REDIS_PY_ADVICE:
+        return f"{problem} {_REDIS_PY_ADVICE[lower_case]}"
     # A node has this flag. The nearest option, 'secret', would take the path for the secret itself.
     if lower_case in ("secret_file", "secret-file"):
         return (

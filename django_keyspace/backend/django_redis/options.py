@@ -11,7 +11,7 @@ from typing import Any, Final
 from django.conf import settings
 
 from django_keyspace.backend.config.foreign_options import restore_case, translate
-from django_keyspace.backend.config.options import OPTIONS
+from django_keyspace.backend.config.options import ALIAS_SETTINGS, OPTIONS
 from django_keyspace.backend.django_redis.client import ENCODING_OPTIONS
 from django_keyspace.protocol.locations import parse_store_location
 
@@ -52,7 +52,7 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
         if not is_used and value:  # an option that is off or empty asks for nothing
             ignored.append(str(name))
     if ignored:
-        _log_once(", ".join(sorted(ignored)))
+        _log_once(frozenset(ignored))
     translated |= native
     if len(_remembered) >= _REMEMBERED_MAX:
         _remembered.clear()
@@ -74,5 +74,10 @@ def _is_native(name: str) -> bool:
 
 
 @functools.cache
-def _log_once(names: str) -> None:
-    logger.warning("DjangoRedisCache ignores these OPTIONS, so you can remove them: %s.", names)
+def _log_once(ignored: frozenset[str]) -> None:
+    if misplaced := ", ".join(sorted(ignored & ALIAS_SETTINGS)):
+        logger.warning(
+            "DjangoRedisCache ignores these OPTIONS, which belong one level up, beside OPTIONS: %s.", misplaced
+        )
+    if needless := ", ".join(sorted(ignored - ALIAS_SETTINGS)):
+        logger.warning("DjangoRedisCache ignores these OPTIONS, so you can remove them: %s.", needless)

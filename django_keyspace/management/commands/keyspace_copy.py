@@ -26,7 +26,7 @@ from django_keyspace.management.transfer.copy_plan import (
     without_bystanders,
 )
 from django_keyspace.management.transfer.record_copy import MarkFile, RecordCopy
-from django_keyspace.management.transfer.record_pages import replaced_sentence
+from django_keyspace.management.transfer.record_pages import Database, replaced_sentence
 from django_keyspace.protocol.locations import parse_store_location
 
 
@@ -93,6 +93,8 @@ class Command(KeyspaceCommand):
                 copy = RecordCopy(source, target, plan, progress.advance, marks, warnings=warnings)
                 copy.replaced = 0 if there and not plan.keeps_existing else None
                 number = copy.run()
+            # With --keep-existing, keys can match although none is copied.
+            matches_nothing = bool(plan.prefix) and not number and not _has_match(source, plan)
         except KeyspaceError as error:
             more_words = f" To resume, run the command again with --mark {options['mark']}." if options["mark"] else ""
             raise CommandError(f"{error}{more_words}") from error
@@ -105,6 +107,21 @@ class Command(KeyspaceCommand):
             self.write_warnings(warnings)
         if copy.replaced:  # scripts read the count from the standard output
             self.stderr.write(replaced_sentence(copy.replaced), self.style.WARNING)
+        if matches_nothing:
+            self.stderr.write(
+                f"No keys match the prefix {options['prefix']!r}. Stored keys look like :1:KEY, or KEY_PREFIX:1:KEY if the "
+                "alias has a KEY_PREFIX.",
+                self.style.WARNING,
+            )
+
+
+def _has_match(source: Target, plan: CopyPlan) -> bool:
+    """Return whether the source has a key with the plan's prefix."""
+    for number in plan.databases:
+        pages = Database(source.engine.execute, number).pages(plan.prefix)
+        if next(pages, None):
+            return True
+    return False
 
 
 def _target(name: str, options: Options, *, makes_folder: bool = False) -> Target:

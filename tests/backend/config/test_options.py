@@ -268,6 +268,25 @@ def test_a_secret_file_is_sent_to_the_environment_variable() -> None:
     assert "Did you mean" not in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("TIMEOUT", "'TIMEOUT' belongs one level up"),
+        ("key_prefix", "'KEY_PREFIX' belongs one level up"),
+        ("KEY_FUNCTION", "'KEY_FUNCTION' belongs one level up"),
+        ("VERSION", "'VERSION' belongs one level up"),
+        ("db", "Rename it to 'database'"),
+        ("password", "rename it to 'secret'"),
+        ("socket_timeout", "'timeout_ms', which takes milliseconds"),
+    ],
+)
+def test_a_misplaced_or_foreign_option_gets_its_own_advice(name: str, advice: str) -> None:
+    with pytest.raises(ConfigurationError, match=advice) as caught:
+        make_config(REMOTE, {name: "confidential"})
+    assert "Did you mean" not in str(caught.value)
+    assert "confidential" not in str(caught.value)
+
+
 def test_an_address_with_one_slash_is_corrected() -> None:
     with pytest.raises(ConfigurationError, match="Write 'keyspace://cache:7080'"):
         make_config("keyspace:/cache:7080", {})

@@ -51,6 +51,12 @@ def test_options_are_translated_and_the_rest_is_logged_once(caplog):
     assert notice.endswith("CLIENT_CLASS, CONNECTION_POOL_KWARGS, MAX_ENTRIES, PASSWORD.")
 
 
+def test_a_misplaced_setting_is_not_called_needless(caplog):
+    config_of(OPTIONS={"KEY_PREFIX": "shop", "TIMEOUT": 60})
+    (notice,) = caplog.messages
+    assert notice.endswith("belong one level up, beside OPTIONS: KEY_PREFIX, TIMEOUT.")
+
+
 def test_the_most_specific_setting_wins(settings):
     assert config_of().on_error == "raise"
     settings.DJANGO_REDIS_IGNORE_EXCEPTIONS = True
@@ -145,3 +151,11 @@ def test_mypy_knows_the_methods(tmp_path):
     (view := tmp_path / "view.py").write_text(TYPED)
     done = subprocess.run([sys.executable, "-m", "mypy", view], cwd=PACKAGE_ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_jedi_completes_the_methods(tmp_path, monkeypatch):
+    jedi = pytest.importorskip("jedi")
+    monkeypatch.setattr(jedi.settings, "cache_directory", str(tmp_path))
+    script = jedi.Script("from django_keyspace.cache import cache\ncache.", environment=jedi.InterpreterEnvironment())
+    assert {"get_many", "test_and_set", "seize"} <= {completion.name for completion in script.complete()}
