@@ -97,6 +97,8 @@ class KeyspaceCache(FormerBases, KeyspaceMethods, KyotoMethods, DjangoRedisMetho
     - ``get_backend_timeout`` applies to every timeout. It may return a Unix time or a number of seconds.
     - If you override a method such as ``get``, its async version runs your method in a thread. Blocks and single flight do not
       call your method.
+    - If you override ``get`` without ``get_many``, Celery polls a group's results with one round trip for each task.
+    - If you override ``set``, or a tool such as Sentry wraps it, ``session.save()`` takes two round trips instead of one.
 
     With the subclass below, ``prune("")`` deletes the current tenant's records, but ``clear()`` deletes those of all tenants.
     The subclass does not separate the objects of key-value models, which ignore ``make_key``. Give those a tenant field.
@@ -968,7 +970,7 @@ class KeyspaceCache(FormerBases, KeyspaceMethods, KyotoMethods, DjangoRedisMetho
         - A saved model instance is identified by its concrete model, its primary key and the database that would save it. An
           object from a replica therefore has the same key as one from the primary.
         - Some equal arguments have different keys: ``1``, ``1.0`` and ``True``; ``Decimal("1.5")`` and ``Decimal("1.50")``; safe
-          and plain text; one moment in two time zones. A set and a frozenset have the same key.
+          and plain text; one moment in two time zones. A set and a frozenset have the same key, as do a dict and a frozendict.
         - A member of ``TextChoices``, ``IntegerChoices``, ``StrEnum`` or ``IntEnum`` has a different key from its plain value,
           and from equal members of other classes. ``invalidate`` with any of them forgets the results for all of them.
         - To find those results, ``invalidate`` lists keys. An alias with a ``KEY_FUNCTION`` can do that only if the function

@@ -12,6 +12,7 @@ has its own result, and ``invalidate`` finds all results for equal values by the
 
 from __future__ import annotations
 
+import builtins
 import functools
 import inspect
 import re
@@ -53,6 +54,7 @@ _PLAIN: Final = frozenset(
 )
 _ZONED: Final = frozenset({REAL.datetime, time})
 _ZONES: Final = frozenset({type(None), timezone, ZoneInfo})
+_FROZEN_DICT: Final = getattr(builtins, "frozendict", None)  # new in Python 3.15
 _MISSING: Final = object()
 _CLASSES_MARK: Final = "~"
 _CLASSES_DIGEST_BYTES: Final = 8
@@ -395,7 +397,7 @@ def argument_text(value: Any, name: str) -> str:
     if kind is set or kind is frozenset:
         members = [argument_text(item, name) for item in value]
         return "set(" + _in_order(members) + ")"
-    if kind is dict:
+    if kind is dict or kind is _FROZEN_DICT:
         pairs = [f"{argument_text(word, name)}:{argument_text(item, name)}" for word, item in value.items()]
         return "{" + _in_order(pairs) + "}"
     if isinstance(value, LazyObject | Promise):

@@ -9,6 +9,7 @@ import gc
 import inspect
 import re
 import sys
+import types
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from types import (
@@ -22,12 +23,15 @@ from types import (
 )
 from typing import Any, Final
 
+from django_keyspace._utils.interrupts import reraise_interrupt
+
 _PARSING_MODULES: Final = re.compile(
     r"(_?abc|base64|binascii|builtins|_?collections|csv|dataclasses|datetime|decimal|enum|fractions|ipaddress|json|math|re"
     r"|reprlib|string|typing|unicodedata|urllib\.parse|uuid|zoneinfo|django\.core\.(exceptions|validators)|django\.db\.models"
     r"|django\.utils\.(dateparse|encoding|functional|text|timezone|translation))(\.|$)"
 )
 _DYNAMIC_BUILTINS: Final = frozenset({"__import__", "compile", "eval", "exec", "getattr", "globals", "vars"})
+_LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)  # new in Python 3.15
 
 
 def only_parses(method: object, owner: object) -> bool:
@@ -47,6 +51,8 @@ def only_parses(method: object, owner: object) -> bool:
 def _parts_of(each: Any, owner: object) -> Iterable[object] | None:
     """Return the objects that an object may call. Returns None if its code is not readable, and may run its input."""
     kind = type(each)  # isinstance() would evaluate a lazy object
+    if kind is _LAZY_IMPORT:
+        return _imported_by(each)
     if issubclass(kind, ModuleType):
         return () if each is not builtins and _is_parsing_module(each.__name__) else None
     if kind in (BuiltinFunctionType, MethodDescriptorType, WrapperDescriptorType, MemberDescriptorType):
@@ -61,6 +67,15 @@ def _parts_of(each: Any, owner: object) -> Iterable[object] | None:
     if issubclass(kind, type):
         return () if _is_parsing_module(each.__module__) else [*each.__bases__, *vars(each).values()]
     return [kind, *gc.get_referents(each)]
+
+
+def _imported_by(lazy_import: Any) -> list[object] | None:
+    """Carry out a lazy import, so that the answer does not depend on whether its name has been used. Returns None if it fails."""
+    try:
+        return [lazy_import.resolve()]
+    except Exception as error:  # a module can raise anything, and the site may never use this one
+        reraise_interrupt(error)
+        return None
 
 
 def _is_parsing_module(name: str) -> bool:

@@ -14,7 +14,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from itertools import accumulate
-from os.path import commonprefix
 from typing import Any, Final
 
 from msgpack import Packer, unpackb
@@ -423,7 +422,10 @@ def _recounted(branch: Node, stored: bytes, pack: Callable[[Node], bytes]) -> by
 
 def separator_between(low: bytes, high: bytes) -> bytes:
     """Return the shortest prefix of ``high`` that sorts after ``low``."""
-    return high[: len(commonprefix((low, high))) + 1]  # noqa: RUF071
+    for index, (low_byte, high_byte) in enumerate(zip(low, high, strict=False)):
+        if low_byte != high_byte:
+            return high[: index + 1]
+    return high[: len(low) + 1]
 
 
 def is_branch(node: Node) -> bool:
