@@ -43,7 +43,8 @@ _keyspace_is_new_enough() {
 
 # Set `base_python` to a Python of at least 3.11 that can make virtual environments, or end with what to install.
 _keyspace_find_python() {
-    local candidates=(python3.14 python3.13 python3.12 python3.11 python3)
+    # Later versions come last, since the dependencies may have no wheels for them yet.
+    local candidates=(python3.{15..11} python3 python3.{16..40})
     local candidate version too_old="" without_venv=""
     if [[ -n "${PYTHON:-}" ]]; then
         candidates=("$PYTHON")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import random
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -23,7 +24,7 @@ from django_keyspace.backend import alias_state
 from django_keyspace.exceptions import NotSupported
 from django_keyspace.kv import registry as models
 from django_keyspace.store import forget_store, registry
-from tests import cleanup, compiled_form, memory_folder, quick
+from tests import cleanup, compiled_form, left_out, memory_folder, quick
 
 PROMISED_ON_WINDOWS = {
     ".": ("contract", "dashboard", "kv", "management", "platforms", "project", "test_docs.py", "test_isolation.py"),
@@ -79,6 +80,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     memory_folder.use(config)
+    # Only .ci/run asks for this, so that a later Python does not break a user's run.
+    if os.environ.get("KEYSPACE_DEPRECATIONS") == "error":
+        config.addinivalue_line("filterwarnings", "error::DeprecationWarning:django_keyspace")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    left_out.record(terminalreporter.stats.get("skipped", []))
 
 
 def pytest_collection_finish() -> None:

@@ -125,6 +125,13 @@ def test_unsuitable_candidates_are_skipped(machine: Machine) -> None:
     assert "could not be made" in done.stderr
 
 
+@pytest.mark.parametrize("version", ["3.15", "3.16", "3.20"])
+def test_a_new_python_is_found_by_its_versioned_name(machine: Machine, version: str) -> None:
+    machine.add_stub("python3", "3.9")
+    machine.add_stub(f"python{version}", version)
+    assert f"(python{version}, " in machine.run().stdout
+
+
 def test_foreign_folder_is_not_overwritten(machine: Machine) -> None:
     machine.add_stub("python3", "3.12")
     machine.venv.mkdir()
@@ -202,6 +209,39 @@ def test_a_check_that_cannot_run_is_recorded(machine: Machine) -> None:
     record = machine.home / "left-out"
     assert machine.run(".ci/wine", KEYSPACE_LEFT_OUT=str(record)).returncode == 0
     assert record.read_text() == "Windows, because wine is not installed\n"
+
+
+def run_pytest(folder: Path, *arguments: str, **variables: str) -> str:
+    """Run a folder's tests with the project's hooks, and return the output."""
+    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", *arguments]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)} | variables
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True).stdout
+
+
+@pytest.mark.slow
+def test_skipped_tests_are_recorded(tmp_path: Path) -> None:
+    (tmp_path / "test_a.py").write_text("import pytest; pytest.skip('needs etcd', allow_module_level=True)")
+    (tmp_path / "test_b.py").write_text(
+        "import pytest\n"
+        "@pytest.mark.parametrize('reason', ['needs promtool', 'needs promtool', 'needs macOS'])\n"
+        "def test(reason): pytest.skip(reason)"
+    )
+    record = tmp_path / "left-out"
+    output = run_pytest(tmp_path, "-n", "1", KEYSPACE_SKIPS_FILE=str(record))
+    lines = set(record.read_text().splitlines())
+    assert lines == {"tests in test_a.py: needs etcd", "tests in test_b.py: needs promtool"}, output
+
+
+@pytest.mark.slow
+def test_only_the_packages_deprecated_calls_become_errors(tmp_path: Path) -> None:
+    (tmp_path / "test_a.py").write_text(
+        "import pytest, warnings\n"
+        "@pytest.mark.parametrize('module', ['django_keyspace.store', 'celery'])\n"
+        "def test(module): warnings.warn_explicit('old', DeprecationWarning, 'file', 1, module)"
+    )
+    output = run_pytest(tmp_path, KEYSPACE_DEPRECATIONS="error")
+    assert "FAILED test_a.py::test[django_keyspace.store]" in output
+    assert "1 failed, 1 passed" in output
 
 
 @pytest.mark.slow

@@ -257,6 +257,17 @@ def test_pickles_are_loaded_only_by_an_explicit_option(cache) -> None:
         assert cache.get_many(["off", "list", "old", "gone"]) == {"off": False, "list": [1, "a"], "old": {"a": 1}}
 
 
+@pytest.mark.parametrize(
+    "library", ["lz4.frame", "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"]
+)
+def test_the_extras_lz4_and_zstd_decompress_values(cache, library: str) -> None:
+    page = {"html": "<li>tea</li>" * 100}
+    compressed = pytest.importorskip(library).compress(pickle.dumps(page))
+    with serving(FakeRedis, {b":1:page": (compressed, -1)}) as server:
+        imported(f"redis://{server.address}/0", strip=":1:", trust_pickles=True)
+    assert cache.get("page") == page
+
+
 def test_the_prefix_of_djangos_backends_is_found(cache, monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(FakeRedis, DJANGOS) as server:
         source = f"redis://{server.address}/0"

@@ -10,7 +10,11 @@ import pytest
 
 from django_keyspace.testing import running_node
 
-kt = pytest.importorskip("kt", reason="the library kt is not installed", exc_type=ImportError)
+kt = pytest.importorskip(
+    "kt",
+    reason="Kyoto Tycoon's client kt is not installed (the package index's kt is another project)",
+    exc_type=ImportError,
+)
 
 
 @pytest.fixture(scope="module")
