@@ -29,8 +29,10 @@ SAMPLE = (
 """Tests of nodes and clusters that run despite their folder or markers. They must pass on a busy machine with only Python."""
 DETERMINISTIC = (
     "tests/client/test_confirmed_reads.py",
+    "tests/client/test_consistency.py",
     "tests/client/test_old_nodes.py",
     "tests/client/test_retries.py",
+    "tests/client/test_sequence_numbers.py",
     "tests/client/test_single_node_retries.py",
     "tests/client/test_witnesses.py",
     "tests/management/test_permissions.py",

@@ -17,13 +17,15 @@ from django_keyspace.exceptions import (
     NotLeader,
     Overloaded,
     StorageError,
+    UnknownOutcome,
     ValueTooLarge,
 )
 from django_keyspace.node.raft import COMMANDS
-from django_keyspace.node.replication.proposals import Group, Proposals
+from django_keyspace.node.replication.proposals import PACKING, Group, Proposals
 from django_keyspace.node.runtime_settings import RuntimeSettings
-from django_keyspace.node.state.entries import logged_calls
+from django_keyspace.node.state.entries import ENTRY_VERSION, logged_calls
 from django_keyspace.node.write_queue import Proposal
+from django_keyspace.operations.collections import collection_call
 from tests.node.replicas import Cluster, Node, delete, entries_of, incr, once, put, session_of, val
 
 Make = Callable[..., Cluster]
@@ -98,6 +100,20 @@ def test_entry_replaced_by_another_term_fails_with_leadership_lost() -> None:
     proposals.add_in_flight(5, 2, Group(proposals.take()))
     proposals.applied(5, 3, ["another one's result"])
     assert [type(result) for result in results] == [LeadershipLost]
+
+
+def test_a_write_refused_during_packing_is_not_proposed_in_a_later_term() -> None:
+    proposals = Proposals(RuntimeSettings(), lambda: 0)
+    (results,) = waiting(proposals, (1, 1))
+    refused = Group(proposals.take())
+    proposals.add_in_flight(PACKING, 2, refused)
+    proposals.leadership_ended(NotLeader("Nothing was done."))
+    assert [type(result) for result in results] == [NotLeader]
+    waiting(proposals, (1, 1))
+    later = Group(proposals.take())
+    proposals.add_in_flight(PACKING, 3, later)
+    assert not proposals.packed(refused)
+    assert proposals.packed(later)
 
 
 # --- In a cluster -----------------------------------------------------------------------------------------------------
@@ -216,6 +232,22 @@ def test_full_store_refuses_growth_and_allows_deletes(cluster: Cluster) -> None:
         leader.write(delete(b"big-%d" % victim))
     assert leader.write(put(b"more", bytes(60_000))) == [True]
     cluster.settle()
+
+
+def test_a_retry_that_a_full_store_refuses_has_an_unknown_outcome(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """NoSpace would promise that nothing was written, but the first attempt may still be applied."""
+    leader = cluster.leader()
+    leader.entry_versions |= {follower.id: ENTRY_VERSION for follower in cluster.followers()}
+    log_ms = leader.runtime.log_time_ms()
+    full = leader.machine.plan([], log_ms)._replace(refusal=NoSpace("full"))
+    monkeypatch.setattr(leader.machine, "plan", lambda calls, log_ms: full)
+    session = session_of(log_ms)
+    # A retry is refused only if it may store more than it carries.
+    union = collection_call(0, "sunionstore", [b"both", b"a", b"b"])
+    answers = leader.write(once(session, 1, union, again=True), once(session, 2, union))
+    assert [type(answer) for answer in answers] == [UnknownOutcome, NoSpace]
 
 
 def test_step_down_marks_inflight_unknown_and_rejects_queued(make_cluster: Make) -> None:

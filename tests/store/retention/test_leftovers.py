@@ -95,6 +95,25 @@ def test_keys_can_be_written_again_before_their_rows_are_freed(store: Store, del
     assert len([row for row, _ in shared_rows(store) if row < b"\x80"]) == len(KEYS), "each has its deadline entry"
 
 
+def test_a_key_written_again_with_another_deadline_loses_its_old_entry(store: Store) -> None:
+    items = [(b"page:%d" % number, val(b"v")) for number in range(1_000)]
+    store.write("set_many", 0, items, HOUR_MS)
+    store.write(*DELETIONS["prune"])
+    store.write("set_many", 0, items, 2 * HOUR_MS)
+    assert spare_rows(store)
+    store.write(*FREE_ALL)
+    assert len(shared_rows(store)) == len(items) and not spare_rows(store)
+
+
+def test_rows_are_freed_under_a_prefix_that_is_too_long_for_a_note(store: Store) -> None:
+    prefix = b"page:" + b"x" * 300
+    store.write("set_many", 0, [(prefix + key, val(b"v")) for key in KEYS], HOUR_MS)
+    store.write("prune", 0, prefix)
+    assert spare_rows(store)
+    store.write(*FREE_ALL)
+    assert shared_rows(store) == []
+
+
 def test_a_second_clear_also_frees_rows_that_the_first_has_passed(store: Store) -> None:
     items = [(b"%d" % number, val(b"v")) for number in range(1_000)]
     for timeout_ms in (2 * HOUR_MS, HOUR_MS):  # the entries of earlier deadlines come first in the table
