@@ -41,6 +41,7 @@ DETERMINISTIC = (
     "tests/node/replication/test_driver.py",
     "tests/node/replication/test_exactly_once.py",
     "tests/node/replication/test_group_commit.py",
+    "tests/node/replication/test_partly_applied_groups.py",
     "tests/node/replication/test_persistence.py",
     "tests/node/replication/test_proposals.py",
     "tests/node/replication/test_provisional.py",

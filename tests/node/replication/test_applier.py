@@ -95,15 +95,6 @@ def test_small_entries_are_applied_at_once_and_together() -> None:
     assert bench.applier.is_idle and not bench.beside
 
 
-def test_entries_that_a_transaction_had_no_room_for_keep_their_order() -> None:
-    bench = Bench()
-    apply_all = bench.apply
-    bench.apply = lambda entries: apply_all(entries[:2])
-    bench.applier.put([entry(index) for index in range(1, 6)])
-    assert bench.applied_groups == [[1, 2], [3, 4], [5]]
-    assert bench.told == [(index, [f"{index}.0"]) for index in range(1, 6)]
-
-
 def test_entries_without_waiters_are_deferred_and_batched() -> None:
     bench = Bench()
     bench.applier.put([entry(1)], at_once=False)
