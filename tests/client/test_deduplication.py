@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.client import deduplication
-from django_keyspace.client.deduplication import ClientSession, Sessions
+from django_keyspace.client.deduplication import ClientSession, Request, Sessions
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.operations import SESSION_WINDOW
 from django_keyspace.protocol.addresses import Endpoint, parse_location
@@ -270,3 +270,69 @@ def test_expired_session_is_renewed_silently(do: Call, age_s: float, engine: Rem
     assert do(engine, *COUNT) == 2
     assert mine._current is not None and mine._current is not old
     assert engine.execute(*LOOK) == 2
+
+
+# --- A client's sessions, without a node
+
+
+def test_sequences_and_the_lowest_outstanding_one() -> None:
+    mine = Sessions()
+    assert mine.take() is None  # no node was contacted yet
+    mine.met(1_700_000_000_000)
+    places = [mine.take() for _ in range(4)]
+    session = places[0][0]
+    assert [place[1:] for place in places] == [(1, 1), (2, 1), (3, 1), (4, 1)]
+    assert session.id[:8] >= (1_700_000_000_000).to_bytes(8, "big") and len(session.id) == 24
+    mine.give_back(session, 1)
+    mine.give_back(session, 3)
+    assert mine.take() == (session, 5, 2)
+    for sequence in (2, 4, 5):
+        mine.give_back(session, sequence)
+    assert mine.take() == (session, 6, 6)
+
+
+def test_slow_write_does_not_block_the_others() -> None:
+    mine = Sessions()
+    mine.met(1_000)
+    slow = mine.take()
+    for _ in range(SESSION_WINDOW - 1):
+        session, sequence, lowest = mine.take()
+        assert session is slow[0] and sequence - lowest < SESSION_WINDOW
+        mine.give_back(session, sequence)
+    session, sequence, lowest = mine.take()
+    assert session is not slow[0] and (sequence, lowest) == (1, 1)
+
+
+def test_idle_session_is_not_reused() -> None:
+    mine = Sessions()
+    mine.met(1_000)
+    session, sequence, _ = mine.take()
+    session.used_s -= deduplication.IDLE_S_MAX + 1
+    assert mine.take()[0] is session  # a write is outstanding, so the session must be kept
+    mine.give_back(session, sequence)
+    mine.give_back(session, 2)
+    session.used_s -= deduplication.IDLE_S_MAX + 1
+    assert mine.take()[0] is not session
+
+
+def test_reads_and_nodes_without_sessions_get_plain_requests() -> None:
+    mine = Sessions()
+    mine.met(1_000)
+    assert Request(mine, "get", (0, b"k")).parts() == ("get", (0, b"k"))
+    mine.met(None)
+    request = Request(mine, "delete", (0, b"k"))
+    assert request.parts() == ("delete", (0, b"k"))
+    assert not request.has_session
+
+
+def test_request_keeps_its_sequence_until_it_ends() -> None:
+    mine = Sessions()
+    mine.met(1_000)
+    request = Request(mine, "delete", (0, b"k"))
+    first = request.parts()
+    request.again = True
+    name, arguments = request.parts()
+    assert (name, arguments) == ("once", (*first[1][:3], True, ("delete", 0, b"k"), None))
+    assert mine._current.out
+    request.end()
+    assert not mine._current.out
