@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 from django_keyspace._utils.textfiles import without_comments
@@ -38,7 +39,7 @@ class CredentialReloader:
     def __init__(self, config: NodeConfig, tls: ServerTls | None) -> None:
         self._file = config.secret_file
         self._can_reread = os.path.isfile(self._file or "")  # a pipe can be read only once
-        self._etcd_cert = config.etcd.cert
+        self._etcd = config.etcd
         self._tls = tls
         self._watch: asyncio.TimerHandle | None = None
         self._warn_at_s = 0.0
@@ -79,11 +80,21 @@ class CredentialReloader:
         found = self._tls.warnings() if self._tls is not None else []
         if about_secret := self._about_secret_file():
             found.append(about_secret)
-        if self._etcd_cert is not None:
-            for validity in validity_of(self._etcd_cert):
-                if when := validity.ending():
-                    found.append(f"A certificate in {self._etcd_cert} {when}. Replace the file.")
-        return found
+        return found + self._about_etcd_files()
+
+    def _about_etcd_files(self) -> list[str]:
+        etcd = self._etcd
+        if etcd.ca is None and etcd.cert is None:
+            return []
+        try:
+            # Loading the system's CAs would hold up the event loop, so the certificate stands in for them.
+            replace(etcd, ca=etcd.ca or etcd.cert).read_tls()
+        except ConfigurationError as error:
+            return [f"A restart would fail. {error} Restore the files."]
+        if etcd.cert is None:
+            return []
+        endings = [validity.ending() for validity in validity_of(etcd.cert)]
+        return [f"A certificate in {etcd.cert} {when}. Replace the file." for when in endings if when]
 
     def _about_secret_file(self) -> str | None:
         """Return a warning if a restart would refuse the secret file, or would find another secret in it."""

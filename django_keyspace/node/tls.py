@@ -87,6 +87,7 @@ class ServerTls:
         self._ca = ca
         self._peer_ca: str | None = None
         self._host: str | None = None
+        self._named_host_at_start = False
         self._meets_peers = False
         self._seen: list[bytes | None] = []
         self._refusal: str | None = None  # why the files in _seen were not loaded
@@ -117,6 +118,7 @@ class ServerTls:
         self._host = host
         self._meets_peers = True
         self._now = self._read()
+        self._named_host_at_start = host is not None and self._now.is_valid_for(host)
         self.context = self._now.accepting
         self._listen_with(self.context)
 
@@ -264,11 +266,12 @@ class ServerTls:
         try:
             contexts.link(host)
         except ssl.SSLCertVerificationError as error:
-            if error.verify_code in _OTHER_HOST:
-                return  # the chain is verified first, and other nodes may reach this one by another name
+            if error.verify_code in _OTHER_HOST and not self._named_host_at_start:
+                return  # the chain is verified first, and other nodes reach this one by another name
             raise ConfigurationError(
                 f"Other nodes would refuse the certificate {self._cert}: {error.verify_message}. "
-                "It needs its whole chain, a CA that is in --tls-peer-ca, and the key usages serverAuth and clientAuth."
+                "It needs its whole chain, a CA that is in --tls-peer-ca, the advertised host in its subjectAltName, "
+                "and the key usages serverAuth and clientAuth."
             ) from error
         except (ssl.SSLError, ValueError) as error:
             raise ConfigurationError(f"The certificate {self._cert} cannot be used: {_why(error)}.") from error

@@ -15,7 +15,7 @@ import pytest
 
 from django_keyspace.node.server.monitoring.metrics import MORE_GAUGES
 from django_keyspace.prometheus import StoreCollector
-from django_keyspace.testing import RunningCluster, RunningNode, running_node
+from django_keyspace.testing import RunningCluster, RunningNode, running_cluster, running_node
 from django_keyspace.testing.cluster import ask_node
 from tests.certificates import Certificates
 from tests.doc_pages import codes, read, table_rows
@@ -131,6 +131,14 @@ def test_hits_and_misses(kind: str, request: pytest.FixtureRequest, tmp_path: Pa
         place.engine.execute("get_many", 0, [b"a", b"none"])
         after = counts()
     assert (after[0] - before[0], after[1] - before[1]) == (2, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.node
+def test_only_voters_export_their_settings() -> None:
+    with running_cluster(2, http="127.0.0.1:0", max_bytes=2**26) as cluster:
+        assert f'keyspace_cluster_setting_info{{setting="max_bytes",value="{2**26}"}} 1' in page(cluster.leader())
+        assert "keyspace_cluster_setting_info" not in page(cluster.join("web"))
 
 
 HEALTHY = {

@@ -17,7 +17,7 @@ from django_keyspace.protocol.security import Security, Tls
 from django_keyspace.testing import RunningCluster
 from tests.certificates import Certificates
 from tests.management.conftest import alias_at, run
-from tests.management.fakes import LOCATION, FakeCluster, alone, answers_of, member, status
+from tests.management.fakes import LOCATION, FakeCluster, address_of, alone, answers_of, member, status
 
 FIRST = "keyspace://127.0.0.1:7001"
 
@@ -92,20 +92,51 @@ def test_a_voter_that_only_the_leader_reaches(cluster: FakeCluster, location: st
     assert risk["nodes"] == ["n3"] and "firewall" in risk["message"]
 
 
-def test_a_voter_that_refuses_the_caller(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", ["n2", "n4"])
+def test_a_member_that_refuses_the_caller(cluster: FakeCluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    add(cluster, "n4", "learner")
+
     def ask(endpoint: Any, *call: Any, **options: Any) -> Any:
-        if endpoint.port == 7002:
+        if str(endpoint) == address_of(name):
             raise AuthenticationFailed("The secret differs.")
         return cluster.ask(endpoint, *call, **options)
 
     monkeypatch.setattr(node_client, "ask_node", ask)
     (risk,) = risks()
-    assert risk["nodes"] == ["n2"] and risk["message"].endswith("The secret differs.")
+    assert risk["nodes"] == [name] and risk["message"].endswith("The secret differs.")
 
 
 def test_voters_behind_one_address_need_not_answer_at_their_own(cluster: FakeCluster) -> None:
     cluster.statuses = {"n1": status("n1", "leader", address="127.0.0.1:7999")}
     assert risks("keyspace://127.0.0.1:7999") == []
+
+
+def test_each_voter_needs_a_published_port(cluster: FakeCluster) -> None:
+    cluster.statuses["n1"]["address"] = "127.0.0.1:7991"
+    cluster.statuses["n2"]["address"] = "127.0.0.1:7992"
+    del cluster.statuses["n3"]
+    (risk,) = risks("keyspace://127.0.0.1:7991,127.0.0.1:7992")
+    assert risk["nodes"] == ["n3"]
+
+
+def test_a_caller_with_both_secrets_notices_a_missed_member(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = "old-" * 8
+    new = "new-" * 8
+    accepted = {7001: {old, new}, 7002: {old, new}, 7003: {old}}
+
+    def ask(endpoint: Any, security: Security, *call: Any, **options: Any) -> Any:
+        if accepted[endpoint.port].isdisjoint(security.secret.decode().split()):
+            raise AuthenticationFailed("The secret differs.")
+        return cluster.ask(endpoint, security, *call, **options)
+
+    monkeypatch.setattr(node_client, "ask_node", ask)
+    monkeypatch.setenv("KEYSPACE_SECRET", f"{new}\n{old}")
+    assert risks() == []
+    accepted[7001] = {new}
+    (risk,) = risks()
+    assert "The secret of n3 differs from that of n1" in risk["message"]
 
 
 def test_a_voter_of_five_that_is_down_is_one_risk(cluster: FakeCluster) -> None:

@@ -84,6 +84,15 @@ def test_a_certificate_without_its_chain_is_named_until_it_is_replaced(host: str
     assert tls.warnings() == []
 
 
+def test_a_forced_certificate_that_lost_the_advertised_host(tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    tls = ServerTls(files.cert, files.key, None)
+    tls.meet_peers(files.ca, "127.0.0.1")
+    files.issue("node", "another.name.test")
+    assert tls.reload()
+    assert "not valid for '127.0.0.1'" in tls.warnings()[0]
+
+
 def test_a_key_that_others_can_read(tmp_path: Path) -> None:
     files = Certificates(tmp_path)
     tls = ServerTls(files.cert, files.key, None)
@@ -92,11 +101,14 @@ def test_a_key_that_others_can_read(tmp_path: Path) -> None:
     assert f"chmod 600 {files.key}" in warning
 
 
-def test_the_certificate_for_etcd_ends_soon(tmp_path: Path) -> None:
+def test_the_certificate_for_etcd(tmp_path: Path) -> None:
     cert, key = Certificates(tmp_path).issue("etcd", "n1", not_after=datetime.now(UTC) + timedelta(days=3))
     options = {"id": "n1", "data": "data", "log": "etcds://127.0.0.1:1/shop", "etcd_cert": cert, "etcd_key": key}
-    (warning,) = CredentialReloader(config_from(options), None).warnings()
+    credentials = CredentialReloader(config_from(options), None)
+    (warning,) = credentials.warnings()
     assert f"{cert} ends in 3 days" in warning
+    os.unlink(key)
+    assert "A restart would fail" in credentials.warnings()[-1]
 
 
 @pytest.mark.parametrize("flags", [["--tls-peer-ca"], ["--join", "127.0.0.1:1", "--tls-ca"]])

@@ -37,7 +37,10 @@ def restart_with(node: RunningNode, secret: str) -> None:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_client_reads_its_file_again(node: RunningNode, tmp_path: Path, is_async: bool) -> None:
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_a_client_reads_its_file_again(node: RunningNode, tmp_path: Path, is_async: bool, is_cluster: bool) -> None:
+    if is_cluster:
+        assert run("keyspace_members", "create", "--location", node.location).error is None
     cache = KeyspaceCache(node.location, {"OPTIONS": {"replica": False}})
 
     def count() -> int:

@@ -6,9 +6,11 @@ Open connections and loaded files hide such faults from the leader, so this modu
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import combinations
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from django_keyspace._utils.textfiles import without_comments
 from django_keyspace.exceptions import AuthenticationFailed, ProtocolError
 from django_keyspace.management.cluster.diagnosis import (
     Answers,
@@ -17,11 +19,15 @@ from django_keyspace.management.cluster.diagnosis import (
     warnings_of,
     without_start_advice,
 )
-from django_keyspace.management.cluster.node_client import NodeGroup
+from django_keyspace.management.cluster.node_client import NodeGroup, ask_all
 from django_keyspace.management.output.tables import size
 from django_keyspace.node.shared_settings import SHARED
 from django_keyspace.protocol.certificates import validity_of
-from django_keyspace.protocol.security import Tls
+from django_keyspace.protocol.security import Security, Tls
+from django_keyspace.protocol.shared_secret import secrets_of
+
+_REFUSALS: Final = (AuthenticationFailed, ProtocolError)
+"""The errors of a node that runs, but has another secret or does not accept the certificates."""
 
 
 class Risk(NamedTuple):
@@ -50,7 +56,9 @@ def risks_of(answers: Answers, group: NodeGroup) -> tuple[Risk, ...]:
         # With a log in etcd, no member is called a voter, but each can lead.
         voters = [member for member in members if member["role"] != "learner"]
         risks += _of_settings(answers, voters)
-        risks += _of_unusable_voters(answers, voters, group)
+        risks += _of_refusals(answers, members)
+        risks += _of_two_secrets(answers, members, group)
+        risks += _of_silent_voters(answers, voters, group)
         risks += _of_links(answers, voters)
         risks += _of_learners(members)
         risks += _of_location(answers, members, group)
@@ -74,6 +82,28 @@ def _of_credentials(answers: Answers) -> Iterator[Risk]:
     for status in answers.statuses:
         for message in about_credentials(status):
             yield Risk((status["node"],), message)
+
+
+def _of_two_secrets(answers: Answers, members: list[dict[str, Any]], group: NodeGroup) -> Iterator[Risk]:
+    """Yield a risk if the members accept the caller only because it has both secrets of a rotation. This asks them again."""
+    secrets = secrets_of(without_comments(group.security.secret or b""))
+    if len(secrets) == 1:
+        return
+    ids = {member["id"] for member in members}
+    names = {answer.endpoint: answer.name for answer in answers.answers if answer.status and answer.member_id in ids}
+
+    def refusing(secret: bytes) -> list[str]:
+        with_one = replace(group, endpoints=tuple(names), security=Security(secret, group.security.tls))
+        errors = {answer.endpoint: answer.error for answer in ask_all(with_one).answers}
+        return [name for endpoint, name in names.items() if isinstance(errors[endpoint], AuthenticationFailed)]
+
+    without_first, without_second = map(refusing, secrets)
+    if without_first and without_second:
+        yield Risk(
+            (*without_first, *without_second),
+            f"The secret of {', '.join(without_first)} differs from that of {', '.join(without_second)}, so they cannot "
+            "link again. Give all nodes the same secret file, and send them SIGHUP.",
+        )
 
 
 def _of_own_certificates(tls: Tls | None) -> Iterator[Risk]:
@@ -143,7 +173,7 @@ def _of_learners(members: list[dict[str, Any]]) -> Iterator[Risk]:
         yield Risk(
             tuple(learners),
             f"With one more voter, the cluster would survive one more failure. Learners do not vote: {', '.join(learners)}. "
-            f"To promote one, run keyspace_members add {learners[0]}.",
+            f"If {learners[0]} has the voters' settings, promote it with keyspace_members add {learners[0]}.",
         )
 
 
@@ -154,17 +184,24 @@ def _is_down(voter: dict[str, Any], answers: Answers) -> bool:
     return not voter["is_connected"] and voter["id"] not in _statuses_by_id(answers)
 
 
-def _of_unusable_voters(answers: Answers, voters: list[dict[str, Any]], group: NodeGroup) -> Iterator[Risk]:
-    errors = {answer.member_id: answer.error for answer in answers.answers if answer.error is not None}
-    is_balanced = _is_behind_one_address(answers, voters, group)
+def _of_refusals(answers: Answers, members: list[dict[str, Any]]) -> Iterator[Risk]:
+    """Yield a risk for each member with which the handshake failed. Its links may only work because they are still open."""
+    ids = {member["id"] for member in members}
+    for answer in answers.answers:
+        if answer.member_id in ids and isinstance(answer.error, _REFUSALS):
+            yield Risk((answer.name,), f"{answer.name} is unreachable from here. {answer.error}")
+
+
+def _of_silent_voters(answers: Answers, voters: list[dict[str, Any]], group: NodeGroup) -> Iterator[Risk]:
+    errors = {answer.member_id: answer.error for answer in answers.answers}
     for voter in voters:
         name = voter["name"]
         error = errors.get(voter["id"])
-        if isinstance(error, AuthenticationFailed | ProtocolError):
-            yield Risk((name,), f"{name} is unreachable from here. Calls would fail while it leads. {error}")
-        elif _is_down(voter, answers):
+        if error is None or isinstance(error, _REFUSALS):
+            continue
+        if _is_down(voter, answers):
             yield Risk((name,), f"{name} is unreachable from here and from the leader. Start it, or replace it.")
-        elif error is not None and not is_balanced:
+        elif not _is_behind_one_address(answers, voters, group):
             yield Risk(
                 (name,),
                 f"{name} is unreachable from here. Calls would fail while it leads. {without_start_advice(str(error))} "
