@@ -53,10 +53,12 @@ def lowest_free() -> int:
 @contextmanager
 def protect_strangers(descriptors: Mapping[int, Identity]) -> Iterator[None]:
     """Protect unrelated files that have reused a library's descriptor numbers, while the library closes them."""
+    # A copy must not get a free number that the library is about to close.
+    lowest = max([2, *descriptors]) + 1
     kept = []
     for descriptor, identity in descriptors.items():
         if identity_of(descriptor) not in (identity, None):
-            kept.append((descriptor, duplicate_above(descriptor, 3), os.get_inheritable(descriptor)))
+            kept.append((descriptor, duplicate_above(descriptor, lowest), os.get_inheritable(descriptor)))
     try:
         yield
     finally:

@@ -48,6 +48,33 @@ def test_a_daemon_that_closes_all_descriptors(tmp_path: Path, how: str, end: str
     run(DAEMON, str(tmp_path / "store"), how, end)
 
 
+FEW_FILES = """
+import os, sys
+from pathlib import Path
+from django_keyspace.store import open_store, shutdown_all
+from tests.store.helpers import put, small_options
+folder = sys.argv[1]
+for count in range(1, 10):
+    store = open_store(folder, small_options())
+    put(store, b"before")
+    store._maintenance.stop()
+    os.closerange(3, 4096)
+    logs = [open(f"{folder}.{number}", "wb", buffering=0) for number in range(count)]
+    put(store, b"after")
+    for log in logs:
+        log.write(b"a line")
+        log.close()
+        assert Path(log.name).read_bytes() == b"a line", count
+    shutdown_all()
+print("done", flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_daemon_that_reuses_only_some_of_the_numbers(tmp_path: Path) -> None:
+    run(FEW_FILES, str(tmp_path / "store"))
+
+
 TWO_STORES = """
 import ctypes, os, subprocess, sys
 from django_keyspace.store import open_store, shutdown_all
