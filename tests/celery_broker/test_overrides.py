@@ -231,3 +231,20 @@ def test_the_broker_reads_its_bindings_and_leases(
     assert bodies(receive()) == [1]
     other.transport.session._reclaim()
     assert receive() == []
+
+
+def test_an_encrypted_binding_may_be_removed_after_the_listing(
+    connect: Connect, settings: Any, store_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.CACHES = {**settings.CACHES, "Jobs": alias_of(Encrypting, store_folder)}
+    channel = connect().default_channel
+    for name in ("leaves", "stays"):
+        kombu.Queue(name, kombu.Exchange("news", "topic"), "#")(channel).declare()
+
+    def list_and_unbind(cache: KeyspaceCache, prefix: str) -> dict[str, Any]:
+        listed = KeyspaceCache.list_key_values(cache, prefix)
+        channel.queue_unbind("leaves", "news", "#")
+        return listed
+
+    monkeypatch.setattr(Encrypting, "list_key_values", list_and_unbind)
+    assert [queue for _, _, queue in channel.get_table("news")] == ["stays"]

@@ -132,12 +132,15 @@ def test_the_caller_of_clear_frees_rows_for_a_limited_time(store: Store, monkeyp
 
 @pytest.mark.parametrize("new_keys", [0, 3])
 @pytest.mark.parametrize("database", [0, 1])
-def test_clear_leaves_the_rows_of_an_earlier_deletion_to_the_upkeep(store: Store, database: int, new_keys: int) -> None:
+@pytest.mark.parametrize("everything", [False, True])
+def test_clear_leaves_the_rows_of_an_earlier_deletion_to_the_upkeep(
+    store: Store, everything: bool, database: int, new_keys: int
+) -> None:
     store.write("set_many", 0, [(b"%d" % number, val(bytes(20_000))) for number in range(100)], None)
     store.write("clear", 0, True)
     for number in range(new_keys):
         store.write("set", database, b"new %d" % number, CACHED, None, "always")
     left = spare_rows(store)
     assert left
-    assert clearing.clear_in_folder(store, database, False, 1) == new_keys
+    assert clearing.clear_in_folder(store, database, everything, 1) == new_keys
     assert spare_rows(store) == left
