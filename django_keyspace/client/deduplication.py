@@ -209,7 +209,7 @@ class Request:
         error = error_of_answer(status, result)
         if isinstance(error, _ASK_AGAIN):
             return Failure(error, sent=isinstance(error, LeadershipLost), reached=True)
-        if self.again and not isinstance(error, LocalError | UnknownOutcome):
+        if self.again and self.name in CHANGES and not isinstance(error, LocalError | UnknownOutcome):
             # The node refused this attempt without saying whether the earlier one was applied.
             raise UnknownOutcome(
                 f"The write {self.name!r} was sent, its answer was lost, and the node could not repeat it: {error} It may "

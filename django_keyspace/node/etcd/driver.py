@@ -43,6 +43,7 @@ from django_keyspace.node.raft import Entry
 from django_keyspace.node.replication.disk_space import Room
 from django_keyspace.node.replication.fail_stop import fail_stop
 from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
+from django_keyspace.node.replication.member_room import full_disks
 from django_keyspace.node.replication.parts import NodeParts
 from django_keyspace.node.replication.periodic_work import Upkeep
 from django_keyspace.node.replication.reading.log_reads import NOT_CAUGHT_UP
@@ -60,6 +61,8 @@ SLOW_TICKS: Final = 6
 """A follower's tick is this many times longer than a leader's."""
 STAND_BACK_MS: Final = 3_000
 """How long a node waits before it campaigns again after a handover."""
+TAKE_OVER_MS: Final = 1_000
+"""A node that is able to lead takes over within this time, once there is no leader."""
 STALLED_MS: Final = 5_000
 """A leader publishes the log time ten times a second. After this long without it, the leader counts as unable to write."""
 NODE: Final = "node"
@@ -400,11 +403,25 @@ class EtcdDriver(LogDriver):
         if self.is_over:
             raise NoConnection(f"Node {self.name} has stopped. Nothing was done.")
         if self._appender is None:
-            raise self.not_leader()
+            raise self.no_room() or self.not_leader()
         if self.is_full:
             raise NoSpace(
                 f"The disk of node {self.name}, or the quota of etcd, is full. Nothing was done. Run keyspace_status for details."
             )
+
+    def no_room(self) -> KeyspaceError | None:
+        """Return the error for calls that need a current store, if a full disk keeps this one from applying the log."""
+        if "disk" not in self.lacks_room:
+            return None
+        directory = self.directory
+        others = [facts for facts in directory.nodes.values() if facts.id != self.node]
+        is_led = directory.leader not in (None, self.node)
+        # A node that lacks room for max_bytes may still have enough to lead, so it gets time to take over.
+        is_early = self._clock.monotonic_ms() - self._heard_leader_ms < TAKE_OVER_MS
+        if is_led or any(is_early or not facts.lacks_room for facts in others):
+            return self.not_leader()
+        full = [self.node, *(facts.id for facts in others)]
+        return NoSpace(f"{full_disks(full)}. Free some disk space there.")
 
     def not_leader(self) -> NotLeader:
         """Return the error that redirects a client to the leader."""
@@ -505,6 +522,9 @@ class EtcdDriver(LogDriver):
         self._note_room("disk", is_full=is_full)
         if is_full and len(self.directory.nodes) > 1:
             self.leadership.release("its disk is full")
+        if refusal := self.no_room():
+            self.reads.refuse_all(refusal)
+            self._report_answered()
 
     def _limit_store(self, room: Room) -> None:
         """Limit the store to this node's disk, unless other files are filling it and another node could take over."""

@@ -59,6 +59,8 @@ class EtcdReads(LogReads):
     def _refusal(self) -> KeyspaceError | None:
         """Send the client to the leader, rather than keep it waiting for this node's backlog."""
         driver = self._etcd_driver
+        if refusal := driver.no_room():
+            return refusal
         if driver.term or self.check_caught_up() or (driver.can_read and not driver.has_backlog):
             return None
         return driver.not_leader()

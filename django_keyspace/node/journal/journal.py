@@ -47,7 +47,9 @@ logger = logging.getLogger("django_keyspace.node")
 FOLDER: Final = "journal"
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 RESERVE_BYTES: Final = 64 * 1024
-"""The space reserved at the end of each segment, so that votes, deletes and the like succeed on a full disk."""
+"""The space reserved at the end of each segment, so that votes and a new leader's first entry fit on a full disk."""
+_FRAMING_BYTES: Final = 160
+"""An upper bound on what an entry takes beside its data: its head, padding, and the commit record of its batch."""
 
 PART_BYTES: Final = 2 * 1024 * 1024
 """A large batch is written and synced in parts of this size, to distinguish a slow disk from a stuck one."""
@@ -294,6 +296,22 @@ class Journal:
         """Return whether the disk has room for a new segment."""
         return self._segments.free_bytes() >= 2 * self.segment_bytes + self.keep_free_bytes
 
+    def fits(self, data_bytes: int, queued: Sequence[Entry]) -> bool:
+        """Return whether an entry would fit after the queued ones, without the reserve.
+
+        This is a forecast for the reading thread: :meth:`append` can still find the disk full.
+        """
+        size_bytes = _framed_bytes(queued) + data_bytes + _FRAMING_BYTES + self._reserve_bytes
+        if size_bytes <= self._size - self._end:
+            return True  # Fast path: the segment is allocated, so there is no need for a system call
+        return self._segments.free_bytes() >= self.keep_free_bytes + max(size_bytes, self.segment_bytes)
+
+    def fits_reserve(self, entries: Sequence[Entry]) -> bool:
+        """Return whether the current segment has room for entries. Those with data must leave room for more elections."""
+        has_data = any(entry.data for entry in entries)
+        election_bytes = self._reserve_bytes // 4 if has_data else 0
+        return _framed_bytes(entries) + election_bytes <= self._size - self._end
+
     @property
     def file_sizes(self) -> list[int]:
         """The size of each segment file. Safe to read from any thread."""
@@ -503,12 +521,14 @@ class Journal:
         left_bytes = self._size - self._end
         if size_bytes + self._reserve_bytes <= left_bytes:
             return
+        fits_reserve = may_use_reserve and size_bytes <= left_bytes
         try:
-            if not may_use_reserve:
+            # Only a vote or the like that fits nowhere else may take the room of the next snapshot.
+            if fits_reserve or not may_use_reserve:
                 self._keep_free(size_bytes)
             self._begin_segment(size_bytes)
         except NoSpace as error:
-            if may_use_reserve and size_bytes <= left_bytes:
+            if fits_reserve:
                 return
             raise NoSpace(
                 f"The journal has no room for {size_bytes:,} bytes: {error} Nothing was written. The node resumes by "
@@ -551,6 +571,13 @@ class Journal:
         except DiskFailed as error:
             self._stop(error)
             raise
+
+
+def _framed_bytes(entries: Sequence[Entry]) -> int:
+    size_bytes = 0
+    for entry in entries:
+        size_bytes += len(entry.data) + _FRAMING_BYTES
+    return size_bytes
 
 
 def _pack_snapshot(meta: SnapshotMeta) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from operator import attrgetter
 from random import Random
 from typing import Any, Final
@@ -365,6 +365,16 @@ class Raft:
     def leader(self) -> str | None:
         """The leader, as far as this node knows."""
         return self._state.leader
+
+    @property
+    def hears_leader(self) -> bool:
+        """Whether this node leads, or has heard from :attr:`leader` within an election timeout."""
+        return self._state.hears_leader
+
+    @property
+    def unstable_entries(self) -> Sequence[Entry]:
+        """The entries that are not known to be durable yet."""
+        return self._state.log.unstable_entries()
 
     @property
     def membership(self) -> Membership:

@@ -120,6 +120,10 @@ class Log:
             found.append(entry)
         return tuple(found)
 
+    def unstable_entries(self) -> Sequence[Entry]:
+        """Return the entries that are not known to be durable yet."""
+        return self._tail[max(self.stable + 1 - self._tail_first, 0) :]
+
     def newest_commands(self) -> Entry | None:
         """Return the last unapplied COMMANDS entry, or None if there is none."""
         for index in range(self.last_index, self.applied, -1):

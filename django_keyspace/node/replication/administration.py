@@ -170,6 +170,6 @@ def why_no_leader(status: RuntimeStatus, connected: Collection[str]) -> str:
     if core.node not in voters:
         return "It is a learner and has not heard from a leader."
     if status.is_full:
-        return "Its disk is full, so it does not stand for election, and there is no other leader."
+        return "Its disk is full, and no other node has become the leader."
     vote = f"it voted for {name_of(core.vote)}" if core.vote else "it has not voted"
     return f"An election is under way: in term {core.term}, {vote}."

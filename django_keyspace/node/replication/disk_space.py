@@ -12,8 +12,7 @@ A snapshot copies the whole store, so only an interval that grows with the store
 On a nearly full disk, the node keeps only one snapshot, and the journal starts right after it. Space for the next
 snapshot stays reserved, because the journal cannot be compacted without one.
 
-A node whose log is in etcd has no journal: see :class:`StoreSpace`. The driver handles a full disk: see ``no_room`` and
-``_store_is_full``.
+A node whose log is in etcd has no journal: see :class:`StoreSpace`. For a full disk, see ``full_disk.py``.
 """
 
 from __future__ import annotations
@@ -134,11 +133,15 @@ class StoreSpace:
         return snapshots.disk.free_bytes() + taken_bytes
 
     def measure(self, *, makes_snapshot: bool = False) -> Room:
-        """Measure the disk, on the snapshot thread. If it is nearly full, remove all snapshots but the newest.
+        """Measure the disk, on the snapshot thread. Remove the older snapshot if its space is needed.
+
+        That snapshot is only a fallback for a damaged newest one, so two rules give it up:
+
+        1. Its space will be needed: for the longer journal of a grown interval, and for the store's growth.
+        2. Its space is needed now: the disk is nearly full, or a third snapshot would exceed the node's share.
 
         Arguments:
-            makes_snapshot: whether a snapshot is about to be made. If so, the older one is also removed if three would
-                exceed their share.
+            makes_snapshot: whether a snapshot is about to be made.
         """
         snapshots = self._snapshots
         spare_bytes = self._spare_bytes()
@@ -148,18 +151,20 @@ class StoreSpace:
         older_bytes = snapshots.size_of(snapshots.kept[:-1])
         planned_bytes = JOURNAL_INTERVALS * extra_bytes + self._growth_bytes(needed_bytes)
         if extra_bytes and older_bytes and older_bytes + planned_bytes > left_bytes:
-            snapshots.keep_newest()  # now, so that the longer journal never finds the disk full
+            snapshots.keep_newest()  # the first rule: early, so that the longer journal never finds the disk full
         free_bytes = snapshots.disk.free_bytes()
         is_short = self.was_refused or free_bytes < needed_bytes + spare_bytes
         self.was_refused = False
         all_bytes = 4 * needed_bytes + self._journal_bytes()  # the store, three snapshots and the journal
+        # The second rule. This four is a budget: of the volume's five times max_bytes, one stays free for new writes.
         if is_short or (makes_snapshot and all_bytes > 4 * self._machine.store.options.max_bytes):
             snapshots.keep_newest()
             free_bytes = snapshots.disk.free_bytes()
         keep_free_bytes = needed_bytes
         if free_bytes < needed_bytes:  # no snapshot of this store fits, but the leader may send a smaller one
             keep_free_bytes = RESERVE_BYTES if needed_bytes > RESERVE_BYTES else 0
-        # When the store grows, both snapshots grow with it. When it shrinks, only the next snapshot gets smaller.
+        # When the store grows, both snapshots grow with it. So each gets a quarter of what is left, and the last quarter is
+        # a margin. When it shrinks, only the next snapshot gets smaller, so it must shrink by all that is missing.
         change_bytes = left_bytes // 4 if left_bytes > 0 else left_bytes
         room = self._room(is_short, keep_free_bytes, needed_bytes + change_bytes, needed_bytes)
         return room._replace(extra_bytes=extra_bytes)

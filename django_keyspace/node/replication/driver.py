@@ -23,6 +23,7 @@ from django_keyspace.node.replication import administration
 from django_keyspace.node.replication.commit_notifier import CommitNotifier
 from django_keyspace.node.replication.entry_versions import MemberVersions
 from django_keyspace.node.replication.fail_stop import fail_stop
+from django_keyspace.node.replication.full_disk import FullDisk
 from django_keyspace.node.replication.log_driver import ChangeDone, LogDriver, Readers
 from django_keyspace.node.replication.member_addresses import MemberDirectory
 from django_keyspace.node.replication.member_room import MemberRoom
@@ -82,6 +83,7 @@ class RaftDriver(LogDriver):
         self.reads = NodeReads(self, machine, parts.clock, self._log_clock, scheduler, settings)
         self.read = self.reads.read
         self._room = MemberRoom(self, parts)
+        self.full_disk = FullDisk(self, directory, self._room)
         self._keeper = SnapshotKeeper(cluster, self, parts, self._room)
         self.snapshot_bytes_sent = self._keeper.sending.sent_bytes
         self._upkeep = Upkeep(self, machine, self._keeper, parts.clock, self._log_clock, settings.upkeep_ms)
@@ -91,6 +93,7 @@ class RaftDriver(LogDriver):
         self._notices = CommitNotifier(scheduler, lambda: bool(self._proposals.entries), self.flush_soon)
         self._is_pumping = self._has_joined = self.is_stopping = False
         self._applied_term = 0
+        self._elected_ms = 0
         self._timer: Handle | None = None
         self._begin()
 
@@ -153,6 +156,8 @@ class RaftDriver(LogDriver):
         self.reads.check_caught_up()
         if self.is_running and self.raft.role is Role.FOLLOWER and not self._could_take_over():
             self.raft.report_behind()
+        if self.is_running and self.is_full:
+            self.full_disk.tick()
         self._pump_unguarded()
         if self._proposals.is_waiting:
             self.flush_soon()
@@ -189,6 +194,11 @@ class RaftDriver(LogDriver):
     def leads(self) -> bool:
         """Return whether this node leads and takes writes."""
         return self.is_running and not self.is_full and self.raft.role is Role.LEADER
+
+    @property
+    def holds_leadership(self) -> bool:
+        """Whether this node leads, if only for reads because its disk is full."""
+        return self.is_running and self.raft.role is Role.LEADER
 
     @property
     def may_log(self) -> bool:
@@ -235,6 +245,12 @@ class RaftDriver(LogDriver):
 
     def append(self, data: bytes) -> Entry:
         """See :meth:`LogDriver.append`."""
+        # Check before the entry is sent: if the followers' disks are as full, all journals would refuse it.
+        if not self.is_full and not self.parts.journal.fits(len(data), self.raft.unstable_entries):
+            self._journal_is_full(f"The journal has no room for {len(data):,} bytes.")
+            self._keeper.report_room()
+        if self.is_full:
+            raise self.full_disk.write_refusal()
         try:
             return self.raft.propose(data)
         except consensus.Refused as error:
@@ -308,8 +324,11 @@ class RaftDriver(LogDriver):
         if kind != RAFT:
             raise BadMessage(f"{sender} sent a frame of the unknown kind {kind!r:.40}.")
         message = core_message(sender, frame)
-        if needs_room(message) and (self.is_full or self._keeper.holds_back_entries(self._applier.is_busy)):
-            return  # drop it, as the network might have
+        if needs_room(message):
+            accepted = self.full_disk.acceptable_part(message) if self.is_full else message
+            if accepted is None or self._keeper.holds_back_entries(self._applier.is_busy):
+                return  # drop it, as the network might have
+            message = accepted
         self.raft.step(message)
         if isinstance(message, consensus.Heartbeat) and message.term >= self.raft.term:
             self.reads.heard_leader(message.leader_commit, message.log_time_ms)
@@ -349,7 +368,7 @@ class RaftDriver(LogDriver):
 
     def stop_leading(self, done: ChangeDone) -> None:
         """Transfer leadership before a shutdown, if this node leads. ``done`` is as for :meth:`change`."""
-        if not self.is_running or self.raft.role is not Role.LEADER:
+        if not self.holds_leadership:
             done(None)
         else:
             self.transfer(None, done)
@@ -409,6 +428,7 @@ class RaftDriver(LogDriver):
             self._lead_no_more(self.not_leader())
         if now[0] is Role.LEADER:
             logger.info("Node %s leads in term %d", self.node, now[1])
+            self._elected_ms = self._clock.monotonic_ms()
             logged_ms = log_time_of(self.raft.newest_commands())  # a former leader's entry may not be applied yet
             self._log_clock.lead(max(self.raft.log_time_ms, self._machine.log_ms, logged_ms))
             self.raft.raise_log_time(self._log_clock.now_ms())  # a heartbeat may leave before the first tick
@@ -446,17 +466,15 @@ class RaftDriver(LogDriver):
     def no_room(self, error: NoSpace) -> None:
         """See :class:`persistence.Driver`. Restarts the core from the disk, as after a crash.
 
-        Its pending work is discarded; no message that depends on it has been sent. Until there is room, the node
-        accepts no entries and does not lead.
+        Its pending work is discarded; no message that depends on it has been sent. ``full_disk.py`` decides what
+        the node may do until there is room.
         """
-        logger.error("%s Node %s refuses writes until disk space is available.", error, self.node)
-        self._set_full(True)
-        self._keeper.note_refusal()
+        self._journal_is_full(str(error))
         self._persistence.abandon()
         self._applier.drop()
         self.is_running = False
         self.raft.fail("The disk is full.")
-        self._lead_no_more(self._no_room())
+        self._lead_no_more(self.full_disk.write_refusal())
 
         again = self._begin_again
         self.parts.writer.call(self.parts.journal.accept_again, lambda _: self._scheduler.call_threadsafe(again))
@@ -478,13 +496,15 @@ class RaftDriver(LogDriver):
         if is_full:
             logger.error("Node %s is waiting for disk space to apply committed entries.", self.node)
         self._set_full(is_full)
+        self.full_disk.is_store_stuck = is_full
         if self.is_running:
             self.raft.set_may_lead(not is_full)
-            if not is_full:
-                self._keeper.report_room()  # or the leader might refuse writes until the next report
+            self._keeper.report_room()  # at once, because it decides who leads, and whether writes are refused
 
-    def _no_room(self) -> KeyspaceError:
-        return self._directory.no_room(self._room.full_voters())
+    def _journal_is_full(self, reason: str) -> None:
+        logger.error("%s Node %s refuses writes until disk space is available.", reason, self.node)
+        self._set_full(True)
+        self._keeper.note_refusal()
 
     def _require_majority(self) -> None:
         """Raise :class:`NoSpace` if this node leads, but full disks leave it no majority."""
@@ -493,17 +513,25 @@ class RaftDriver(LogDriver):
 
     def _refuse_without_majority(self) -> None:
         """End the calls that wait for a majority which full disks prevent, so that their clients learn the reason."""
-        if (refusal := self._room.refusal()) is not None and self.leads:
+        if not self.holds_leadership:
+            return
+        if (refusal := self._room.refusal()) is not None:
             self._refuse_writes(refusal)
-            if self._applied_term < self.term:  # safe reads wait for the first commit of a term
+            # Safe reads wait for the first commit of a term. Full members store that entry unless they are far behind.
+            is_overdue = self._clock.monotonic_ms() - self._elected_ms > self.settings.election_timeout_ms
+            if self._applied_term < self.term and is_overdue:
                 self.reads.confirmations_ended(refusal)
-            self._report_answered()
+        elif self.is_full:
+            self._barrier.refuse_all(self.full_disk.write_refusal())
+        self._report_answered()
 
     def has_room_again(self) -> None:
         """Accept writes again if the disk has room."""
+        self._persistence.pass_commit()
         if not self._applier.is_busy and self.parts.journal.has_room():
             logger.info("Node %s has disk space again", self.node)
             self.is_full = False
+            self.full_disk.is_store_stuck = False
             self.raft.set_may_lead(True)
 
     # --- Status -------------------------------------------------------------------------------------------------------
@@ -549,6 +577,6 @@ class RaftDriver(LogDriver):
         if self.is_over:
             raise NoConnection(f"Node {self.name} has stopped. Nothing was done.")
         if self.is_full:
-            raise self._no_room()
+            raise self.full_disk.write_refusal()
         if self.raft.role is not Role.LEADER:
             raise self.not_leader()

@@ -57,7 +57,7 @@ class LogDriver(ABC):
         name: the node's name, for messages.
         is_over: whether it has been stopped, or has failed.
         failure: the error that stopped the node, if any.
-        is_full: whether the disk is full. The node then accepts no writes, and leaves leadership to others.
+        is_full: whether the disk is full. The node then accepts no writes, and prefers that another node leads.
         on_group: called for each entry of this node with its number of writes and its duration in seconds.
     """
 

@@ -44,8 +44,8 @@ class MemberDirectory:
     def __init__(self, driver: HasRaft, clock: NodeClock, patience_ms: int) -> None:
         self._driver = driver
         self._clock = clock
-        self._patience_ms = patience_ms
-        self._full_since_ms = 0
+        self.patience_ms = patience_ms
+        self.full_since_ms = 0
 
     def members(self) -> Members:
         """Return the result of the operation ``members``."""
@@ -83,7 +83,7 @@ class MemberDirectory:
     def set_full(self, is_full: bool) -> None:
         """Note whether the node's disk is full."""
         if is_full and not self._driver.is_full:
-            self._full_since_ms = self._clock.monotonic_ms()
+            self.full_since_ms = self._clock.monotonic_ms()
         self._driver.is_full = is_full
 
     def waits_for_room(self, error: NoSpace) -> None:
@@ -99,7 +99,7 @@ class MemberDirectory:
             also_full: the other voters whose disks are full.
         """
         raft = self._driver.raft
-        is_new = self._clock.monotonic_ms() - self._full_since_ms < self._patience_ms
+        is_new = self._clock.monotonic_ms() - self.full_since_ms < self.patience_ms
         is_led = raft.leader not in (None, self._driver.node)
         others = len(raft.membership.voters) > 1 and (is_new or is_led)
         if not others:

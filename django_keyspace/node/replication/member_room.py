@@ -26,7 +26,7 @@ logger = logging.getLogger("django_keyspace.node")
 ROOM: Final = "room"
 """The tag of a frame that carries a :class:`Report`."""
 _MISSED_REPORTS_MAX: Final = 5
-_RECOVERY_CHECKS: Final = 2
+RECOVERY_CHECKS: Final = 2
 """A full member may free space by itself within this many rounds of upkeep, with a snapshot. Writes wait that long."""
 
 
@@ -119,12 +119,21 @@ class MemberRoom:
             )
         return evict_bytes, refuse_bytes
 
+    def reported_full(self) -> set[str]:
+        """Return the other voters whose latest reports say that their disks are full."""
+        voters = self._driver.raft.membership.voters
+        return {member for member, report in self._current().items() if report.is_full and member in voters}
+
+    def crowded(self) -> set[str]:
+        """Return the other members whose disks other files are filling."""
+        return {member for member, report in self._current().items() if report.is_crowded}
+
     def full_voters(self) -> list[str]:
         """Return the other voters whose disks have stayed full."""
         if not self._full_since_ms:  # Fast path: every write asks
             return []
         self._current()
-        before_ms = self._parts.clock.monotonic_ms() - _RECOVERY_CHECKS * self._parts.settings.upkeep_ms
+        before_ms = self._parts.clock.monotonic_ms() - RECOVERY_CHECKS * self._parts.settings.upkeep_ms
         voters = self._driver.raft.membership.voters
         return [one for one, since_ms in self._full_since_ms.items() if since_ms <= before_ms and one in voters]
 
@@ -141,6 +150,8 @@ class MemberRoom:
         if able_to_store >= majority(len(voters)):
             return None
         also = f", and {', '.join(map(name_of, away))} cannot be reached" if away else ""
+        if self._driver.is_full:
+            full.append(self._driver.node)
         return NoSpace(f"{full_disks(full)}{also}, so no majority can store writes. Free some disk space there.")
 
     def awaits_snapshot(self, store_bytes: int) -> bool:

@@ -57,7 +57,8 @@ class Changes:
     def _transfer(self, target: str | None, done: ChangeDone, patience_ms: int) -> None:
         raft = self._driver.raft
         try:
-            self._driver.require_leader()
+            if not self._driver.holds_leadership:  # a handover needs no room on the disk
+                self._driver.require_leader()
             new = {voter for voter in raft.membership.voters if self._is_new(voter)} - {raft.status().node}
             successor = raft.successor(new) if target is None else target
             begins = successor not in new or patience_ms <= 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
 
 from django_keyspace.node.raft import AppendRequest, BadMessage, Message, SnapshotRequest, from_wire
 
@@ -39,6 +39,6 @@ def sign_fields(sender: str, frame: tuple[Any, ...]) -> tuple[int, str]:
     raise BadMessage(f"{sender} sent a sign of life without a term and a leader.")
 
 
-def needs_room(message: Message) -> bool:
+def needs_room(message: Message) -> TypeGuard[AppendRequest]:
     """Return whether processing a message needs disk space."""
     return isinstance(message, AppendRequest) and bool(message.entries)

@@ -25,6 +25,7 @@ class Driver(Protocol):
     """The driver's interface for persistence."""
 
     raft: consensus.Raft
+    is_full: bool
 
     def persisted(self, number: int) -> None:
         """Called when the `Ready` with this number is durable."""
@@ -78,7 +79,11 @@ class Persistence:
             self._hard_state = ready.hard_state
         if not ready.must_sync:
             return  # a new commit index alone needs no sync; it is written with the next batch
-        batch = Batch(self._hard_state, ready.entries)
+        entries = ready.entries
+        # Safe reads wait for a new leader's first entry. A full member has checked that the entries before it fit too.
+        begins_term = bool(entries) and entries[-1].kind == consensus.NOOP
+        may_use_reserve = begins_term and (len(entries) == 1 or self._driver.is_full)
+        batch = Batch(self._hard_state, entries, may_use_reserve)
         if self._held_back:
             self._held_back.append((ready, batch))
         elif ready.snapshot is not None:
@@ -86,6 +91,16 @@ class Persistence:
             self._install()
         else:
             self._write(ready.number, batch)
+
+    def pass_commit(self) -> None:
+        """Give the journal the commit index, which it needs for compaction, although no entry comes to carry it."""
+
+        def done(error: KeyspaceError | None) -> None:
+            if error is not None:
+                self._scheduler.call_threadsafe(self._not_written, error)
+
+        if not self._held_back and self._hard_state.commit > self._journal.hard_state().commit:
+            self._writer.submit(Batch(self._hard_state), done)
 
     def abandon(self) -> None:
         """Discard pending work, because its core is gone."""

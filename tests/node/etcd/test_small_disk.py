@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from django_keyspace.exceptions import NoSpace
+from django_keyspace.exceptions import NoSpace, NotLeader
 from tests.node.etcd.fleet import Fleet
 from tests.node.replicas import OPTIONS, delete, put
+from tests.node.replication.test_full_disk import refuse_to_apply
 
 PAGE_BYTES = 300_000
 
@@ -65,3 +66,21 @@ def test_disks_that_other_files_fill_evict_only_if_no_node_has_room(tmp_path: Pa
         assert all(leader.here(b"page%d" % number) for number in range(6)) is (count == 1)
     finally:
         fleet.close()
+
+
+def test_calls_name_the_disks_once_no_node_can_apply_the_log(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = fleet.leader()
+    (follower,) = fleet.followers()
+    with monkeypatch.context() as trouble:
+        trouble.setattr(follower.machine, "apply", refuse_to_apply)
+        leader.write(put(b"k", b"1"))
+        assert isinstance(follower.view(), NotLeader)
+        trouble.setattr(leader.machine, "apply", refuse_to_apply)
+        leader.propose(put(b"k", b"2"))
+        fleet.run(3_000)
+        for node in fleet:
+            with pytest.raises(NoSpace, match="n1, n2 are full"):
+                node.get(b"k")
+            with pytest.raises(NoSpace, match="n1, n2 are full"):
+                node.propose(delete(b"k"))
+    assert fleet.leader().get(b"k") == b"2"

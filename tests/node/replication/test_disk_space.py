@@ -86,14 +86,10 @@ def test_writes_resume_when_external_disk_usage_drops(make_cluster: Make) -> Non
         pass
     for node in cluster:
         node.disk.capacity_bytes = node.disk.used_bytes
-    full: list[object] = []
     for number in range(20):
-        leader = next((node for node in cluster if node.leads), None)
-        if leader is None:
+        if cluster.leader().write(put(b"page%d" % number, bytes(PAGE_BYTES), kept=False)) != [True]:
             break
-        full = leader.propose(put(b"page%d" % number, bytes(PAGE_BYTES), kept=False))
-        cluster.run(200)
-    assert full is not None and any(node.runtime.is_full for node in cluster)
+    assert any(node.runtime.is_full for node in cluster)
     for node in cluster:
         node.disk.capacity_bytes = 2**40
     cluster.run(3_000)
@@ -101,15 +97,16 @@ def test_writes_resume_when_external_disk_usage_drops(make_cluster: Make) -> Non
     cluster.settle()
 
 
-def test_journal_reserves_space_for_the_next_snapshot(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_journal_reserves_space_for_the_next_snapshot(cluster: Cluster, role: str) -> None:
     leader = cluster.leader()
-    journal = leader.runtime.parts.journal
-    leader.disk.capacity_bytes = leader.disk.used_bytes + 2_000_000
-    journal.keep_free_bytes = 1_900_000
+    node = leader if role == "leader" else cluster.followers()[0]
+    node.disk.capacity_bytes = node.disk.used_bytes + 2_000_000
+    node.runtime.parts.journal.keep_free_bytes = 1_900_000
     for number in range(3):
         leader.propose(put(b"k%d" % number, bytes(50_000)))
         cluster.run(10)
-    assert "have to stay free for the next snapshot" in caplog.text and leader.disk.free_bytes() >= 1_900_000
+    assert node.runtime.is_full and node.disk.free_bytes() >= 1_900_000
     cluster.run(3_000)
     assert cluster.leader().write(incr()) == [1]
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from django_keyspace.exceptions import LeadershipLost, NoSpace
+from django_keyspace.exceptions import LeadershipLost, NoSpace, NotLeader
 from tests.node.replicas import OPTIONS, Cluster, Node, incr, put
 
 pytestmark = pytest.mark.slow
@@ -158,7 +158,9 @@ def test_writes_name_the_full_disks_that_a_majority_needs(
     cluster = with_pages(make_cluster)
     if down:
         cluster[down].end()
-    assert isinstance(fill_up(cluster, *full), LeadershipLost), "its client retries, and learns the reason"
+    assert isinstance(fill_up(cluster, *full), NotLeader if "n1" in full else LeadershipLost), "its client retries"
+    if "n1" in full:
+        cluster.leader(cluster["n1"]).propose(put(b"retried", bytes(PAGE_BYTES), kept=False))
     cluster.run(5_000)
     (leader,) = (node for node in cluster if node.leads)
     with pytest.raises(NoSpace, match=words) as refusal:
@@ -166,18 +168,22 @@ def test_writes_name_the_full_disks_that_a_majority_needs(
     assert "Nothing was done" not in str(refusal.value), "the client quotes it for a write that may still be applied"
     with pytest.raises(NoSpace, match=words):
         leader.runtime.hold(lambda *_: None)
-    assert isinstance(leader.view(), NoSpace) is ("n1" in full), "a new leader cannot read before its first commit"
+    assert leader.get(b"n") is None, "reads continue"
     cluster["n2"].disk.crowd(2**30)
     cluster.run(3_000)
     assert cluster.leader().write(incr()) == [1]
 
 
-def test_a_full_node_without_a_leader_names_all_full_disks(make_cluster: Make) -> None:
+def test_reads_name_the_full_disks_that_are_too_far_behind_a_new_leader(make_cluster: Make) -> None:
     cluster = with_pages(make_cluster)
-    fill_up(cluster, "n1", "n2", "n3")
-    cluster.run(5_000)
-    with pytest.raises(NoSpace, match="disks of nodes n1, n2, n3 are full"):
-        cluster["n2"].propose(incr())
+    fill_up(cluster, "n2", "n3")
+    leader = cluster["n1"]
+    cluster.drops = lambda sender, to, frame: "n1" not in (sender, to)  # the full ones cannot elect each other
+    leader.shut_down()
+    leader.start()
+    cluster.until(lambda: leader.leads)
+    with pytest.raises(NoSpace, match="disks of nodes n2, n3 are full"):
+        leader.get(b"n")
 
 
 def test_the_report_of_an_earlier_release_is_understood(make_cluster: Make) -> None:

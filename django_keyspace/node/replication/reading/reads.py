@@ -133,7 +133,10 @@ class NodeReads(LogReads):
 
     def _refusal(self) -> KeyspaceError | None:
         driver = self._raft_driver
-        return None if driver.is_running and driver.raft.role is consensus.Role.LEADER else driver.not_leader()
+        if driver.holds_leadership:
+            return None
+        no_space = driver.full_disk.read_refusal() if driver.is_full else None
+        return no_space or driver.not_leader()
 
     @property
     def age_ms(self) -> int | None:

@@ -1,0 +1,98 @@
+"""What a member with a full disk may do, and what it tells clients (rule 43).
+
+Safe reads need a leader that has committed an entry of its term. So a leader sends no entry that its own journal would refuse,
+and a new leader's first entry goes into the journals' reserve. A full member leads only while the voters with room are no
+majority. It then answers reads, and refuses writes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader
+from django_keyspace.node.identity import name_of
+from django_keyspace.node.raft import NOOP, AppendRequest, Role
+from django_keyspace.node.raft.quorum import majority
+from django_keyspace.node.replication.member_addresses import MemberDirectory
+from django_keyspace.node.replication.member_room import RECOVERY_CHECKS, MemberRoom, full_disks
+
+if TYPE_CHECKING:
+    from django_keyspace.node.replication.driver import RaftDriver
+
+
+class FullDisk:
+    """Decides for a member whose disk is full.
+
+    Attributes:
+        is_store_stuck: whether the store has no room for committed entries. The member then cannot answer safe reads.
+    """
+
+    def __init__(self, driver: RaftDriver, directory: MemberDirectory, room: MemberRoom) -> None:
+        self._driver = driver
+        self._directory = directory
+        self._room = room
+        self._parts = driver.parts
+        self._heard_leader_ms = 0
+        self.is_store_stuck = False
+
+    def tick(self) -> None:
+        """Leave the leadership to the other voters if they can store writes, and otherwise stand for it."""
+        raft = self._driver.raft
+        if raft.hears_leader:
+            self._heard_leader_ms = self._parts.clock.monotonic_ms()
+        is_needed = self._is_needed()
+        if raft.role is not Role.LEADER:
+            raft.set_may_lead(is_needed and not self.is_store_stuck)
+        elif not is_needed and not raft.is_handing_over:
+            full = self._room.reported_full()
+            successor = raft.successor(avoid=full)
+            if successor is not None and successor not in full:
+                raft.transfer(successor)
+
+    def acceptable_part(self, request: AppendRequest) -> AppendRequest | None:
+        """Return the request up to the leader's first entry, if it has that entry and the reserve has room."""
+        for position, entry in enumerate(request.entries):
+            if entry.kind == NOOP and entry.term == request.term:
+                entries = request.entries[: position + 1]
+                if self._parts.journal.fits_reserve([*self._driver.raft.unstable_entries, *entries]):
+                    return request._replace(entries=entries)
+        return None
+
+    def write_refusal(self) -> KeyspaceError:
+        """Return the error for a write. :class:`NotLeader` makes the client try again, and :class:`NoSpace` ends its call."""
+        driver = self._driver
+        if not driver.holds_leadership:
+            return self.read_refusal() or self._directory.no_room(self._room.reported_full())
+        full_ms = self._parts.clock.monotonic_ms() - self._directory.full_since_ms
+        may_recover = full_ms < RECOVERY_CHECKS * driver.settings.upkeep_ms
+        if self._is_needed() and not may_recover:
+            return self._no_space()
+        return NotLeader(f"Node {driver.name} takes no writes now. Nothing was done. Its disk is full.", None, None)
+
+    def read_refusal(self) -> NoSpace | None:
+        """Return the error for a safe read if full disks have left the cluster without a leader."""
+        waiting_since_ms = max(self._heard_leader_ms, self._directory.full_since_ms)
+        if self._parts.clock.monotonic_ms() - waiting_since_ms < self._directory.patience_ms:
+            return None
+        driver = self._driver
+        voters = driver.raft.membership.voters
+        reachable = len(self._linked_voters()) + (driver.node in voters)
+        if reachable < majority(len(voters)):
+            return None  # the other side of a partition may well have a leader
+        return self._no_space() if self._is_needed() else None
+
+    def _linked_voters(self) -> set[str]:
+        others = set(self._driver.raft.membership.voters) - {self._driver.node}
+        return {voter for voter in others if self._parts.links.connected_ms(voter)}
+
+    def _is_needed(self) -> bool:
+        """Return whether too few other voters have room to form a majority."""
+        with_room = self._linked_voters() - self._room.reported_full()
+        return len(with_room) < majority(len(self._driver.raft.membership.voters))
+
+    def _no_space(self) -> NoSpace:
+        full = {self._driver.node, *self._room.reported_full()}
+        # A follower finds its disk full only when an entry arrives, and a full leader sends none.
+        crowded = sorted(map(name_of, self._room.crowded() - full))
+        also = f", and space is short on {', '.join(crowded)}" if crowded else ""
+        return NoSpace(f"{full_disks(full)}{also}. Free some disk space there.")

@@ -1,0 +1,137 @@
+"""Other files fill the disks of one, several or all members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader
+from tests.node.replicas import ELECTION_MS, Cluster, Node, incr, put
+from tests.node.replication.test_disk_trouble import fill, make_room
+
+
+def leading(cluster: Cluster) -> Node:
+    """Wait for a leader, even one with entries that it cannot commit."""
+    cluster.until(lambda: any(node.leads for node in cluster))
+    return next(node for node in cluster if node.leads)
+
+
+def attempt(cluster: Cluster) -> Any:
+    """Send one write to the leader, and return its result or its error."""
+    leader = leading(cluster)
+    try:
+        (result,) = leader.write(put(b"page", bytes(4_000)))
+    except KeyspaceError as error:
+        result = error
+    cluster.run(50)
+    return result
+
+
+def fill_until_refused(cluster: Cluster, nodes: list[Node]) -> list[Any]:
+    """Store a session, fill disks, and write until that raises NoSpace. Returns the results."""
+    cluster.leader().write(put(b"session", b"1"))
+    results = []
+    for _ in range(300):
+        for node in nodes:
+            fill(node)
+        results.append(attempt(cluster))
+        if isinstance(results[-1], NoSpace):
+            return results
+    raise AssertionError("no write was refused")
+
+
+def refuse_to_apply(entries: Any) -> Any:
+    raise NoSpace("The disk has no room.")
+
+
+@pytest.mark.parametrize("count", [1, 3, 5])
+def test_rule_43_reads_continue_when_all_disks_are_full(make_cluster: Callable[..., Cluster], count: int) -> None:
+    cluster = make_cluster(count=count)
+    cluster.start()
+    results = fill_until_refused(cluster, list(cluster))
+    assert {type(result) for result in results} == {bool, NotLeader, NoSpace}, "no outcome is unknown"
+    leader = cluster.leader()
+    assert all(node.name in str(results[-1]) for node in cluster)
+    term = leader.runtime.term
+    cluster.run(5 * ELECTION_MS)
+    assert leader.get(b"session") == b"1"
+    assert leader.runtime.term == term
+    for node in cluster:
+        make_room(node)
+    cluster.until(lambda: attempt(cluster) is True)
+    cluster.settle()
+
+
+@pytest.mark.parametrize("full", ["followers", "leader and follower", "all"])
+def test_rule_43_reads_continue_after_restarts_on_full_disks(cluster: Cluster, full: str) -> None:
+    nodes = [cluster.leader(), *cluster.followers()]
+    fill_until_refused(cluster, {"followers": nodes[1:], "leader and follower": nodes[:2], "all": nodes}[full])
+    for node in nodes:
+        node.shut_down()
+        node.start()
+        assert leading(cluster).get(b"session") == b"1"
+        cluster.until(lambda: isinstance(attempt(cluster), NoSpace))
+
+
+def test_rule_43_full_members_elect_one_of_them(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    fill_until_refused(cluster, cluster.followers())
+    leader.end()
+    assert cluster.leader().get(b"session") == b"1"
+
+
+def test_rule_43_a_full_leader_hands_over_before_it_stops(cluster: Cluster) -> None:
+    fill_until_refused(cluster, list(cluster))
+    leader = cluster.leader()
+    told: list[Any] = []
+    leader.runtime.stop_leading(told.append)
+    cluster.until(lambda: bool(told))
+    assert told == [None]
+
+
+def test_rule_43_a_full_leader_hands_over_once_the_others_have_room(cluster: Cluster) -> None:
+    fill_until_refused(cluster, list(cluster))
+    leader = cluster.leader()
+    for node in cluster.followers():
+        make_room(node)
+    assert cluster.leader(leader).write(incr()) == [1]
+
+
+def test_a_full_leader_can_compact_all_that_it_has_applied(cluster: Cluster) -> None:
+    fill_until_refused(cluster, list(cluster))
+    leader = cluster.leader()
+    assert leader.runtime.parts.journal.hard_state().commit == leader.machine.applied_index
+
+
+def test_rule_43_reads_name_the_disks_if_no_member_can_lead(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = cluster.leader()
+    cluster.settle()
+    with monkeypatch.context() as trouble:
+        for node in cluster:
+            trouble.setattr(node.machine, "apply", refuse_to_apply)
+        leader.propose(incr())
+        cluster.run(15 * ELECTION_MS)
+        for node in cluster:
+            with pytest.raises(NoSpace, match="n1, n2, n3 are full"):
+                node.get(b"n")
+            with pytest.raises(NoSpace, match="n1, n2, n3 are full"):
+                node.propose(incr())
+    assert cluster.leader().get(b"n") == b"1"
+
+
+def test_a_full_member_that_is_cut_off_sends_readers_on(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    follower = cluster.followers()[0]
+    fill(follower)
+    cluster.until(lambda: attempt(cluster) is True and follower.runtime.is_full)
+    cluster.cut(follower.name)
+    monkeypatch.setattr(follower, "connected_ms", lambda member: 0)
+    cluster.run(5 * ELECTION_MS)
+    assert isinstance(follower.view(), NotLeader)
+
+
+def test_an_ordinary_write_does_not_measure_the_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = cluster.leader()
+    monkeypatch.setattr(leader.disk, "free_bytes", lambda: pytest.fail("measured"))
+    assert leader.runtime.parts.journal.fits(100, ())
