@@ -17,6 +17,7 @@ import pytest
 from django_keyspace.client import deduplication
 from django_keyspace.client.deduplication import ClientSession, Request, Sessions
 from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.exceptions import NoSpace
 from django_keyspace.operations import SESSION_WINDOW
 from django_keyspace.protocol.addresses import Endpoint, parse_location
 from django_keyspace.testing import RunningNode
@@ -336,3 +337,10 @@ def test_request_keeps_its_sequence_until_it_ends() -> None:
     assert mine._current.out
     request.end()
     assert not mine._current.out
+
+
+def test_a_repeated_read_that_is_refused_has_no_unknown_outcome() -> None:
+    request = Request(Sessions(), "get", (0, b"k"))
+    request.again = True
+    with pytest.raises(NoSpace):
+        request.refused(NoSpace.code, ("The disks are full.", None))

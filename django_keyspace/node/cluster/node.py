@@ -36,7 +36,7 @@ from django_keyspace.node.replication.disk_space import segment_bytes_for
 from django_keyspace.node.replication.driver import RaftDriver
 from django_keyspace.node.replication.parts import Parts
 from django_keyspace.node.replication.reading.log_reads import NOT_CAUGHT_UP
-from django_keyspace.node.replication.served_member import ServedMember, stop_threads
+from django_keyspace.node.replication.served_member import ServedMember, close_store, stop_threads
 from django_keyspace.node.state.entries import ENTRY_VERSION
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, group_id
@@ -443,7 +443,7 @@ class RaftMember(ServedMember):
             voters = self.membership().voters
             reachable_voters = {self.runtime.node, *self.peers.connected()} & set(voters)
             can_elect = len(reachable_voters) > len(voters) // 2
-            if not can_elect or self._loop.time() > deadline_s:
+            if not can_elect or self.runtime.lacks_majority_with_room or self._loop.time() > deadline_s:
                 logger.warning("Node %s is stopping without a successor: %s", self.config.node_id, error)
                 return
             await asyncio.sleep(HAND_OVER_AGAIN_S)
@@ -479,7 +479,7 @@ class RaftMember(ServedMember):
         stop_threads(self._scheduler, self.runtime.parts.snapshots)
         self.writer.stop()
         self.journal.close()
-        self.machine.close(clean=True)
+        close_store(self.machine)
 
     async def abandon(self) -> None:
         """Close everything without further writes, after a failure."""

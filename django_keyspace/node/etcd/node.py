@@ -44,7 +44,7 @@ from django_keyspace.node.io.scheduler import LoopScheduler
 from django_keyspace.node.io.standby import Standby, others_work_ms
 from django_keyspace.node.raft import make_membership
 from django_keyspace.node.replication.parts import NodeParts
-from django_keyspace.node.replication.served_member import ServedMember, stop_threads
+from django_keyspace.node.replication.served_member import ServedMember, close_store, stop_threads
 from django_keyspace.node.runtime_settings import RuntimeSettings
 from django_keyspace.node.state.entries import ENTRY_VERSION, require_readable
 from django_keyspace.node.state.generations import snapshot_to_start_from
@@ -346,7 +346,7 @@ class EtcdMember(ServedMember):
                 await left.wait()
         self._etcd.close()
         stop_threads(self._scheduler, self.runtime.parts.snapshots)
-        self.machine.close(clean=True)
+        close_store(self.machine)
 
     async def abandon(self) -> None:
         """Shut down at once after a failure."""

@@ -506,6 +506,11 @@ class RaftDriver(LogDriver):
         self._set_full(True)
         self._keeper.note_refusal()
 
+    @property
+    def lacks_majority_with_room(self) -> bool:
+        """Whether full disks keep this leader from committing its log, which a handover has to wait for."""
+        return self._room.refusal() is not None
+
     def _require_majority(self) -> None:
         """Raise :class:`NoSpace` if this node leads, but full disks leave it no majority."""
         if (refusal := self._room.refusal()) is not None and self.leads:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
+import logging
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Final
 
+from django_keyspace.exceptions import NoSpace, StorageError
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.data_folder import DataFolder
 from django_keyspace.node.io.scheduler import LoopScheduler
@@ -18,6 +21,8 @@ from django_keyspace.node.state.state_machine import Machine
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.options import Counters
 
+logger = logging.getLogger("django_keyspace.node")
+
 SNAPSHOT_GRACE_S: Final = 5.0
 """How long a stopping node lets a snapshot continue. Copying a large store takes longer than a service manager waits."""
 
@@ -27,6 +32,16 @@ def stop_threads(scheduler: LoopScheduler, snapshots: SnapshotStore) -> None:
     scheduler.wait_for(SNAPSHOT_THREAD, SNAPSHOT_GRACE_S)
     snapshots.cancelled.set()
     scheduler.stop()
+
+
+def close_store(machine: Machine) -> None:
+    """Close a member's store cleanly. A full disk is no failure, because the log has every write."""
+    try:
+        machine.close(clean=True)
+    except StorageError as error:
+        if not isinstance(error, NoSpace) and getattr(error.__cause__, "errno", None) != errno.ENOSPC:
+            raise
+        logger.warning("The disk is too full to mark the store as clean. After a reboot, the node has to rebuild it.")
 
 
 class ServedMember(ABC):

@@ -287,6 +287,34 @@ def fill_disks_of_most(scene: Scene) -> None:
     scene.writes()
 
 
+def fill_all_disks(scene: Scene) -> None:
+    """All disks fill up together. Once a majority is full, no entry comes that would tell the others."""
+    names = scene.others("")
+    fillers = [scene.place.disks[name].folder / "filler" for name in names]
+
+    def count_full() -> int:
+        statuses = map(scene.place.status, names)
+        return sum(status is not None and status["is_full"] for status in statuses)
+
+    def fill() -> bool | None:
+        for filler in fillers:
+            _take_all_room(filler)
+        return count_full() > len(names) // 2 or None
+
+    try:
+        if await_found(fill, TROUBLE_TIMEOUT_S) is None:
+            raise Broken(f"only {count_full()} nodes say that their disks are full")
+        scene.linger(2.0, 4.0)
+        for name in names:
+            scene.reads_here(name)
+    finally:
+        for filler in fillers:
+            filler.unlink()
+    for name, filler in zip(names, fillers, strict=True):
+        _await_full(scene, name, False, filler)
+    scene.writes()
+
+
 def hang_disk_of_leader(scene: Scene) -> None:
     """Another node leads after an election timeout. The old leader may go silent, since its file system can block writes."""
     name = scene.leader()
@@ -400,13 +428,17 @@ def _filled(scene: Scene, name: str) -> Iterator[None]:
     _await_full(scene, name, False, filler)
 
 
+def _take_all_room(filler: Path) -> None:
+    with filler.open("ab", buffering=0) as file, contextlib.suppress(OSError):
+        while True:
+            file.write(b"\0" * 4096)
+
+
 def _await_full(scene: Scene, name: str, is_full: bool, filler: Path) -> None:
     def look() -> bool | None:
         status = scene.place.status(name)
         if is_full and (status is None or not status["is_full"]):
-            with filler.open("ab", buffering=0) as file, contextlib.suppress(OSError):
-                while True:
-                    file.write(b"\0" * 4096)  # a file that was removed meanwhile has made some room
+            _take_all_room(filler)  # a file that was removed meanwhile has made some room
         return (status is not None and status["is_full"] is is_full) or None
 
     if await_found(look, TROUBLE_TIMEOUT_S) is None:
@@ -422,12 +454,14 @@ FAULTS: dict[str, Fault] = {
         freeze_leader_and_kill_follower, kill_leader_of_a_cut_cluster, restart_under_a_frozen_follower, wipe_follower,
         fill_disk_of_leader, fill_disk_of_follower, fill_disks_of_most, hang_disk_of_leader, hang_disk_of_follower,
         hang_disks_of_most, kill_leader_with_hanging_disk, freeze_files_of_leader, freeze_files_of_follower, slow_disk_of_leader,
-        slow_disk_of_follower, set_clock_of_leader, set_clocks_apart,
+        slow_disk_of_follower, set_clock_of_leader, set_clocks_apart, fill_all_disks,
     )
 } | ETCD_FAULTS  # fmt: skip
-TELLS = dict.fromkeys(("fill_disks_of_most", "use_up_quota"), frozenset({"no-space", "unknown-outcome"}))
+TELLS = dict.fromkeys(
+    ("fill_disks_of_most", "fill_all_disks", "use_up_quota"), frozenset({"no-space", "unknown-outcome"})
+)
 """What patient clients may be told because of a fault: there is no room for a write, perhaps when it is sent again."""
-NEED_DISKS = ("fill_disk_of_leader", "fill_disk_of_follower", "fill_disks_of_most")
+NEED_DISKS = ("fill_disk_of_leader", "fill_disk_of_follower", "fill_disks_of_most", "fill_all_disks")
 """Faults for a cluster whose nodes have small disks of their own."""
 NEED_HANGS = tuple(name for name in FAULTS if not {"hang", "hanging", "slow", "files"}.isdisjoint(name.split("_")))
 """Faults for a cluster whose nodes' disks can be made to hang."""

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader
+from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader, StorageError
+from django_keyspace.node.replication.served_member import close_store
 from tests.node.replicas import ELECTION_MS, Cluster, Node, incr, put
-from tests.node.replication.test_disk_trouble import fill, make_room
+from tests.node.replication.test_disk_trouble import make_room
+
+
+def fill(node: Node) -> None:
+    node.disk.crowd(0)
 
 
 def leading(cluster: Cluster) -> Node:
@@ -135,3 +141,17 @@ def test_an_ordinary_write_does_not_measure_the_disk(cluster: Cluster, monkeypat
     leader = cluster.leader()
     monkeypatch.setattr(leader.disk, "free_bytes", lambda: pytest.fail("measured"))
     assert leader.runtime.parts.journal.fits(100, ())
+
+
+def test_a_full_disk_does_not_fail_a_shutdown(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    def close(node: Node, code: int) -> None:
+        def mark_clean() -> None:
+            raise StorageError("The state file cannot be written.") from OSError(code, "")
+
+        node.machine.store.folder.mark_clean = mark_clean
+        close_store(node.machine)
+
+    close(cluster["n1"], errno.ENOSPC)
+    assert "too full to mark the store as clean" in caplog.text
+    with pytest.raises(StorageError):
+        close(cluster["n2"], errno.EIO)
