@@ -343,4 +343,4 @@ def test_a_repeated_read_that_is_refused_has_no_unknown_outcome() -> None:
     request = Request(Sessions(), "get", (0, b"k"))
     request.again = True
     with pytest.raises(NoSpace):
-        request.refused(NoSpace.code, ("The disks are full.", None))
+        request.refused(NoSpace.code, "The disks are full.")

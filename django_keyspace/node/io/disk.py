@@ -143,6 +143,12 @@ def _explained(what: str, path: str) -> Iterator[None]:
         raise _explain(error, what, path) from error
 
 
+def is_full_disk(error: Exception) -> bool:
+    """Return whether a store's error is due to a full disk. For its state file, a store raises a plain ``StorageError``."""
+    cause = error.__cause__
+    return isinstance(error, NoSpace) or (isinstance(cause, OSError) and cause.errno in _FULL)
+
+
 def _explain(error: OSError, what: str, path: str) -> NoSpace | DiskFailed:
     if error.errno in _FULL:
         return NoSpace(f"Cannot {what} {path}: the disk is full. Free some space on it.")

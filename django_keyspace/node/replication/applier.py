@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from django_keyspace.exceptions import NoSpace
 from django_keyspace.node.io.clock import NodeClock
+from django_keyspace.node.io.disk import is_full_disk
 from django_keyspace.node.io.interfaces import Scheduler
 from django_keyspace.node.raft import Entry
 from django_keyspace.node.runtime_settings import RuntimeSettings
@@ -199,7 +199,7 @@ class Applier:
 
     def _not_applied(self, group: list[Entry], error: Exception) -> None:
         """Retry on a full disk until there is room. Any other error stops the node: no entry may be skipped."""
-        if not isinstance(error, NoSpace):
+        if not is_full_disk(error):
             self._failed(error)
             return
         self._queue.extendleft(reversed(group))

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Final
 
-from django_keyspace.exceptions import NoSpace, StorageError
+from django_keyspace.exceptions import StorageError
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.data_folder import DataFolder
+from django_keyspace.node.io.disk import is_full_disk
 from django_keyspace.node.io.scheduler import LoopScheduler
 from django_keyspace.node.replication.log_driver import LogDriver
 from django_keyspace.node.state.snapshot_files import THREAD as SNAPSHOT_THREAD
@@ -39,7 +39,7 @@ def close_store(machine: Machine) -> None:
     try:
         machine.close(clean=True)
     except StorageError as error:
-        if not isinstance(error, NoSpace) and getattr(error.__cause__, "errno", None) != errno.ENOSPC:
+        if not is_full_disk(error):
             raise
         logger.warning("The disk is too full to mark the store as clean. After a reboot, the node has to rebuild it.")
 

@@ -155,3 +155,21 @@ def test_a_full_disk_does_not_fail_a_shutdown(cluster: Cluster, caplog: pytest.L
     assert "too full to mark the store as clean" in caplog.text
     with pytest.raises(StorageError):
         close(cluster["n2"], errno.EIO)
+
+
+def test_a_restarted_member_waits_for_room_for_its_state_file(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def mark_dirty() -> None:
+        raise StorageError("The state file cannot be written.") from OSError(errno.ENOSPC, "")
+
+    cluster.settle()
+    follower = cluster.followers()[0]
+    follower.shut_down()
+    follower.start()
+    with monkeypatch.context() as trouble:
+        trouble.setattr(follower.machine.store.folder, "mark_dirty", mark_dirty)
+        cluster.leader().write(incr())
+        cluster.until(lambda: follower.runtime.is_full)
+    cluster.settle()
+    assert follower.here(b"n") == b"1"
