@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, NotANumber, StorageError
-from django_keyspace.node.raft import COMMANDS, NOOP, BrokenInvariant, Entry
+from django_keyspace.node.exit_codes import NewerLog
+from django_keyspace.node.raft import COMMANDS, NOOP, Entry
 from django_keyspace.node.replication import applier as applier_module
 from django_keyspace.node.replication.applier import Applier
 from django_keyspace.node.runtime_settings import RuntimeSettings
@@ -215,7 +216,7 @@ def test_rule_33_an_unexpected_error_stops_the_node_and_skips_nothing(size_bytes
 def test_rule_34_node_stops_before_an_entry_of_unknown_version() -> None:
     bench = Bench()
     bench.applier.put([Entry(1, 1, COMMANDS, b"\x63")])
-    assert isinstance(bench.failures[0], BrokenInvariant) and bench.applied_groups == []
+    assert isinstance(bench.failures[0], NewerLog) and bench.applied_groups == []
 
 
 # --- In a cluster -----------------------------------------------------------------------------------------------------
