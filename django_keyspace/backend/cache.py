@@ -98,6 +98,7 @@ class KeyspaceCache(FormerBases, KeyspaceMethods, KyotoMethods, DjangoRedisMetho
     - If you override a method such as ``get``, its async version runs your method in a thread. Blocks and single flight do not
       call your method.
     - If you override ``get`` without ``get_many``, Celery polls a group's results with one round trip for each task.
+    - If your ``set`` encodes values, Celery's broker reads its bindings with one round trip for each.
     - If you override ``set``, or a tool such as Sentry wraps it, ``session.save()`` takes two round trips instead of one.
 
     With the subclass below, ``prune("")`` deletes the current tenant's records, but ``clear()`` deletes those of all tenants.

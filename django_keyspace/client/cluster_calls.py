@@ -169,7 +169,7 @@ class BlockingCluster(_Driver[BlockingPool]):
                     connection.close()
         if self.witnesses.accepts(claim.reply, replies, now_s, leader_took_s):
             return outcome
-        # Without a claim, the leader asks a majority itself. No witness would check a second claim, so it could be stale.
+        # Read again without asking for a claim, which no witness would check. The leader then asks a majority itself.
         return leader.ask(ask)
 
 
@@ -250,7 +250,7 @@ class LoopCluster(_Driver[LoopConnections]):
             replies.append((witness, report, now_s - before_s))
         if self.witnesses.accepts(claim.reply, replies, now_s, leader_took_s):
             return outcome
-        # Without a claim, the leader asks a majority itself. No witness would check a second claim, so it could be stale.
+        # Read again without asking for a claim, which no witness would check. The leader then asks a majority itself.
         return await leader.ask(ask)
 
     def _ask_term(self, witness: Witness, until_s: float) -> asyncio.Future[Answer | Failure] | None:

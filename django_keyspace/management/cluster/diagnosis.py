@@ -157,7 +157,7 @@ def about_full_disks(statuses: list[dict[str, Any]]) -> list[str]:
     if not full:
         return []
     disks = f"disk of {full[0]} is" if len(full) == 1 else f"disks of {', '.join(full)} are"
-    return [f"The {disks} full. Free some space: a node with a full disk can neither store writes nor lead."]
+    return [f"The {disks} full. Free some space: a node with a full disk cannot store writes."]
 
 
 def _silent(answers: list[Answer]) -> list[str]:

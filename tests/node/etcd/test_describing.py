@@ -136,7 +136,7 @@ def answer(name: str, role: str = "follower", **facts: object) -> dict[str, obje
 
 
 def test_one_node_cut_off_from_etcd_is_a_warning() -> None:
-    health, sentence = health_of_nodes(answers_of(answer("n1", "leader"), answer("n2", etcd_trouble="Cut off.")))
+    health, sentence, _ = health_of_nodes(answers_of(answer("n1", "leader"), answer("n2", etcd_trouble="Cut off.")))
     assert health is Health.WARNING and sentence.endswith("n2: Cut off.")
 
 
@@ -150,12 +150,12 @@ def test_a_new_node_that_has_all_entries_is_not_called_behind(heard_ms_ago, appl
 
 
 def test_a_refused_compaction_is_shown_without_failing_the_check() -> None:
-    health, sentence = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Not compacted.")))
+    health, sentence, _ = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Not compacted.")))
     assert health is Health.OK and sentence.endswith("n1: Not compacted.")
 
 
 def test_a_long_log_fails_the_check_before_writes_are_refused() -> None:
-    health, sentence = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Slow.", is_log_long=True)))
+    health, sentence, _ = health_of_nodes(answers_of(answer("n1", "leader", etcd_warning="Slow.", is_log_long=True)))
     assert health is Health.WARNING and sentence.endswith("n1: Slow.")
 
 
