@@ -144,7 +144,7 @@ def _why_no_leader_with_etcd(answers: Answers) -> list[str]:
     names: dict[str, list[str]] = {}
     for status in answers.statuses:
         full_disk = "The disk is full." if status["is_full"] else None
-        reason = status.get("etcd_trouble") or status["no_leader"] or full_disk
+        reason = status.get("etcd_trouble") or full_disk or status["no_leader"]
         if reason:
             names.setdefault(reason, []).append(status["node"])
     reasons = [f"{', '.join(nodes)}: {reason}" for reason, nodes in names.items()]

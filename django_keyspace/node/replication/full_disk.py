@@ -62,6 +62,9 @@ class FullDisk:
         """Return the error for a write. :class:`NotLeader` makes the client try again, and :class:`NoSpace` ends its call."""
         driver = self._driver
         if not driver.holds_leadership:
+            leaderless_ms = self._parts.clock.monotonic_ms() - self._heard_leader_ms
+            if leaderless_ms < self._directory.patience_ms and not self._is_needed():
+                return self._directory.redirect_from_full_disk()  # the others have room, and may still be electing
             return self.read_refusal() or self._directory.no_room(self._room.reported_full())
         full_ms = self._parts.clock.monotonic_ms() - self._directory.full_since_ms
         may_recover = full_ms < RECOVERY_CHECKS * driver.settings.upkeep_ms

@@ -104,6 +104,10 @@ class MemberDirectory:
         others = len(raft.membership.voters) > 1 and (is_new or is_led)
         if not others:
             return NoSpace(f"{full_disks([self._driver.node, *also_full])}. Nothing was done. Free some space there.")
+        return self.redirect_from_full_disk()
+
+    def redirect_from_full_disk(self) -> NotLeader:
+        """Return the error that sends a client on to another node."""
         refusal = self.not_leader()
         return NotLeader(f"{refusal} Its disk is full.", refusal.leader, refusal.address)
 

@@ -135,6 +135,11 @@ def answer(name: str, role: str = "follower", **facts: object) -> dict[str, obje
     return status(name, role, log="etcd", members=[member(f"n{number}", "node") for number in (1, 2, 3)], **facts)
 
 
+def test_a_full_disk_is_named_when_no_node_leads() -> None:
+    full = answer("n1", leader=None, no_leader="No node has taken the lead yet.", is_full=True)
+    assert "n1: The disk is full." in health_of_nodes(answers_of(full)).sentence
+
+
 def test_one_node_cut_off_from_etcd_is_a_warning() -> None:
     health, sentence, _ = health_of_nodes(answers_of(answer("n1", "leader"), answer("n2", etcd_trouble="Cut off.")))
     assert health is Health.WARNING and sentence.endswith("n2: Cut off.")

@@ -288,6 +288,8 @@ def test_a_newer_entry_of_an_earlier_term_is_reported_and_refused(make: Make, tm
     start(node)
     ask(node, *incr())
     assert ask_node(node, "node_status")["oldest_release"] == "0.1.0"
+    assert node.stop() == 0
+    start(node)  # so that the newer entry is in neither the first term nor the last
     ask(node, "double", 0, b"n")
     assert ask_node(node, "node_status")["oldest_release"] == "99.1"
     assert node.stop() == 0

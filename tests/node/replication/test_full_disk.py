@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader, StorageError
+from django_keyspace.node.raft import COMMANDS, Entry
 from django_keyspace.node.replication.served_member import close_store
 from tests.node.replicas import ELECTION_MS, Cluster, Node, incr, put
 from tests.node.replication.test_disk_trouble import make_room
@@ -173,3 +174,43 @@ def test_a_restarted_member_waits_for_room_for_its_state_file(
         cluster.until(lambda: follower.runtime.is_full)
     cluster.settle()
     assert follower.here(b"n") == b"1"
+
+
+def test_a_full_member_sends_writers_on_while_the_others_elect(cluster: Cluster) -> None:
+    full = cluster.followers()[0]
+    fill(full)
+    cluster.until(lambda: attempt(cluster) is True and full.runtime.is_full)
+    for _ in range(100):
+        fill(full)
+        cluster.run(ELECTION_MS // 10)
+    full.runtime.raft._state.leader = None  # as between its vote and the winner's first heartbeat
+    with pytest.raises(NotLeader, match="Its disk is full"):
+        full.propose(incr())
+
+
+def test_queued_entries_count_against_the_room_in_the_journal(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    fill(leader)
+    journal = leader.runtime.parts.journal
+    assert journal.fits(100, ())
+    assert not journal.fits(100, [Entry(1, 1, COMMANDS, bytes(max(journal.file_sizes)))])
+
+
+@pytest.mark.parametrize("pages", [0, 30], ids=["just behind", "far behind"])
+def test_a_full_member_takes_only_what_fits_its_reserve(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture, pages: int
+) -> None:
+    leader = cluster.leader()
+    full = cluster.followers()[0]
+    while not full.runtime.is_full:
+        fill(full)
+        leader.write(put(b"page", bytes(4_000)))
+        cluster.run(5)
+    for _ in range(pages):
+        leader.write(put(b"page", bytes(4_000)))
+    caplog.clear()
+    leader.end()
+    cluster.run(10 * ELECTION_MS)
+    assert "The journal has no room" not in caplog.text
+    if not pages:
+        assert leading(cluster).get(b"page") == bytes(4_000)
