@@ -461,8 +461,6 @@ TELLS = dict.fromkeys(
     ("fill_disks_of_most", "fill_all_disks", "use_up_quota"), frozenset({"no-space", "unknown-outcome"})
 )
 """What patient clients may be told because of a fault: there is no room for a write, perhaps when it is sent again."""
-# If no store can apply the log, no node leads, and reads with max_staleness_ms are refused.
-TELLS["fill_all_disks"] |= {"too-stale"}
 NEED_DISKS = ("fill_disk_of_leader", "fill_disk_of_follower", "fill_disks_of_most", "fill_all_disks")
 """Faults for a cluster whose nodes have small disks of their own."""
 NEED_HANGS = tuple(name for name in FAULTS if not {"hang", "hanging", "slow", "files"}.isdisjoint(name.split("_")))
