@@ -214,3 +214,13 @@ def test_a_full_member_takes_only_what_fits_its_reserve(
     assert "The journal has no room" not in caplog.text
     if not pages:
         assert leading(cluster).get(b"page") == bytes(4_000)
+
+
+def test_a_full_member_sends_a_session_that_is_ahead_to_the_leader(cluster: Cluster) -> None:
+    full = cluster.followers()[0]
+    fill(full)
+    cluster.until(lambda: attempt(cluster) is True and full.runtime.is_full)
+    answers: list[Any] = []
+    full.runtime.read("session", answers.append, full.runtime.applied_index + 1_000)
+    cluster.until(lambda: bool(answers))
+    assert isinstance(answers[0], NotLeader)

@@ -29,6 +29,7 @@ class ReadingDriver(Protocol):
     """The driver's interface for reads."""
 
     name: str
+    is_full: bool
 
     @property
     def can_read(self) -> bool:
@@ -183,7 +184,7 @@ class LogReads(ABC):
 
         def give_up() -> None:
             if waiting:
-                answer(TooStale(f"Node {self._driver.name} has not applied entry {min_index} yet. Ask the leader."))
+                answer(self._behind_session(min_index))
                 self._waiting.give_up(batch)
                 self._driver.answered(1, now=True)
 
@@ -228,6 +229,12 @@ class LogReads(ABC):
     def _view(self, now_ms: int, age_ms: int | None) -> StoreView:
         now_ms = max(now_ms, self._machine.log_ms)
         return StoreView(self._machine, now_ms, UNKNOWN_AGE_MS if age_ms is None else age_ms, self._driver.name)
+
+    def _behind_session(self, min_index: int) -> KeyspaceError:
+        # A full disk may have just ended this node's leadership. A client gives up if its presumed leader says TooStale.
+        if self._driver.is_full and (refusal := self._refusal()):
+            return refusal
+        return TooStale(f"Node {self._driver.name} has not applied entry {min_index} yet. Ask the leader.")
 
     def _catching_up(self) -> TooStale:
         return TooStale(f"Node {self._driver.name} is catching up with its cluster. Ask another node.")
