@@ -431,7 +431,12 @@ class Route(RetryLimits):
                     cluster.leader = endpoint
                 return self._result(endpoint)
             if isinstance(self._last, TooStale) and endpoint == cluster.leader:
-                raise self._last
+                if request.arguments[:1] != ("session",):
+                    raise self._last
+                # That node may have stepped down, or be a new leader that is still applying its log. It redirects a
+                # safe read in the first case, and lets it wait in the second.
+                request.arguments = ("safe", *request.arguments[1:])
+                self._asked.discard(endpoint)
 
     def _anywhere(self) -> RetrySteps:
         """Ask any node for a read; if none is fresh enough, the leader."""

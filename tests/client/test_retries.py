@@ -510,6 +510,14 @@ def test_session_read_falls_back_to_the_leader_when_a_node_lags(make_world: Make
             assert len(world.asked) <= 2
 
 
+def test_session_read_outlasts_a_former_leader_that_is_behind() -> None:
+    world = World(a="too-stale ->b", b="ok", c="too-stale").know()
+    assert world.run("at", "session", 77, None, GET, prefers_leader=True)[3] == "b"
+    world = World(a="too-stale too-stale ok", b="too-stale", c="too-stale").know()
+    assert world.run("at", "session", 77, None, GET, prefers_leader=True)[3] == "a"
+    assert world.asks[-1].arguments[:2] == ("safe", 77)
+
+
 def test_session_ahead_of_every_node_gets_too_stale(make_world: Make) -> None:
     world = make_world(a="too-stale", b="too-stale", c="too-stale")
     with pytest.raises(TooStale):

@@ -125,7 +125,8 @@ def _of_own_certificates(tls: Tls | None) -> Iterator[Risk]:
 
 def _of_settings(answers: Answers, voters: list[dict[str, Any]]) -> Iterator[Risk]:
     statuses = _statuses_by_id(answers)
-    settings = {voter["name"]: _settings_of(statuses[voter["id"]]) for voter in voters if voter["id"] in statuses}
+    answering = [voter for voter in voters if voter["id"] in statuses]
+    settings = {voter["name"]: _settings_of(statuses[voter["id"]]) for voter in answering}
     for word in (*SHARED, "extras"):
         values = {name: reported[word] for name, reported in settings.items() if word in reported}
         if len(set(values.values())) > 1:
@@ -240,7 +241,8 @@ def _of_location(answers: Answers, members: list[dict[str, Any]], group: NodeGro
     former = [str(answer.endpoint) for answer in listed if answer.member_id not in ids]
     if not former or len(current) > 1:
         return
-    addresses = [member["address"] for member in members if member["role"] != "learner" and member["address"]]
+    voters = [member for member in members if member["role"] != "learner"]
+    addresses = [voter["address"] for voter in voters if voter["address"]]
     way_in = current[0] if current else "a former member"
     yield Risk(
         tuple(current),

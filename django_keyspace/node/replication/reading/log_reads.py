@@ -231,7 +231,7 @@ class LogReads(ABC):
         return StoreView(self._machine, now_ms, UNKNOWN_AGE_MS if age_ms is None else age_ms, self._driver.name)
 
     def _behind_session(self, min_index: int) -> KeyspaceError:
-        # A full disk may have just ended this node's leadership. A client gives up if its presumed leader says TooStale.
+        # A full node may never catch up. Its refusal names the leader, or the disks if no node can lead.
         if self._driver.is_full and (refusal := self._refusal()):
             return refusal
         return TooStale(f"Node {self._driver.name} has not applied entry {min_index} yet. Ask the leader.")
