@@ -433,10 +433,22 @@ class Route(RetryLimits):
             if isinstance(self._last, TooStale) and endpoint == cluster.leader:
                 if request.arguments[:1] != ("session",):
                     raise self._last
-                # That node may have stepped down, or be a new leader that is still applying its log. It redirects a
-                # safe read in the first case, and lets it wait in the second.
-                request.arguments = ("safe", *request.arguments[1:])
                 self._asked.discard(endpoint)
+                return (yield from self._as_safe_read(self._last))
+
+    def _as_safe_read(self, stale: TooStale) -> RetrySteps:
+        """Repeat a session read for which the presumed leader was behind.
+
+        That node may have stepped down, or be a new leader that is still applying its log. It redirects a safe read in the
+        first case, and lets it wait in the second.
+        """
+        _, min_index, max_staleness_ms, read = self._request.arguments
+        self._request.arguments = ("safe", min_index, max_staleness_ms, read)
+        result = yield from self._at_leader()
+        _, index, _, _ = self._answer[2]
+        if index < min_index:
+            raise stale  # the session is ahead of the whole cluster
+        return result
 
     def _anywhere(self) -> RetrySteps:
         """Ask any node for a read; if none is fresh enough, the leader."""

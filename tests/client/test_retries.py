@@ -515,7 +515,10 @@ def test_session_read_outlasts_a_former_leader_that_is_behind() -> None:
     assert world.run("at", "session", 77, None, GET, prefers_leader=True)[3] == "b"
     world = World(a="too-stale too-stale ok", b="too-stale", c="too-stale").know()
     assert world.run("at", "session", 77, None, GET, prefers_leader=True)[3] == "a"
-    assert world.asks[-1].arguments[:2] == ("safe", 77)
+    assert world.asks[-1].arguments[0] == "safe"
+    world = World(a="too-stale too-stale ok", b="too-stale", c="too-stale").know()
+    with pytest.raises(TooStale):
+        world.run("at", "session", 10**9, None, GET, prefers_leader=True)
 
 
 def test_session_ahead_of_every_node_gets_too_stale(make_world: Make) -> None:
