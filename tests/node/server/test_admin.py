@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.exceptions import ChangeRefused, KeyspaceError, NotLeader, NotSupported
+from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.raft import ADD, Change, make_membership
 from django_keyspace.node.replication.administration import find_member, why_no_leader
 from django_keyspace.node.server.admin import Control
@@ -29,7 +30,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def control_of(node: Node | None, tmp_path: Path, connected: list[str] | None = None) -> Control:
     """The control of a node, behind a server that serves nobody."""
     served: Any = SimpleNamespace(
-        config=SimpleNamespace(node_id=node.name if node else "n1", data=str(tmp_path)),
+        config=NodeConfig(node.name if node else "n1", "127.0.0.1", 7001, str(tmp_path)),
         log=node.runtime if node else object(),
         store=SimpleNamespace(read=lambda name: node.machine.read(0, name) if node else {}),
         metrics=Metrics(),
