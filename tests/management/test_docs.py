@@ -43,6 +43,7 @@ def templates() -> list[str]:
         *(PACKAGE / "node").rglob("*.py"),
         *(PACKAGE / "management").rglob("*.py"),
         PACKAGE / "protocol" / "frames.py",
+        PACKAGE / "protocol" / "link.py",
     ]
     return [
         text
