@@ -86,7 +86,7 @@ def test_a_rolling_upgrade(release: str, tmp_path: Path, monkeypatch: pytest.Mon
         for name in cluster.nodes:
             restart(cluster, name, OURS)
         visit()
-        assert "0.1.0" not in status()
+        assert "different releases" not in status()
         assert await_found(lambda: len(digests(cluster)) == 1 or None)
 
 
