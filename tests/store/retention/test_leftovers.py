@@ -304,6 +304,25 @@ def test_a_cleared_store_with_values_of_mixed_sizes_does_not_look_full(
     assert used_bytes == pytest.approx(physical_bytes(store), abs=0.2 * MIB)
 
 
+@pytest.mark.parametrize("timeout_ms", [None, HOUR_MS])
+@pytest.mark.parametrize(("cleared", "beside"), [(0, 1), (1, 0)])
+def test_the_status_is_right_at_each_step_after_a_clear(
+    store: Store, cleared: int, beside: int, timeout_ms: int | None
+) -> None:
+    """A counter without a timeout has no row in the shared table."""
+    store.write("set_many", beside, [(b"visits", val(b"1"))], None)
+    before_bytes = store.read("status")["used_bytes"]
+    for key in KEYS[:40]:
+        store.write("set_many", cleared, [(key, val(PAGE))], timeout_ms)
+    with tiny_steps():
+        store.write("clear", cleared, False)
+    assert spare_rows(store)
+    has_more = True
+    while has_more:
+        assert store.read("status")["used_bytes"] == pytest.approx(before_bytes, abs=0.1 * MIB)
+        _, has_more = store.write("free_leftovers", len(PAGE))
+
+
 def test_a_sample_of_keys_stands_in_for_very_many_large_values(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leftover_size, "_OWNERS_MAX", 25)
     store = make()
