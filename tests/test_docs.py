@@ -398,8 +398,8 @@ def test_nodes_take_the_flags_of_the_container_example(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 def test_nodes_and_clients_take_the_certificates_of_the_page(tmp_path: Path) -> None:
     (commands,) = (block.text for block in blocks(read("docs/deploy/node.md")) if "openssl req" in block.text)
-    here = commands.replace("/etc/keyspace", str(tmp_path)).replace("DNS:cache.example.org,IP:10.0.0.1", "IP:127.0.0.1")
-    subprocess.run(["sh", "-ec", here], check=True, capture_output=True)
+    here = commands.replace("DNS:cache.example.org,IP:10.0.0.1", "IP:127.0.0.1")
+    subprocess.run(["sh", "-ec", here], cwd=tmp_path, check=True, capture_output=True)
     ca, cert, key = (str(tmp_path / name) for name in ("ca.pem", "node.pem", "node-key.pem"))
     with running_node(tls_cert=cert, tls_key=key, tls_ca=ca) as node:
         caches = our_cache(node.location, tls={"ca": ca, "cert": cert, "key": key})
