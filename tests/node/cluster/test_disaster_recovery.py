@@ -8,14 +8,15 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from django_keyspace.backend.locks import TOKEN_COUNTER
 from django_keyspace.exceptions import ConfigurationError, DamagedJournal, NotSupported
 from django_keyspace.management.commands import keyspace_recover
+from django_keyspace.node.cluster import disaster_recovery
 from django_keyspace.node.cluster.disaster_recovery import Findings, Recovery
 from django_keyspace.node.data_folder import DataFolder
-from django_keyspace.node.identity import Identity, addresses_of, member_info, read_identity
+from django_keyspace.node.identity import Identity, addresses_of, member_info, read_identity, write_identity
 from django_keyspace.node.io.disk import HostDisk
 from django_keyspace.node.journal import Batch, Journal
 from django_keyspace.node.raft import (
@@ -242,3 +243,19 @@ def test_fencing_tokens_continue_above_those_of_lost_entries(tmp_path: Path, mon
     call_command("keyspace_recover", "--data", str(old), "--to", str(tmp_path / "new"), "--yes")
     with closing(Started(tmp_path / "new")) as node:
         assert int(payload(node.machine.read(0, "get", *TOKEN_COUNTER))) > LOG_MS * 1000
+
+
+def test_fencing_tokens_are_raised_before_a_node_can_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write_and_end(disk: HostDisk, identity: Identity) -> None:
+        write_identity(disk, identity)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(keyspace_recover, "_ask_others", lambda findings, options: [])
+    monkeypatch.setattr(disaster_recovery, "write_identity", write_and_end)
+    old = make_node(tmp_path / "old", last=5, commit=5, applied=5)
+    with pytest.raises((KeyboardInterrupt, CommandError)):
+        call_command("keyspace_recover", "--data", str(old), "--to", str(tmp_path / "new"), "--yes")
+    with closing(Started(tmp_path / "new")) as node:
+        counter = node.machine.read(0, "get", *TOKEN_COUNTER)
+        assert counter is not None
+        assert int(payload(counter)) > LOG_MS * 1000
