@@ -12,7 +12,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.remote import remote_engine
-from django_keyspace.exceptions import KeyspaceError, Overloaded, ScriptFailed, ScriptTimeout
+from django_keyspace.exceptions import KeyspaceError, NotLeader, Overloaded, ScriptFailed, ScriptTimeout
 from django_keyspace.node.commit_log import LocalLog
 from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.server import scripts
@@ -195,6 +195,20 @@ async def test_waiter_that_times_out_does_not_hold_the_log(store: Store, log: Lo
     log.release_hold(first)  # it is over: nothing happens
     assert not granted
     assert await proposed(log, ("incr", 0, b"k", 1, 0, None, 0)) == 1
+
+
+async def test_refused_hold_fails_the_script_and_leaves_the_loop_running(
+    store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(granted: Any) -> Hold:
+        raise NotLeader("Another node leads.", None, None)
+
+    monkeypatch.setattr(runner_module, "FREE_ATTEMPTS", 0)
+    service = ScriptService(store, log, asyncio.get_running_loop())
+    with monkeypatch.context() as patch:
+        patch.setattr(log, "hold", refuse)
+        assert isinstance(await ran(service, COUNT), NotLeader)
+    assert await ran(service, COUNT) == 1
 
 
 async def test_errors_come_back_as_errors(store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch) -> None:

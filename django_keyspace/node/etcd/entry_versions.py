@@ -38,6 +38,7 @@ async def highest_version(keys: Keys, read: Callable[[Read], Awaitable[Sequence[
             first_piece = await read(Read(keys.part(index, entry.term, 0)))
             entry = entry._replace(data=value_of(first_piece) or b"")
         version = max(version, version_of_entry(entry))
+        # The keys of terms count down, so the first one from here names the start of this entry's term.
         terms = await read(Read(keys.term(index), keys.terms_end, limit=1))
         if not terms:
             break

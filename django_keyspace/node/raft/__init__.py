@@ -37,8 +37,12 @@ With each `Ready`, in the order of their numbers
 If something fails
 
 8.  **If step 4 fails, stop.** Call :meth:`~Raft.fail`, send nothing, retry nothing on the same files, and exit. After a
-    failed sync, the disk's content is unknown until the next start. A full disk that is noticed *before* writing is not a
-    failure: refuse proposals, and call :meth:`~Raft.set_may_lead` with False until there is room.
+    failed sync, the disk's content is unknown until the next start.
+
+    **If a full disk refuses step 4, write nothing of any later `Ready`**, not even a vote: it builds on what was refused.
+    Call :meth:`~Raft.fail`, wait until the disk is idle, and create a new core from the storage, as after a crash. The
+    process keeps running. Refuse proposals, and call :meth:`~Raft.set_may_lead` with False until there is room. If the
+    driver notices the full disk *before* it proposes an entry, nothing is lost, and the core stays.
 9.  A crash is safe at any point. At startup the storage shows what was durable, and `applied` is the index that the state
     machine stored in the same transaction as its data. A torn tail that was never reported as persisted may be truncated.
     If anything else is missing, the node must not start under its id: it may have lost a vote or an acknowledged entry.
@@ -61,7 +65,8 @@ Network
 13. For a :class:`SnapshotRequest`, the driver sends the snapshot's bytes first and the message after them. The receiver
     steps the message once the file is complete, verified and durable, and then tells the sender, whose driver calls
     :meth:`~Raft.report_snapshot`. The sender also reports progress there. If the receiver's core does not ask to install
-    the snapshot (`Ready.snapshot`), its log already covered it, and the driver deletes the file.
+    the snapshot (`Ready.snapshot`), its log already covered it, and the driver deletes the file. A receiver that has applied
+    the snapshot's last entry needs no file, but still steps the message: the leader learns its position from the answer.
 14. When a connection breaks, call :meth:`~Raft.report_unreachable`, so that the core need not wait for a timeout.
 
 Compaction

@@ -160,7 +160,8 @@ class SnapshotReceiver:
         snapshots: the follower's snapshots; a completed transfer becomes the newest.
         cluster: this node's cluster.
 
-    A completed transfer refers to the newest kept snapshot, which may be later than the one announced.
+    A completed transfer refers to the newest kept snapshot, which may be later than the one announced. If the node has already
+    applied the announced one, there may be no file.
 
     Attributes:
         short_at: the applied index at which a snapshot was refused for lack of room; None if the last one had room.
@@ -182,7 +183,7 @@ class SnapshotReceiver:
 
         Arguments:
             message: the received message.
-            applied_index: this node's applied index. A snapshot that is not newer is refused.
+            applied_index: this node's applied index. A snapshot that is not newer counts as received, without its file.
         Returns:
             The reply, or None if the message is ignored.
         Raises:
@@ -211,12 +212,14 @@ class SnapshotReceiver:
         if begin.transfer < self._newest:
             return None  # a delayed message of a superseded transfer
         self._newest = begin.transfer
-        if begin.last_index <= applied_index:
-            return self._refuse(begin.transfer, f"this node has applied {applied_index} already")
         if self._cluster and begin.cluster != self._cluster:
             return self._refuse(
                 begin.transfer, f"it belongs to cluster {begin.cluster!r:.80}, and this node to {self._cluster!r:.80}"
             )
+        if begin.last_index <= applied_index:
+            # The leader has missed this node's answer to an earlier transfer. After a refusal, it would never get another.
+            self._last = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
+            return self._last
         kept = self._snapshots.latest
         if kept is not None and kept.last_index >= begin.last_index:
             # An earlier leader sent a snapshot that was never installed. If intact, it covers the offered one.

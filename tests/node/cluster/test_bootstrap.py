@@ -249,12 +249,16 @@ class FakeMembers:
 
     def __init__(self, membership: Membership, leader: str | None = None) -> None:
         self.now = membership
+        self.committed: Membership | None = None  # while the latest change is not committed
         self.leader = leader
         self.refusals: list[KeyspaceError] = []
         self.changes: list[Change] = []
 
     def membership(self) -> Membership:
         return self.now
+
+    def committed_membership(self) -> Membership:
+        return self.committed or self.now
 
     def require_leader(self) -> None:
         if self.leader is not None:
@@ -321,6 +325,23 @@ async def test_join_follows_the_leader_hint_and_can_be_retried(monkeypatch: pyte
     for node in (leader, follower):
         node.server.close()
         await node.peers.stop()
+
+
+@pytest.mark.parametrize("kind", [ADD, REMOVE])
+async def test_join_is_neither_confirmed_nor_refused_by_an_uncommitted_entry(kind: str) -> None:
+    applicant, _ = joiner()
+    hello = applicant.hello
+    members = FakeMembers(make_membership(["a.00000001"], learners=[hello.node] if kind == REMOVE else []))
+    members.committed = members.now
+    members.now = members.now.after(Change(kind, hello.node, member_info("n9", hello.address)))
+    members.refusals.append(ChangeRefused("Another change is under way."))
+    node = await receiving(members)
+    with pytest.raises(ChangeRefused):  # which a joining node retries
+        await bootstrap.ask(applicant, node.address, (bootstrap.JOIN,))
+    state = State.from_fields(await bootstrap.ask(applicant, node.address, (bootstrap.STATE,)))
+    assert not state.now.retired
+    node.server.close()
+    await node.peers.stop()
 
 
 async def test_wiped_member_replaces_its_old_incarnation() -> None:

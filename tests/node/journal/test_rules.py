@@ -405,6 +405,31 @@ def test_rule_43_refused_write_leaves_no_partial_batch() -> None:
         assert log_of(reopen(disk)) == expected
 
 
+@pytest.mark.parametrize(("step", "error"), [("rename", NoSpace), ("sync_folder", DiskFailed)])
+def test_rule_46_new_segment_is_used_or_gone_or_the_journal_stops(
+    monkeypatch: pytest.MonkeyPatch, step: str, error: type[Exception]
+) -> None:
+    disk = sim_disk()
+    journal = open_journal(disk)
+    append(journal, 1, 3)
+
+    def refuse(*names: str) -> None:
+        raise NoSpace("The disk is full.")
+
+    with monkeypatch.context() as patch, pytest.raises(error):
+        patch.setattr(disk, step, refuse)
+        append(journal, 4, 20, data=b"z" * 1_000)
+    assert not any(name.endswith(".new") for name in disk.list("journal"))
+    vote = Batch(HardState(2, "n3", 0))
+    if error is NoSpace:
+        journal.append([vote])
+    else:
+        with pytest.raises(DiskFailed):
+            journal.append([vote])
+    disk.kill()
+    assert reopen(disk).last_index() == 3
+
+
 def test_rule_44_corrupted_entry_is_not_returned() -> None:
     disk = sim_disk()
     journal = open_journal(disk)

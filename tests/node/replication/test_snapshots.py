@@ -551,3 +551,18 @@ def test_rule_51_invalid_frames_are_refused(small: Cluster) -> None:
     small.run(ELECTION_MS)
     small.settle()
     assert follower.is_up and leader.is_up
+
+
+def test_rule_50_member_catches_up_if_the_leader_misses_its_answer_to_a_snapshot(small: Cluster) -> None:
+    late, other = small.followers()
+    leader = leave_behind(small, late)
+    small.run(2_000)
+    snapshots = late.runtime.parts.snapshots
+    assert not snapshots.kept
+    small.drops = lambda sender, to, frame: bool(snapshots.kept) and late.name in (sender, to)
+    small.until(lambda: late.machine.applied_index >= places(leader)[-1])
+    small.run(100_000)  # until the leader has given up the transfer
+    small.cut()
+    other.end()
+    assert leader.write(put(b"order")) == [True]
+    small.settle()
