@@ -37,6 +37,44 @@ class SmallDisk:
         _unmount(self.folder)
 
 
+class Volume:
+    """A real file system in a sparse file beside its folder. Raises :class:`RuntimeError` if it cannot be mounted.
+
+    Arguments:
+        folder: where it is mounted.
+        kind: its type, such as ``ext4``.
+    """
+
+    def __init__(self, folder: Path, kind: str, size_bytes: int) -> None:
+        self.folder = folder
+        self._image = folder.with_name(f"{folder.name}.img")
+        if missing := [tool for tool in ("mount", f"mkfs.{kind}") if shutil.which(tool) is None]:
+            raise RuntimeError(f"there is no {', '.join(missing)} here")
+        folder.mkdir(parents=True, exist_ok=True)
+        with self._image.open("wb") as file:
+            file.truncate(size_bytes)
+        _run(f"mkfs.{kind}", "-q", str(self._image))
+        _run("mount", "-o", "loop", str(self._image), str(folder))
+
+    def fill(self) -> None:
+        """Take all free space, as another program's log would."""
+        for block_bytes in (2**20, 4096, 4096):
+            with contextlib.suppress(OSError), (self.folder / "other").open("ab", buffering=0) as other:
+                while True:
+                    other.write(bytes(block_bytes))
+            # A sync returns what the file system had set aside for the delayed writes.
+            subprocess.run(["sync", "-f", self.folder], check=False)
+
+    def make_room(self) -> None:
+        """Undo :meth:`fill`."""
+        (self.folder / "other").unlink()
+
+    def close(self) -> None:
+        """Unmount the volume. It must not be in use."""
+        _unmount(self.folder)
+        self._image.unlink()
+
+
 class HangingDisk:
     """A small ext4 in a file of another one, which is frozen to make it hang.
 
