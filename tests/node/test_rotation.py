@@ -10,7 +10,10 @@ from pathlib import Path
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import AuthenticationFailed
+from django_keyspace.protocol.addresses import parse_location
+from django_keyspace.protocol.security import make_security
 from django_keyspace.testing import RunningNode, running_node
 from tests.management.conftest import run
 from tests.waiting import await_condition
@@ -59,6 +62,22 @@ def test_a_client_reads_its_file_again(node: RunningNode, tmp_path: Path, is_asy
     restart_with(node, OLD)
     with pytest.raises(AuthenticationFailed):
         count()
+
+
+def test_each_address_keeps_the_secret_that_it_has_accepted(node: RunningNode, tmp_path: Path) -> None:
+    security = make_security(uses_tls=False)
+    (tmp_path / "site.secret").write_text(NEW)
+
+    def reach(one: RunningNode) -> None:
+        ask_node(parse_location(one.location).endpoints[0], security, "node_status", timeout_ms=20_000)
+
+    with running_node(secret_file=tmp_path / "site.secret") as rotated:
+        for one in (rotated, node, rotated, node):
+            reach(one)
+    # The site has seen the new secret, so it no longer depends on the file for the remaining nodes.
+    (tmp_path / "site.secret").unlink()
+    restart_with(node, NEW)
+    reach(node)
 
 
 def test_a_secret_in_an_option_needs_a_restart(node: RunningNode) -> None:
