@@ -35,6 +35,8 @@ from django_keyspace.node.state.entries import logged_calls, pack_calls
 from django_keyspace.node.state.snapshot_files import Snapshot
 from django_keyspace.node.state.startup import open_state
 from django_keyspace.node.state.state_machine import Machine
+from django_keyspace.operations import Call
+from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import StoreOptions
 from django_keyspace.store.files.folder import boot_id
 from tests.node.replicas import incr, payload
@@ -259,3 +261,33 @@ def test_fencing_tokens_are_raised_before_a_node_can_start(tmp_path: Path, monke
         counter = node.machine.read(0, "get", *TOKEN_COUNTER)
         assert counter is not None
         assert int(payload(counter)) > LOG_MS * 1000
+
+
+UPKEEP: list[Call] = [
+    ("sweep", 100),
+    ("free_leftovers", 4096),
+    ("expire_sessions", [b"s" * 16]),
+    collection_call(0, "reclaim", (b"lost", bytes(8))),
+]
+
+
+@pytest.mark.parametrize(
+    ("tail", "kinds", "added"),
+    [
+        ([[call] for call in UPKEEP], [NOOP] * 4, 0),
+        ([UPKEEP[:1], [incr(delta=100)], UPKEEP], [COMMANDS, COMMANDS, NOOP], 100),
+        ([[("evict", [(0, b"other")]), incr(delta=100)]], [COMMANDS], 100),
+        ([[collection_call(0, "sadd", (b"set", b"reclaim"))]], [COMMANDS], 0),
+    ],
+)
+def test_only_the_upkeep_after_the_last_write_is_left_out(
+    tmp_path: Path, tail: list[list[Call]], kinds: list[int], added: int
+) -> None:
+    old = make_node(tmp_path / "old", last=9, commit=9, applied=9)
+    entries = [Entry(index, TERM, COMMANDS, pack_calls(LOG_MS + index, calls)) for index, calls in enumerate(tail, 10)]
+    with closing(Journal.open(HostDisk(str(old)), segment_bytes=SEGMENT_BYTES)) as journal:
+        journal.append([Batch(None, entries)])
+    recover(old, tmp_path / "new")
+    with closing(Started(tmp_path / "new")) as started:
+        assert list(started.kinds.values()) == kinds
+        assert started.count == total(9) + added
