@@ -17,10 +17,11 @@ from django.core.management import call_command
 from django.core.management.base import CommandError, OutputWrapper
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.management.cluster.local_cluster import LocalCluster, make_plan
+from django_keyspace.management.cluster.local_cluster import LocalCluster, LocalNode, make_plan
+from django_keyspace.management.commands import keyspace_cluster
 from django_keyspace.management.output.live_table import LiveTable
 from tests.management.conftest import run
-from tests.management.fakes import alone, answers_of, status
+from tests.management.fakes import FakeCluster, alone, answers_of, status
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -239,3 +240,22 @@ def test_a_node_that_cannot_start_is_named_and_the_others_end(tmp_path: Path) ->
             stdout=out,
         )
     assert "n1.log" in str(caught.value)
+
+
+def test_the_table_says_how_the_nodes_ended_when_none_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def end_a_node(seconds: float) -> None:
+        if not running:
+            raise KeyboardInterrupt
+        running.pop()
+
+    running = ["n1", "n2"]
+    FakeCluster().install(monkeypatch).statuses.clear()
+    monkeypatch.setattr(LocalNode, "pid", 77)
+    monkeypatch.setattr(LocalNode, "exit_code", property(lambda node: None if node.name in running else 1))
+    for method in ("start", "await_leader", "stop"):
+        monkeypatch.setattr(LocalCluster, method, Mock())
+    monkeypatch.setattr(keyspace_cluster, "sleep", end_a_node)
+    ran = run("keyspace_cluster", "--data", tmp_path, "--nodes", 2, "--port", 0)
+    lines = ran.out.splitlines()[-3:]
+    assert [line.count("exit 1") for line in lines] == [0, 1, 2]
+    assert lines[-1].startswith("n1 down")
