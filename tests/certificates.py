@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 
 class Certificates:
@@ -30,3 +33,20 @@ class Certificates:
 
     def node_options(self) -> dict[str, str]:
         return {"tls_cert": self.cert, "tls_key": self.key}
+
+
+def root_pem(authority: trustme.CA, days_left: int) -> bytes:
+    """Return a root's certificate for ten years that end in so many days. Its name and key stay the same."""
+    original = x509.load_pem_x509_certificate(authority.cert_pem.bytes())
+    end = datetime.now(UTC) + timedelta(days=days_left)
+    builder = x509.CertificateBuilder(
+        issuer_name=original.subject,
+        subject_name=original.subject,
+        public_key=original.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=end - timedelta(days=3650),
+        not_valid_after=end,
+        extensions=list(original.extensions),
+    )
+    key = load_pem_private_key(authority.private_key_pem.bytes(), password=None)
+    return builder.sign(key, SHA256()).public_bytes(Encoding.PEM)

@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import time
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -74,7 +75,7 @@ def test_each_rule_has_its_metrics_where_the_manual_says(
         "Nodes": of_nodes,
         "Clusters": sampled(three_nodes.leader()),
         # Other tests start such nodes, and read these.
-        "Nodes with TLS": {"keyspace_certificate_expiry_timestamp_seconds"},
+        "Nodes with TLS": {"keyspace_certificate_expiry_timestamp_seconds", "keyspace_certificates_ending"},
         "Clusters with etcd": {"keyspace_cluster_etcd_writable"},
     }
     names = re.findall(r"alert: (\w+)", run("keyspace_monitoring", "alerts").out)
@@ -107,8 +108,12 @@ def test_prometheus_accepts_the_rules(tmp_path: Path) -> None:
 
 
 @pytest.mark.node
-def test_certificate_expiry_metric(tmp_path: Path) -> None:
-    with running_node(http="127.0.0.1:0", **Certificates(tmp_path).node_options()) as node:
+@pytest.mark.parametrize(("age_hours", "ending"), [(1, 0), (22, 1)])
+def test_certificate_expiry_metric(tmp_path: Path, age_hours: int, ending: int) -> None:
+    begin = datetime.now(UTC) - timedelta(hours=age_hours)
+    cert, key = Certificates(tmp_path).issue("day", "127.0.0.1", not_before=begin, not_after=begin + timedelta(days=1))
+    with running_node(http="127.0.0.1:0", tls_cert=cert, tls_key=key) as node:
+        assert f"keyspace_certificates_ending {ending}" in page(node).splitlines()
         head = "keyspace_certificate_expiry_timestamp_seconds "
         [line] = [line for line in page(node).splitlines() if line.startswith(head)]
         assert float(line.split()[1]) > time.time_ns() / 1e9
@@ -153,6 +158,9 @@ HEALTHY = {
     'keyspace_cluster_setting_info{instance="n2",setting="max_bytes",value="9"}': 1,
     'keyspace_cluster_setting_info{instance="n2",setting="extras",value="lua"}': 1,
     'keyspace_credential_warnings{instance="n1"}': 0,
+    'keyspace_certificate_expiry_timestamp_seconds{instance="n1"}': 86_400,
+    'keyspace_certificates_ending{instance="n1"}': 0,
+    'keyspace_certificate_expiry_timestamp_seconds{instance="older"}': 15 * 86_400,
 }
 
 
@@ -166,6 +174,8 @@ HEALTHY = {
         ("KeyspaceLearnerNotPromoted", {'keyspace_cluster_voters{instance="n1"}': 1}),
         ("KeyspaceLearnerNotPromoted", {'keyspace_cluster_voters{instance="n1"}': 2}),
         ("KeyspaceCredentialsAtRisk", {'keyspace_credential_warnings{instance="n1"}': 1}),
+        ("KeyspaceCertificateEnds", {'keyspace_certificates_ending{instance="n1"}': 1}),
+        ("KeyspaceCertificateEnds", {'keyspace_certificate_expiry_timestamp_seconds{instance="older"}': 13 * 86_400}),
     ],
 )
 def test_each_risk_fires_its_own_alert(alert: str | None, changed: dict[str, int], tmp_path: Path) -> None:

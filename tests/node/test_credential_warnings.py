@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+import trustme
 
 from django_keyspace.node.__main__ import main
 from django_keyspace.node.cli import config_from
@@ -14,7 +17,8 @@ from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.credential_reload import CredentialReloader
 from django_keyspace.node.process import option_flags
 from django_keyspace.node.tls import ServerTls
-from tests.certificates import Certificates
+from django_keyspace.protocol.certificates import certificates_of
+from tests.certificates import Certificates, root_pem
 
 SECRET = "old-" * 8
 SPOILERS = {
@@ -120,3 +124,73 @@ def test_check_verifies_the_chain(flags: list[str], tmp_path: Path, capsys: pyte
     assert main([*single, *flags, files.ca]) == 2
     assert "whole chain" in capsys.readouterr().err
     assert main(single) == 0
+
+
+@pytest.mark.parametrize("has_peer_ca", [False, True])
+def test_check_only_warns_a_node_on_etcd_that_trusts_no_peers(
+    has_peer_ca: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pytest.importorskip("h2")
+    files = Certificates(tmp_path)
+    flags = ["--id", "n1", "--data", "data", "--log", "etcd://127.0.0.1:1/shop", *option_flags(files.node_options())]
+    if has_peer_ca:
+        flags += ["--tls-peer-ca", files.strangers_ca]
+    assert main([*flags, "--check"]) == (2 if has_peer_ca else 0)
+    assert "Other nodes would refuse" in "".join(capsys.readouterr())
+
+
+def test_the_cas_of_etcd_are_loaded_only_when_they_change(tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    options = {"id": "n1", "data": "data", "log": "etcds://127.0.0.1:1/shop", "etcd_ca": files.ca}
+    credentials = CredentialReloader(config_from(options), None)
+    with patch.object(ssl.SSLContext, "load_verify_locations", side_effect=AssertionError):
+        assert credentials.warnings() == []
+    Path(files.ca).write_text("half a file")
+    (warning,) = credentials.warnings()
+    assert "A restart would fail" in warning
+    with patch.object(ssl.SSLContext, "load_verify_locations", side_effect=AssertionError):
+        assert credentials.warnings() == [warning]
+    files.authority.cert_pem.write_to_path(files.ca)
+    assert credentials.warnings() == []
+
+
+@pytest.mark.parametrize(
+    ("flag", "own_days", "other_days", "days_left"),
+    [
+        ("tls_peer_ca", [900], [-9], 900),
+        ("tls_peer_ca", [900], [5], 900),
+        ("tls_peer_ca", [5], [900], 5),
+        ("tls_peer_ca", [900, 5, -9], [], 900),  # renewed with the same key
+        ("tls_ca", [900], [-9], 900),
+        ("tls_ca", [-9], [900], -9),
+        ("tls_ca", [900], [5], 5),  # clients may depend on it
+        ("tls_ca", [], [-9, 900], 900),
+        ("tls_ca", [], [-400, -9], -9),
+    ],
+)
+def test_only_the_cas_in_use_count_in_a_bundle(
+    flag: str, own_days: list[int], other_days: list[int], days_left: int, tmp_path: Path
+) -> None:
+    files = Certificates(tmp_path)
+    cert, key = files.issue("node", "127.0.0.1", files.authority.create_child_ca())
+    roots = [root_pem(files.authority, days) for days in own_days]
+    roots += [root_pem(trustme.CA(), days) for days in other_days]
+    Path(files.ca).write_bytes(b"".join(roots))
+    tls = ServerTls(cert, key, files.ca if flag == "tls_ca" else None)
+    if flag == "tls_peer_ca":
+        tls.meet_peers(files.ca)
+    assert round(tls.ends_in_s / 86_400) == days_left
+    assert [files.ca in warning for warning in tls.warnings()] == ([True] if days_left < 14 else [])
+
+
+@pytest.mark.parametrize(("own_days", "other_days"), [(5, 900), (900, 5)])
+def test_two_cas_with_one_name_are_told_apart(
+    own_days: int, other_days: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trustme, "random_text", lambda: "shop")
+    files = Certificates(tmp_path)
+    Path(files.ca).write_bytes(root_pem(files.strangers, other_days) + root_pem(files.authority, own_days))
+    assert len({authority.subject for authority in certificates_of(files.ca)}) == 1
+    tls = ServerTls(files.cert, files.key, None)
+    tls.meet_peers(files.ca)
+    assert round(tls.ends_in_s / 86_400) == own_days
