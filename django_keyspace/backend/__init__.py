@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
+import django_keyspace.store  # noqa: F401 - before its submodules, or two importing threads can deadlock
 from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.django_redis.cache import DjangoRedisCache
 from django_keyspace.backend.durable import DurableCache

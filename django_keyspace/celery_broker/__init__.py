@@ -5,6 +5,7 @@ try:
 except ImportError as error:
     raise ImportError("The broker needs Celery. Install it: pip install 'django-keyspace[celery]'") from error
 
+import django_keyspace.backend  # noqa: F401 - before its submodules, or two importing threads can deadlock
 from django_keyspace.celery_broker.channel import Channel as Channel
 from django_keyspace.celery_broker.transport import Transport
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from heapq import heappushpop
 from typing import Any, Final
 
+import django_keyspace.store  # noqa: F401 - before its submodules, or two importing threads can deadlock
 from django_keyspace.client.embedded import Engine
 from django_keyspace.operations import DATA_READS
 

@@ -9,6 +9,7 @@ from typing import Any
 from django import template
 from django.template.base import Parser, Token
 
+import django_keyspace.backend  # noqa: F401 - before its submodules, or two importing threads can deadlock
 from django_keyspace._utils.rate_limited_log import RateLimitedLog
 from django_keyspace.backend.tagging import computations
 from django_keyspace.backend.tagging.names import template_tags
