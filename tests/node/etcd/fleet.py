@@ -31,6 +31,21 @@ CLUSTER = "etcd.c0ffee"
 PIECE_BYTES = 100_000
 
 
+def answer_copy_request(machine: Machine, cluster: str, copies: dict[int, list[bytes]], call: Call) -> Any:
+    """Answer what ``server/backup_copies.py`` answers. ``copies`` keeps the pieces of each copy, by its number."""
+    if call[0] == "node_status":
+        return {"cluster": cluster}
+    if call[0] == "copy_begin":
+        with machine.copy() as copy:
+            data = b"".join(copy)
+        number = len(copies) + 1
+        copies[number] = [data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES)] + [b""]
+        return {"copy": number, "revision": copy.index, "log_ms": copy.log_ms}
+    _, number, piece = call
+    data = copies[number][piece - 1]
+    return crc32(data).to_bytes(4, "big") + data if data else b""
+
+
 class Node:
     """A host, and the node's process on it."""
 
@@ -149,18 +164,8 @@ class Node:
         world.at(MS, None, arrive)
 
     def answer(self, call: Call) -> Any:
-        """Answer what ``server/backup_copies.py`` answers."""
-        if call[0] == "node_status":
-            return {"cluster": CLUSTER}
-        if call[0] == "copy_begin":
-            with self.machine.copy() as copy:
-                data = b"".join(copy)
-            number = len(self.copies) + 1
-            self.copies[number] = [data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES)] + [b""]
-            return {"copy": number, "revision": copy.index, "log_ms": copy.log_ms}
-        _, number, piece = call
-        data = self.copies[number][piece - 1]
-        return crc32(data).to_bytes(4, "big") + data if data else b""
+        """Answer a request of a node that copies this one's store."""
+        return answer_copy_request(self.machine, CLUSTER, self.copies, call)
 
     # --- Clients ------------------------------------------------------------------------------------------------------
 
