@@ -9,13 +9,22 @@ from pathlib import Path
 from typing import Final
 
 from django_keyspace.exceptions import ConfigurationError
+from django_keyspace.node.cluster.fencing import PLACE_FILE
+from django_keyspace.node.identity import IDENTITY_FILE
 from django_keyspace.node.journal.journal import FOLDER as JOURNAL_FOLDER
+from django_keyspace.node.state.generations import POINTER_FILE
 from django_keyspace.node.state.snapshot_files import FOLDER as SNAPSHOT_FOLDER
 from django_keyspace.scripting import Source, read_sources
-from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE
+from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE
 from django_keyspace.store.files.node_folder import NODE_LOCK_FILE
 from django_keyspace.store.files.open_elsewhere import READERS_FILE
 
+_OWN_FILES: Final = (
+    *(NODE_LOCK_FILE, IDENTITY_FILE, PLACE_FILE, POINTER_FILE),
+    *(JOURNAL_FOLDER, f"{JOURNAL_FOLDER}/*.segment"),
+    *(SNAPSHOT_FOLDER, f"{SNAPSHOT_FOLDER}/*.snapshot"),
+)
+_STORE_FILES: Final = (DATA_FILE, READERS_FILE, LOCK_FILE, STATE_FILE)
 _AS_EFFECTIVE_USER: Final = os.access in os.supports_effective_ids
 
 
@@ -53,19 +62,13 @@ class RestartRisks:
         ]
 
     def _written_paths(self) -> list[Path]:
-        """Return what a start writes to. The folder may also hold files of others, such as a volume's ``lost+found``."""
+        """Return what a start opens for writing. Other files may belong to others, such as a volume's ``lost+found``."""
         store = Path(self._store_path())
-        journal = self._folder / JOURNAL_FOLDER
-        segments = glob.glob("*.segment", root_dir=journal)  # unlike Path.glob, it ignores a closed folder
-        return [
-            self._folder,
-            self._folder / NODE_LOCK_FILE,
-            self._folder / SNAPSHOT_FOLDER,
-            store,
-            *(store / name for name in (DATA_FILE, READERS_FILE, LOCK_FILE)),
-            journal,
-            *(journal / name for name in segments),
-        ]
+        paths = [self._folder]
+        for pattern in _OWN_FILES:
+            # Unlike Path.glob, this skips a folder that the node may not enter.
+            paths += [self._folder / name for name in glob.glob(pattern, root_dir=self._folder)]
+        return [*paths, store, *(store / name for name in _STORE_FILES)]
 
     def _about_scripts(self) -> list[str]:
         if not self._can_reread or not self._can_resolve_scripts():

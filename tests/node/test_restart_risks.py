@@ -18,7 +18,11 @@ from tests.management.test_monitoring import page
 
 NOBODY = 65534
 FOLDERS = ("store-1", "journal", "snapshots")
-FILES = ("node.lock", "store-1/data.mdb", "store-1/lock.mdb", "store-1/keyspace.lock", "journal/0000000001.segment")
+FILES = (
+    *("node.lock", "node.json", "place.json", "generation.json"),
+    *("store-1/data.mdb", "store-1/lock.mdb", "store-1/keyspace.lock", "store-1/keyspace.json"),
+    *("journal/0000000001.segment", "snapshots/1-1.snapshot"),
+)
 
 
 @contextlib.contextmanager
