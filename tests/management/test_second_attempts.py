@@ -164,6 +164,27 @@ def test_a_repeated_copy_drops_the_entries_of_an_object_that_it_skips(members: A
     assert_copied(members, "bcd")
 
 
+@pytest.mark.parametrize("flag", ["--yes", "--keep-existing"])
+def test_a_repeated_copy_indexes_what_the_site_wrote_during_the_first(flag: str) -> None:
+    members = member_model().objects
+    members.create(email="a", plan="paid")
+
+    def write_after_the_entries(database: Database, rows: list[tuple[bytes, bytes]]) -> bool:
+        if any(key.startswith(object_copy.UNIQUE) for key, _ in rows):
+            members.update(plan="free")
+            members.create(email="b")
+        return False
+
+    def fail(*arguments: Any) -> None:
+        raise NoConnection("The node has gone.")
+
+    with outage(write_after_the_entries), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(object_copy.ModelCopy, "_trust_indexes", fail)
+        assert run("keyspace_copy", "default", "new").error is not None
+    succeed("keyspace_copy", "default", "new", flag)
+    assert_copied(members, "ab")
+
+
 def test_entries_that_the_site_writes_during_a_merge_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     members = member_model().objects
     members.create(email="a")
