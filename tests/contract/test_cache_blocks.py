@@ -47,7 +47,7 @@ def test_a_batch_has_a_reply_per_call(face: Face) -> None:
     assert b.replies == [stored, number, missing, wrong, value, default, added, nothing, many]
     assert [reply.status for reply in b.replies] == [
         Status.SUCCESS, Status.SUCCESS, Status.FAILED, Status.FAILED, Status.SUCCESS,
-        Status.SUCCESS, Status.FAILED, Status.SUCCESS, Status.SUCCESS,
+        Status.FAILED, Status.FAILED, Status.SUCCESS, Status.SUCCESS,
     ]  # fmt: skip
     assert about(face.pttl("n"), 60_000)
     with pytest.raises(InvalidArgument):

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import enum
 import warnings
 from collections.abc import Callable
 
 import pytest
 from django.core.cache.backends.base import CacheKeyWarning
+from django.utils.safestring import mark_safe
 
+from django_keyspace.backend.methods import member_keys
 from django_keyspace.exceptions import InvalidKey, KeyTooLong
 from tests.contract.engines import Place
 from tests.contract.faces import Face
@@ -107,6 +110,33 @@ def test_ordinary_keys_are_not_warned_about(face: Face, key: str) -> None:
         warnings.simplefilter("error")
         face.set(key, 1)
         assert face.get(key) == 1
+
+
+class Key(str, enum.Enum):  # noqa: UP042 - unlike that of a StrEnum, a member's text is not its value
+    PRICES = "prices"
+
+
+@pytest.mark.parametrize(
+    ("method", "argument"),
+    [("get_many", [1, Key.PRICES]), ("set_many", {Key.PRICES: 1}), ("delete_many", [Key.PRICES])],
+)
+def test_a_durable_alias_warns_once_of_records_under_a_members_value(
+    make_face: Callable[..., Face],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    method: str,
+    argument: object,
+) -> None:
+    monkeypatch.setattr(member_keys, "_warned", set())
+    durable = make_face(evictable=False)
+    getattr(make_face(), method)(argument)
+    durable.set(Key.PRICES, 1)
+    durable.get_many([enum.StrEnum("Same", ["a"]).a, mark_safe("b"), 3, "\u00fc"])
+    assert caplog.messages == []
+    getattr(durable, method)(argument)
+    getattr(make_face(evictable=False), method)(argument)
+    (message,) = caplog.messages
+    assert "uses the key 'Key.PRICES'" in message and "still under 'prices'" in message and ".value" in message
 
 
 def empty_key(key: str, prefix: str, version: int) -> str:

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any
 from django_keyspace.backend.alias_state import AliasState
 from django_keyspace.backend.arguments.keys import KeyMethods
 from django_keyspace.backend.arguments.timeouts import Timeout
+from django_keyspace.backend.methods.member_keys import warn_of_member_keys
 from django_keyspace.backend.values.codec import Unreadable
 from django_keyspace.operations import Expire, Value
+from django_keyspace.operations.status_codes import Status
 from django_keyspace.operations.steps import Steppable, Steps
 
 
@@ -22,12 +24,14 @@ class CacheMethods(KeyMethods, Steppable):
     _is_per_request: bool
     _encode: Callable[[Any], Value]
     _decode: Callable[..., Any]
+    _set_last_status: Callable[[Status], object]
 
     if TYPE_CHECKING:
         # From cache.py.
         def _expire(self, timeout: Timeout) -> Expire: ...
         def _deadline(self, moment: datetime | float) -> Expire: ...
         def _value(self, record: bytes | None, default: Any, stored_key: bytes = ...) -> Any: ...
+        def _is_present(self, record: bytes | None) -> bool: ...
         def _get(self, key: Any, default: Any = ..., version: Any = ...) -> Steps[Any]: ...
         def _set(
             self, key: Any, value: Any, timeout: Timeout = ..., version: Any = ..., *, xx: bool = ...
@@ -43,6 +47,11 @@ class CacheMethods(KeyMethods, Steppable):
 
         # From kyoto.py.
         def _cas(self, key: Any, old: Any, new: Any, timeout: Timeout = ..., version: Any = ...) -> Steps[bool]: ...
+
+    def _note_unusual_keys(self, keys: list[Any]) -> None:
+        config = self._alias_state.config
+        if not config.evictable:  # a cache only misses the value once
+            warn_of_member_keys(keys, config, self.key_prefix)
 
     def _readable(self, rows: list[tuple[bytes, bytes]], reverse: Callable[[bytes], str]) -> Iterator[tuple[str, Any]]:
         """Yield the user's keys and values for a listing's rows, except those that count as missing."""
