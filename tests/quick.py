@@ -10,7 +10,7 @@ ROOT = Path(__file__).parent.parent
 OMITTED_MARKERS = {"slow", "stress", "exhaustive", "node"}
 OMITTED_FOLDERS = {
     *("benchmarks", "client", "cluster", "dashboard", "django_suite", "example", "fuzz"),
-    *("management", "multiprocess", "mutate", "node", "sim", "soak"),
+    *("management", "multiprocess", "mutate", "node", "sim", "soak", "stepwise"),
 }
 SAMPLE = (
     "tests/cluster/test_clients.py::test_a_counter_stays_exact_when_the_leader_is_killed",
