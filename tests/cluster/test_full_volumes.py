@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from django_keyspace.exceptions import NoSpace
 from django_keyspace.testing import running_cluster
-from tests.cluster.helpers import await_copy, put
+from tests.cluster.helpers import await_copy, await_true, do, put
 from tests.cluster.nemesis.disks import Volume
 
 pytestmark = [pytest.mark.node, pytest.mark.slow]
@@ -33,6 +34,28 @@ def mount(tmp_path: Path) -> Iterator[Mount]:
             return volume
 
         yield mounted
+
+
+@pytest.mark.parametrize("kind", ["ext4", pytest.param("xfs", marks=pytest.mark.exhaustive)])
+def test_reads_continue_when_other_files_fill_all_volumes(mount: Mount, tmp_path: Path, kind: str) -> None:
+    volumes = [mount(name, kind) for name in ("n1", "n2", "n3")]
+    with running_cluster(data=tmp_path, max_bytes=4 * MIB) as cluster:
+        put(cluster, "session", "1")
+        for volume in volumes:
+            volume.fill()
+
+        def is_refused() -> bool:
+            try:
+                put(cluster, "page", "x" * 500_000)  # the journal has room for it, but the store would have to grow
+            except NoSpace:
+                return True
+            return False
+
+        await_true(is_refused, "no write was refused")
+        assert do(cluster, "exists", 0, b"session") is True
+        for volume in volumes:
+            volume.make_room()
+        await_true(lambda: not is_refused(), "writes did not resume")
 
 
 def test_a_member_stops_and_restarts_on_full_btrfs(mount: Mount) -> None:

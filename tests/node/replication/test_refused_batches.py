@@ -9,7 +9,9 @@ from tests.node.replicas import MS, Cluster, entries_of, put
 
 @pytest.mark.parametrize("lost_writes", [1, 2, 3])
 @pytest.mark.parametrize("behind", ["entry", "vote"])
-def test_rule_43_log_never_mixes_two_histories(cluster: Cluster, lost_writes: int, behind: str) -> None:
+def test_rule_43_log_never_mixes_two_histories(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, lost_writes: int, behind: str
+) -> None:
     former = cluster.leader()
     cluster.run(3_000)
     cluster.cut(former.name)
@@ -22,6 +24,8 @@ def test_rule_43_log_never_mixes_two_histories(cluster: Cluster, lost_writes: in
 
     capacity_bytes = former.disk.capacity_bytes
     former.disk.crowd(0)
+    # As if the disk had filled up just after each check for room.
+    monkeypatch.setattr(former.runtime.parts.journal, "fits", lambda data_bytes, queued: True)
     former.write_us = 60 * MS
     cluster.cut()
     cluster.until(lambda: former.runtime.raft.status().last_term == leader.runtime.term)
