@@ -10,7 +10,7 @@ import pytest
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import await_found
-from tests.cluster.helpers import page
+from tests.cluster.helpers import await_true, page
 from tests.management.conftest import run
 from tests.node.etcd.conftest import one_server as one_server
 
@@ -63,3 +63,23 @@ def test_a_member_that_is_behind_is_reported_and_does_not_lead(log, tmp_path, mo
         gate.unlink()
         assert await_found(lambda: readiness(slow) == "ready\n" or None)
         assert f'keyspace_cluster_caught_up{{member="{slow.node_id}"}} 1' in page(slow, "/metrics")
+
+
+def test_large_writes_wait_while_both_followers_are_behind(tmp_path, monkeypatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(HOLD_UP)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with running_cluster(3, http="127.0.0.1:0", election_timeout_ms=1_000) as cluster:
+        leader = cluster.leader()
+        cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 30_000}})
+        gates = [tmp_path / str(node.pid) for node in cluster.followers()]
+        for gate in gates:
+            gate.touch()
+
+        def is_delayed() -> bool:
+            cache.set("large", os.urandom(200_000), timeout=None)
+            return "keyspace_cluster_write_delay_seconds_total 0.0\n" not in page(leader, "/metrics")
+
+        await_true(is_delayed, "no reply was delayed")
+        assert "keyspace_cluster_write_delay_seconds_total" in page(leader, "/metrics")
+        for gate in gates:
+            gate.unlink()

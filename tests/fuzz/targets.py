@@ -230,7 +230,7 @@ class Service:
 
     def __init__(self, store: Store, secret: bytes | None) -> None:
         self.store, self.log, self.scripts = store, Log(store), None
-        self.forwarder = None
+        self.forwarder = self.throttle = None
         self.limits, self.metrics, self.secret = LIMITS, Metrics(), secret
         self.hello = NodeHello(PROTOCOL_VERSION, "n1", None, LIMITS.databases, LIMITS.value_bytes_max, FRAME_BYTES_MAX)
         self.connections: set[ClientConnection] = set()

@@ -110,7 +110,7 @@ class DialectConnection(BaseConnection):
             self._in_flight = 1
             self._owes_reply = not request.is_silent
             self._waits_for = None
-            self._runner.run(request.steps, request.size_bytes, self._reply)
+            self._runner.run(request.steps, request.size_bytes, self._reply, is_silent=request.is_silent)
             self._served(began_s)
 
     def _may_start(self, request: Request) -> bool:

@@ -45,6 +45,7 @@ class Progress:
         heard_tick: when the peer last answered anything in this term.
         sign_tick: when its last sign of life was accepted.
         behind_until_tick: when its last report that it is behind expires.
+        backlog_until_tick: the same if that report was due to entries that it has yet to apply, and otherwise 0.
         round: the last heartbeat round that it answered.
         sent_commit: the last commit index that was sent to it.
     """
@@ -52,6 +53,7 @@ class Progress:
     __slots__ = (
         "_inflight",
         "_inflight_bytes",
+        "backlog_until_tick",
         "behind_until_tick",
         "check",
         "flow",
@@ -76,6 +78,7 @@ class Progress:
         self.snapshot_tick = 0
         self.heard_tick = self.sign_tick = tick
         self.behind_until_tick = 0
+        self.backlog_until_tick = 0
         self.round = 0
         self.sent_commit = 0
         self._inflight: deque[tuple[int, int]] = deque()

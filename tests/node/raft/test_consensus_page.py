@@ -9,7 +9,7 @@ from django_keyspace.node.raft.state import TRANSITIONS
 from tests.mutate.table import TABLE
 
 ROOT = Path(__file__).resolve().parents[3]
-RULES = 63
+RULES = 64
 
 
 def section(heading: str) -> str:

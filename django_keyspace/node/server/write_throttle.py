@@ -1,0 +1,126 @@
+"""Delays the replies to large writes while the leader has no current successor (rule 64).
+
+Followers acknowledge entries before they apply them. A job could therefore leave every other store minutes behind, and the
+site would wait that long after a failover. The writes themselves are not delayed, so their order is unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from django_keyspace.node.server.monitoring.metrics import Metrics
+
+LARGE_WRITE_BYTES: Final = 8 * 1024
+"""The reply to a smaller request is never delayed."""
+BYTES_PER_S: Final = 1_000_000
+"""The speed to which all large writes together are slowed down."""
+DELAY_S_MAX: Final = 1.0
+TIMEOUT_SHARE: Final = 0.25
+"""No reply is delayed beyond this part of its client's timeout, so that the client neither retries nor gives up."""
+CHECK_S: Final = 0.02
+"""How often the need for a delay is checked while replies wait."""
+RAMP_DOUBLINGS: Final = 5
+"""Once a follower has caught up, the speed doubles this many times before it is unlimited again.
+
+At full speed, a job would build up the next backlog before any follower could report it.
+"""
+RAMP_S_MAX: Final = 2.0
+"""The ramp takes as long as the backlog lasted, up to this limit. So a brief backlog costs a job little."""
+
+
+@dataclass(eq=False, slots=True)
+class _Reply:
+    writer: int
+    send: Callable[[], None]
+    since_s: float
+
+
+class WriteThrottle:
+    """Holds back replies. Each is sent when its delay is over, or when the backlog ends.
+
+    Arguments:
+        loop: the node's event loop.
+        lacks_successor: returns whether this node leads, and only a backlog keeps the other voters from taking over.
+        metrics: where the delays are counted.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, lacks_successor: Callable[[], bool], metrics: Metrics) -> None:
+        self._loop = loop
+        self._lacks_successor = lacks_successor
+        self._metrics = metrics
+        self._timers: dict[_Reply, asyncio.TimerHandle] = {}
+        self._replies_by_writer: Counter[int] = Counter()
+        self._is_checking = False
+        self._backlog_since_s: float | None = None
+        self._backlog_seen_s = 0.0
+        self._ramp_s = 0.0
+
+    def delay_s(self, writer: int, size_bytes: int, waited_s: float, timeout_ms: int | None = None) -> float:
+        """Return how long to delay the reply to a completed write of at least :data:`LARGE_WRITE_BYTES`. Usually 0.
+
+        Arguments:
+            writer: identifies the connection.
+            size_bytes: the size of the request.
+            waited_s: how long the write has taken.
+            timeout_ms: the client's timeout, if it is known.
+        """
+        bytes_per_s: float = BYTES_PER_S
+        longest_s = DELAY_S_MAX
+        if not self._observe_backlog():
+            ramped_s = self._loop.time() - self._backlog_seen_s
+            if ramped_s >= self._ramp_s:
+                return 0
+            bytes_per_s *= 2 ** (RAMP_DOUBLINGS * ramped_s / self._ramp_s)
+            longest_s = min(longest_s, self._ramp_s - ramped_s)
+        if timeout_ms is not None:
+            longest_s = min(longest_s, TIMEOUT_SHARE * timeout_ms / 1000)
+        # Connections get equal shares of the speed, and so do the calls of one connection. In a single queue, a
+        # visitor's page would wait behind a job's megabytes.
+        own_replies = self._replies_by_writer[writer]
+        writers = len(self._replies_by_writer) + (0 if own_replies else 1)
+        share_s = writers * (own_replies + 1) * size_bytes / bytes_per_s
+        return max(min(share_s, longest_s - waited_s), 0)
+
+    def hold(self, writer: int, delay_s: float, send: Callable[[], None]) -> None:
+        """Call ``send`` after at most ``delay_s``, and never before this method has returned."""
+        reply = _Reply(writer, send, self._loop.time())
+        self._timers[reply] = self._loop.call_later(delay_s, self._send, reply)
+        self._replies_by_writer[writer] += 1
+        if self._backlog_since_s is not None and not self._is_checking:
+            self._is_checking = True
+            self._loop.call_later(CHECK_S, self._check)
+
+    def _observe_backlog(self) -> bool:
+        """Return whether a successor is lacking now, and note for how long."""
+        if not self._lacks_successor():
+            self._backlog_since_s = None
+            return False
+        now_s = self._loop.time()
+        if self._backlog_since_s is None:
+            # A backlog that returns with the full speed continues the last one, and so earns a longer ramp.
+            has_returned = now_s - self._backlog_seen_s < 2 * self._ramp_s
+            self._backlog_since_s = now_s - self._ramp_s if has_returned else now_s
+        self._backlog_seen_s = now_s
+        self._ramp_s = min(now_s - self._backlog_since_s, RAMP_S_MAX)
+        return True
+
+    def _check(self) -> None:
+        """Send all replies if a successor has caught up, or if this node is stopping or no longer leads."""
+        if self._timers and self._observe_backlog():
+            self._loop.call_later(CHECK_S, self._check)
+            return
+        self._is_checking = False
+        for reply in list(self._timers):
+            self._send(reply)
+
+    def _send(self, reply: _Reply) -> None:
+        self._timers.pop(reply).cancel()
+        self._replies_by_writer[reply.writer] -= 1
+        if not self._replies_by_writer[reply.writer]:
+            del self._replies_by_writer[reply.writer]
+        self._metrics.write_delay_s += self._loop.time() - reply.since_s
+        reply.send()
