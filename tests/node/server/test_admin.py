@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import ChangeRefused, KeyspaceError, NotLeader, NotSupported
+from django_keyspace.exceptions import ChangeRefused, KeyspaceError, NotLeader, NotSupported, StorageError
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.raft import ADD, Change, make_membership
 from django_keyspace.node.replication.administration import find_member, why_no_leader
@@ -90,6 +90,16 @@ async def test_standalone_node(tmp_path: Path) -> None:
     for call in (("change_member", "promote", "n2"), ("transfer_leadership", None)):
         with pytest.raises(NotSupported, match=r"runs alone.*Nothing was changed"):
             await ask(control, *call)
+
+
+async def test_a_node_says_that_it_may_not_enter_its_folder(tmp_path: Path) -> None:
+    def denied() -> dict[str, int]:
+        raise PermissionError
+
+    control = control_of(None, tmp_path)
+    control.more_figures = denied
+    with pytest.raises(StorageError, match="may not enter its data folder"):
+        await ask(control, "node_status")
 
 
 async def test_the_leader_and_a_follower(cluster: Cluster, tmp_path: Path) -> None:
