@@ -496,21 +496,56 @@ def test_a_map_that_another_process_has_grown_is_adopted(store_folder: Path) -> 
 
 
 LIMITED = """
-import resource, sys
-resource.setrlimit(resource.RLIMIT_AS, (4 * 2**30, 4 * 2**30))
-from django_keyspace.store import open_store
-store = open_store(sys.argv[1])
-store.write("set", 0, b"k", (1, 4, b"v"), None, "always")
-print(store.read("status")["map_bytes"])
+import mmap, resource, sys
+from django_keyspace.exceptions import StorageError
+from django_keyspace.store import StoreOptions, open_store
+from tests.store.helpers import MIB, got, put
+resource.setrlimit(resource.RLIMIT_AS, (2**30, 2**30))
+stores = [open_store(f"{sys.argv[1]}/{name}", StoreOptions("none", max_bytes=64 * MIB)) for name in "abc"]
+store = stores[0]
+for one in stores:
+    put(one, b"k")
+print(sum(one.read("status")["map_bytes"] for one in stores) // MIB, flush=True)
+sys.stdin.readline()
+print(len(got(store, b"theirs")) // MIB)
+for number in range(20):
+    put(store, b"%d" % number, bytes(MIB))
+print(store.read("status")["map_bytes"] // MIB)
+value = bytes(4 * MIB)
+taken = []
+try:
+    while True:
+        taken.append(mmap.mmap(-1, MIB))
+except (OSError, MemoryError):
+    del taken[-14:]
+try:
+    for number in range(4):
+        put(store, b"large%d" % number, value, kept=True)
+except StorageError as error:
+    print(error)
+del taken
+put(store, b"k", b"again")
 """
 
 
-def test_a_limited_address_space_gets_a_smaller_map(store_folder: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", LIMITED, str(store_folder)], check=True, timeout=60, capture_output=True, text=True
-    )
-    assert MIB * 256 <= int(done.stdout) < 4 * 2**30
-    assert "Address space is limited" in done.stderr
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not enforce the limit")
+def test_a_limited_address_space_gets_small_maps_that_grow(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", LIMITED, str(tmp_path)]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, text=True, **pipes) as limited:
+        first_mib = limited.stdout.readline()
+        unlimited = Store(str(tmp_path / "a"), small_options(map_bytes=64 * 2**30))
+        put(unlimited, b"filler", bytes(10 * MIB))
+        put(unlimited, b"theirs", bytes(10 * MIB))
+        unlimited.shutdown()
+        output, errors = limited.communicate("\n", timeout=120)
+    assert limited.returncode == 0, errors
+    assert int(first_mib) == 48 and "Address space is limited" in errors
+    theirs_mib, grown_mib, refusal = output.splitlines()
+    assert int(theirs_mib) == 10
+    assert 40 < int(grown_mib) < 64
+    assert "too little memory or address space" in refusal and "ulimit -v" in refusal
 
 
 SHORT_FILES = """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -13,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import UncleanStore
+from django_keyspace.exceptions import StorageError, UncleanStore
 from django_keyspace.store import Store, clock
 from django_keyspace.store.concurrency.reader_table import _PIN_THREAD, ReaderTable
-from django_keyspace.store.files import checkpoint_file, checkpoints
+from django_keyspace.store.files import checkpoint_file, checkpoints, folder
 from django_keyspace.store.files.checkpoint_file import Checkpoint, read_checkpoint, save_checkpoint
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, DATA_FILE, STATE_FILE
 from tests.store.files.helpers import cut_power, make, next_id
@@ -336,3 +337,17 @@ def test_revisions_are_not_reused_if_the_clock_is_behind_them(store: Store, monk
     revision = store.read("status")["revision"]
     cut_power(store)
     assert store.read("status")["revision"] > revision
+
+
+def test_no_write_is_covered_until_the_state_file_is_durable(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(path: str) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    store.mark_clean()
+    with monkeypatch.context() as patch:
+        patch.setattr(folder, "sync_folder", fail)
+        for _ in range(2):  # the second write finds the new state, which a power cut would undo
+            with pytest.raises(StorageError, match="Input/output error"):
+                put(store, b"k", kept=True)
+    assert got(store, b"k") is None
+    put(store, b"k", kept=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import logging
@@ -17,6 +18,8 @@ from django_keyspace.store import Store, environment, errors
 from django_keyspace.store import store as store_module
 from django_keyspace.store.files import folder
 from django_keyspace.store.files.folder import DATA_FILE, STATE_FILE, Folder, FolderState
+from django_keyspace.store.files.open_elsewhere import Presence
+from tests.store.files.helpers import cut_power
 from tests.store.helpers import got, put, small_options
 
 
@@ -168,6 +171,35 @@ def test_the_state_says_whether_writes_may_be_unsynced(tmp_path: Path, durabilit
     third = make(tmp_path, durability=durability)
     assert [got(third, key) for key in (b"k", b"k2", b"k3")] == [b"v"] * 3, "a killed process loses nothing"
     third.shutdown()
+
+
+@pytest.mark.parametrize("earlier", ["interval", "none"])
+@pytest.mark.parametrize("kept", [False, True])
+@pytest.mark.parametrize("by", ["opening", "upkeep", "shutdown", "a reader's shutdown"])
+def test_commit_cleans_a_store_that_another_setting_left_unclean(
+    tmp_path: Path, earlier: str, kept: bool, by: str
+) -> None:
+    old = make(tmp_path, durability=earlier)
+    put(old, b"cached")
+    put(old, b"old", kept=kept)
+    kill(old)
+    store = make(tmp_path, durability="commit")
+    with contextlib.closing(Presence(str(tmp_path))) if by != "opening" else contextlib.nullcontext():
+        assert got(store, b"old") == b"v"
+    assert bool(state(tmp_path)["clean"]) == (by == "opening")
+    if by != "a reader's shutdown":
+        put(store, b"new")
+    if by == "upkeep":
+        store._maintenance.tick()
+    if by.endswith("shutdown"):
+        store.shutdown()
+    cut_power(store)
+    assert (got(store, b"cached"), got(store, b"old")) == (b"v", b"v")
+    store.shutdown()
+    old.folder._boot = store.folder._boot
+    put(old, b"unsynced")
+    assert not state(tmp_path)["clean"]
+    old.shutdown()
 
 
 def test_state_file_records_the_presence_of_kept_records(tmp_path: Path) -> None:

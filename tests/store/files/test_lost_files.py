@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,7 +21,9 @@ from django_keyspace.store import Store, clock
 from django_keyspace.store.files import folder
 from django_keyspace.store.files.closed_descriptors import identity_of
 from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, READERS_FILE, STATE_FILE
-from tests.store.helpers import got, put, small_options
+from django_keyspace.store.files.page_check import LmdbFile
+from django_keyspace.store.records.record import META_KEY
+from tests.store.helpers import counted, got, put, small_options, val
 from tests.waiting import await_condition
 
 SMALL_FILES = (STATE_FILE, LOCK_FILE, READERS_FILE)
@@ -132,6 +135,52 @@ def test_upkeep_refreshes_file_modification_times(tmp_path: Path) -> None:
     store.shutdown()
 
 
+def write_under_the_lock(store: Store) -> None:
+    with store.exclusive(5) as write_many:
+        assert write_many([("set", 0, b"mine", val(b"v", kept=True), None, "always")]) == [True]
+
+
+FIRST_WRITES = {
+    "single": lambda store: put(store, b"mine", kept=True),
+    "batch": lambda store: store.write_many([("set", 0, b"mine", val(b"v"), None, "always")] * 2),
+    "exclusive": write_under_the_lock,
+}
+
+
+def delete_files(path: Path) -> None:
+    for file in path.iterdir():
+        file.unlink()
+
+
+@pytest.mark.parametrize("write", FIRST_WRITES)
+@pytest.mark.parametrize("remove", [shutil.rmtree, delete_files])
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_first_write_goes_to_the_folder_as_it_is_now(
+    tmp_path: Path, write: str, remove: Callable[[Path], None], is_replaced: bool
+) -> None:
+    store = make(tmp_path / "store")
+    assert got(store, b"mine") is None
+    remove(tmp_path / "store")
+    other = make(tmp_path / "store")
+    if is_replaced:
+        put(other, b"theirs")
+        other.shutdown()
+    FIRST_WRITES[write](store)
+    store.shutdown()
+    assert got(other, b"mine") == b"v"
+    assert counted(other) == 1 + is_replaced
+    other.shutdown()
+
+
+def test_first_snapshot_shows_the_folder_as_it_is_now(tmp_path: Path) -> None:
+    store = make(tmp_path / "store")
+    put(store, b"k")
+    shutil.rmtree(store.path)
+    with store.snapshot() as snapshot:
+        assert snapshot.txn.stat(snapshot.environment.databases[0])["entries"] == 0
+    store.shutdown()
+
+
 # ------------------------------------------------------------------------------------------------------ boots
 
 
@@ -162,6 +211,45 @@ def test_unknown_boot_id_is_a_reboot_if_the_file_predates_the_boot(
     monkeypatch.setattr(folder, "boot_id", lambda: now)
     with caplog.at_level(logging.WARNING, "django_keyspace.store"):
         assert got(store, b"k") is None and "starts empty" in caplog.text
+    store.shutdown()
+
+
+@pytest.mark.parametrize(("then", "now"), [("", "a boot"), ("a boot", ""), ("", "")])
+def test_unknown_boot_id_is_a_reboot_if_the_uptime_has_fallen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str, now: str
+) -> None:
+    monkeypatch.setattr(folder, "boot_id", lambda: then)
+    monkeypatch.setattr(clock, "boot_ms", lambda: 3_600_000)
+    store = make(tmp_path)
+    put(store, b"k")
+    revision = store.last_revision()
+    store._close()
+    monkeypatch.setattr(folder, "boot_id", lambda: now)
+    monkeypatch.setattr(clock, "boot_ms", lambda: 2_000)
+    assert got(store, b"k") is None
+    assert store.last_revision() > revision + 10**9
+    store.shutdown()
+
+
+def test_the_checkpoint_tells_the_uptime_if_the_last_commit_is_torn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(folder, "boot_id", lambda: "")
+    monkeypatch.setattr(clock, "boot_ms", lambda: 3_600_000)
+    store = make(tmp_path)
+    put(store, b"synced", kept=True)
+    store.sync()
+    put(store, b"lost", kept=True)
+    page_bytes = store._opened().page_bytes
+    store._close()
+    with LmdbFile(str(tmp_path / DATA_FILE)) as file:
+        last_meta = dict(file.main_records())[META_KEY]
+    content = (tmp_path / DATA_FILE).read_bytes()
+    with open(tmp_path / DATA_FILE, "r+b") as data:
+        data.seek(content.index(last_meta) // page_bytes * page_bytes)
+        data.write(bytes(page_bytes))
+    monkeypatch.setattr(clock, "boot_ms", lambda: 2_000)
+    assert (got(store, b"synced"), got(store, b"lost")) == (b"v", None)
     store.shutdown()
 
 

@@ -13,8 +13,10 @@ from unittest import mock
 import lmdb
 import pytest
 
+from django_keyspace.exceptions import DamagedStore
 from django_keyspace.store import Store
 from django_keyspace.store.files.folder import DATA_FILE, READERS_FILE, STATE_FILE
+from django_keyspace.store.repair import compaction
 from django_keyspace.store.repair.compaction import compact, renew
 from django_keyspace.store.stats.slow_calls import SLOW_FILE
 from tests.store.helpers import MIB, counted, got, put, small_options
@@ -143,3 +145,47 @@ def test_reader_table_is_allocated_before_it_is_mapped(tmp_path: Path) -> None:
         store.shutdown()
         os.truncate(tmp_path / READERS_FILE, 0)  # as an earlier release leaves it: a hole
         os.truncate(tmp_path / READERS_FILE, found.st_size)
+
+
+def test_opening_removes_what_a_killed_compaction_has_left(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    put(store, b"k", kept=True)
+    store.shutdown()
+    for name in (DATA_FILE, READERS_FILE, STATE_FILE):
+        (tmp_path / f"{name}.new").write_bytes(b"half of it")
+    assert got(store, b"k") == b"v"
+    assert not list(tmp_path.glob("*.new"))
+    store.shutdown()
+
+
+def test_opening_spares_the_folder_of_a_restore(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    put(store, b"k")
+    store.shutdown()
+    restored = tmp_path / "data.mdb.new" / DATA_FILE
+    restored.parent.mkdir()
+    restored.write_bytes(b"a backup")
+    assert got(store, b"k") == b"v"
+    assert restored.read_bytes() == b"a backup"
+    store.shutdown()
+
+
+def test_the_copy_stays_while_the_data_file_cannot_be_opened(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    put(store, b"k", kept=True)
+    store.shutdown()
+    copy = (tmp_path / DATA_FILE).rename(tmp_path / "data.mdb.new")
+    (tmp_path / DATA_FILE).write_bytes(bytes(8192))
+    with pytest.raises(DamagedStore):
+        got(store, b"k")
+    assert copy.exists()
+
+
+def test_the_copy_of_a_killed_process_counts_as_free_space(tmp_path: Path) -> None:
+    store = make(tmp_path)
+    put(store, b"k")
+    copy = tmp_path / "data.mdb.new"
+    copy.write_bytes(b"half of it")
+    with mock.patch.object(compaction, "free_disk_bytes", lambda path: 0 if copy.exists() else 2**30):
+        assert compact(store._opened())
+    store._close()
