@@ -1,4 +1,4 @@
-"""What only a real file system shows: reads from a cold file, and mapped files on a full btrfs volume."""
+"""What only a real file system shows: reads from a cold file, and files on a full btrfs volume."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from django_keyspace.node.io.standby import others_work_ms
 from django_keyspace.node.replication.stalls import WORK_MS_MIN
 from django_keyspace.store import Store
-from django_keyspace.store.files.folder import DATA_FILE
+from django_keyspace.store.files.folder import DATA_FILE, Folder
 from tests.store.files.helpers import make
 from tests.store.helpers import MIB, got, put, val
 
@@ -175,3 +175,16 @@ def test_reads_continue_on_a_full_btrfs_volume(btrfs: Path, tmp_path: Path, is_c
                     log.write(bytes(size_bytes))
         assert reader.communicate(b"\n")[0] == b"True\n"
     assert reader.returncode == 0
+
+
+def test_the_state_file_is_written_on_a_full_btrfs_volume(btrfs: Path) -> None:
+    folder = Folder(str(btrfs))
+    folder.save()
+    with (btrfs / "access.log").open("ab", 0) as log:
+        for size_bytes in (MIB, 4096, 512) * 2:
+            with contextlib.suppress(OSError):
+                while True:
+                    log.write(bytes(size_bytes))
+            os.fsync(log.fileno())
+    folder.mark_dirty()
+    assert Folder(str(btrfs)).refresh().clean is False
