@@ -12,7 +12,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.remote import remote_engine
-from django_keyspace.exceptions import KeyspaceError, NotLeader, Overloaded, ScriptFailed, ScriptTimeout
+from django_keyspace.exceptions import KeyspaceError, NoConnection, NotLeader, Overloaded, ScriptFailed, ScriptTimeout
 from django_keyspace.node.commit_log import LocalLog
 from django_keyspace.node.script_barrier import Hold
 from django_keyspace.node.server import scripts
@@ -209,6 +209,27 @@ async def test_refused_hold_fails_the_script_and_leaves_the_loop_running(
         patch.setattr(log, "hold", refuse)
         assert isinstance(await ran(service, COUNT), NotLeader)
     assert await ran(service, COUNT) == 1
+
+
+@pytest.mark.parametrize("waits_for", ["propose", "hold"])
+async def test_stopping_frees_the_threads_that_wait_for_the_log(
+    store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch, waits_for: str
+) -> None:
+    if waits_for == "hold":
+        monkeypatch.setattr(runner_module, "FREE_ATTEMPTS", 0)
+    is_waiting = asyncio.Event()
+    monkeypatch.setattr(log, waits_for, lambda *arguments, **keywords: is_waiting.set())
+    pool = ScriptThreads(threads_max=1)
+    service = ScriptService(store, log, asyncio.get_running_loop(), pool=pool)
+    running = asyncio.create_task(ran(service, COUNT))
+    queued = asyncio.create_task(ran(service, COUNT))
+    await is_waiting.wait()
+    store.shutdown()
+    service.stop()
+    async with asyncio.timeout(20):
+        assert isinstance(await running, NoConnection) and isinstance(await queued, NoConnection)
+    pool._executor.shutdown()
+    assert not store.is_open
 
 
 async def test_errors_come_back_as_errors(store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch) -> None:
