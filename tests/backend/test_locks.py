@@ -19,6 +19,7 @@ from django_keyspace.backend.sync_async import effects
 from django_keyspace.backend.sync_async.effects import pauses_s
 from django_keyspace.exceptions import LockLost, LockNotAcquired, StorageError, UnknownOutcome
 from tests.multiprocess.fleet import Fleet
+from tests.waiting import await_condition
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -214,6 +215,39 @@ def test_error_in_the_block_is_not_masked_by_a_failed_release(
     with pytest.raises(ZeroDivisionError), cache.lock("job"):
         monkeypatch.setattr(cache, "_send_operation", fail)
         raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("block_fails", [False, True])
+@pytest.mark.parametrize("error", [StorageError, UnknownOutcome, asyncio.CancelledError])
+def test_a_thread_frees_the_lock_of_a_block_whose_release_failed(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, is_async: bool, block_fails: bool, error: type[BaseException]
+) -> None:
+    monkeypatch.setattr("django_keyspace.backend.outages.pending_deletes.RETRY_S", 0.01)
+    cache = KeyspaceCache(str(store_folder), {})
+    lock = cache.lock("job", timeout=3600)
+
+    def fail(name: str, *arguments: Any) -> Any:
+        raise error("The store is gone.")
+
+    def work() -> None:
+        patch.setattr(cache, "_send_operation", fail)
+        patch.setattr(cache, "_asend_operation", fail)
+        if block_fails:
+            raise ZeroDivisionError
+
+    async def work_in_a_task() -> None:
+        async with lock:
+            work()
+
+    expected = ZeroDivisionError if block_fails and error is not asyncio.CancelledError else error
+    with monkeypatch.context() as patch, pytest.raises(expected):
+        if is_async:
+            asyncio.run(work_in_a_task())
+        else:
+            with lock:
+                work()
+    await_condition(lambda: not lock.locked(), what="the lock stays taken")
 
 
 def test_ctrl_c_while_waiting_and_while_holding_leaves_nothing(
