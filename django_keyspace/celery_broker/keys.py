@@ -8,6 +8,7 @@ They all start with ``celery:``, and names in them are URL-quoted:
 - ``lease:OWNER`` exists while the connection lives. Without it, other workers return the held messages.
 - ``bound:EXCHANGE:QUEUE:ROUTING_KEY`` is a binding.
 - ``reserve`` takes up room that only workers may use. A full store refuses ``lmove``, so it could never be drained.
+  Running tasks may use most of that room for their successors and results.
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ INBOX: Final = "celery:ready:inbox:"
 HELD: Final = "celery:held:"
 LEASE: Final = "celery:lease:"
 BOUND: Final = "celery:bound:"
-RESERVE: Final = "celery:reserve"
 
 
 @functools.lru_cache(maxsize=1024)

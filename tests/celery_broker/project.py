@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import logging
 import os
 import signal
 import sys
@@ -57,6 +59,22 @@ def make_app(folder: Path) -> Any:
             raise self.retry(countdown=0.01)
         return self.request.retries + 1
 
+    @app.task(name="retry_when_told", shared=False, bind=True)
+    def retry_when_told(self: Any) -> None:
+        if (folder / "retry").exists():
+            note("again")
+            return
+        note("first", "retry")
+        try:
+            self.retry(countdown=0)
+        finally:
+            note("retried")
+
+    @app.task(name="answer", shared=False)
+    def answer(word: str, until: str = "") -> str:
+        note(word, until)
+        return word
+
     @app.task(name="stop_in_a_write", shared=False, ignore_result=True)
     def stop_in_a_write() -> None:
         """Signal the worker when it next holds the writer lock. Its handler then sleeps, as in a soft shutdown."""
@@ -99,16 +117,20 @@ def stop_during_a_slow_poll(folder: Path) -> None:
     Channel.fetch = slow_fetch
 
 
+def note_warnings(folder: Path) -> None:
+    """Let tests wait for what this worker logs about the store."""
+    logging.getLogger("django_keyspace").addHandler(logging.FileHandler(folder / "warnings"))
+
+
 if __name__ == "__main__":
-    settings.configure(
-        SECRET_KEY="only for the tests of django-keyspace",
-        CACHES={"default": (alias := jobs_alias(os.environ["JOBS_LOCATION"])), "jobs": alias},
-    )
+    alias = jobs_alias(os.environ["JOBS_LOCATION"], **json.loads(os.environ.get("JOBS_OPTIONS", "{}")))
+    settings.configure(SECRET_KEY="only for the tests of django-keyspace", CACHES={"default": alias, "jobs": alias})
 
     django.setup()
     jobs_folder = Path(os.environ["JOBS_FOLDER"])
     if os.environ.get("JOBS_STOP_DURING_A_POLL"):
         stop_during_a_slow_poll(jobs_folder)
+    note_warnings(jobs_folder)
     site = make_app(jobs_folder)
     site.set_default()
     site.start(sys.argv[1:])

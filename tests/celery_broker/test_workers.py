@@ -54,6 +54,9 @@ class Site:
     def await_start(self, word: str, times: int = 1) -> None:
         await_condition(lambda: self.starts().count(word) >= times, what=f"{word} did not start")
 
+    def await_warning(self, words: str) -> None:
+        await_condition(lambda: words in (self.folder / "warnings").read_text(), what=f"{words!r} was not logged")
+
     def await_empty_broker(self) -> None:
         def is_empty() -> bool:
             keys = caches["jobs"].list_keys("celery:")
@@ -197,6 +200,68 @@ def test_workers_outlast_an_outage_that_is_longer_than_their_lease(make_site: Ca
         site.await_empty_broker()
         assert [worker.poll() for worker in workers] == [None, None]
         assert site.starts() == ["running", "finishing", "later"]
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """A node for which workers wait only briefly."""
+    monkeypatch.setenv("JOBS_OPTIONS", '{"timeout_ms": 1000}')
+    with running_node(durability="commit") as node:
+        yield node
+
+
+@pytest.mark.node
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.exhaustive) for pool in ("threads", "solo"))]
+)
+def test_a_job_whose_retry_was_not_sent_runs_again(node: Any, make_site: Callable[..., Site], pool: str) -> None:
+    site = make_site(node.location)
+    site.app.tasks["retry_when_told"].delay()
+    site.start_worker(f"--pool={pool}", "--without-mingle", "--without-gossip")
+    site.await_start("first")
+    node.stop()
+    (site.folder / "retry").touch()
+    site.await_start("retried")
+    node.start()
+    site.await_start("again")
+    site.await_empty_broker()
+    assert site.starts() == ["first", "retried", "again"]
+
+
+@pytest.mark.node
+@pytest.mark.exhaustive
+def test_a_job_that_ends_in_an_outage_leaves_the_thread_pool(node: Any, make_site: Callable[..., Site]) -> None:
+    site = make_site(node.location)
+    site.app.tasks["answer"].delay("ending", "down")
+    site.start_worker("--pool=threads", "--without-mingle", "--without-gossip")
+    site.await_start("ending")
+    node.stop()
+    (site.folder / "down").touch()
+    site.await_warning("The state FAILURE")
+    node.start()
+    site.await_empty_broker()
+    assert site.starts() == ["ending"]
+
+
+@pytest.mark.node
+@pytest.mark.exhaustive
+def test_discarding_a_job_in_an_outage_repeats_no_other(node: Any, make_site: Callable[..., Site]) -> None:
+    site = make_site(node.location)
+    site.note.delay("running", "go")
+    site.note.delay("ending", "down")
+    unwanted = site.app.tasks["answer"].delay("unwanted")
+    site.start_worker("--without-mingle", "--without-gossip")
+    await_condition(lambda: len(site.starts()) == 2 and len(caches["jobs"].list_keys("celery:held:")) == 3)
+    assert site.app.control.revoke(unwanted.id, destination=["w0@test"], reply=True, timeout=WAIT_S)
+    node.stop()
+    (site.folder / "down").touch()
+    site.await_warning("The state REVOKED")
+    node.start()
+    site.note.delay("later")
+    site.await_start("later")
+    (site.folder / "go").touch()
+    site.await_empty_broker()
+    assert sorted(site.starts()) == ["ending", "later", "running"]
 
 
 @pytest.mark.exhaustive

@@ -1,0 +1,41 @@
+"""Returns a job to its queue if an outage has kept it from sending its next attempt.
+
+``Task.retry`` turns a failed send into ``Reject(requeue=False)``, which deletes the job despite ``acks_late``.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from traceback import walk_tb
+from typing import Any
+
+from celery.exceptions import Reject
+from celery.signals import task_postrun
+
+from django_keyspace.backend.celery_writes import store_failure
+from django_keyspace.exceptions import NoSpace
+
+logger = logging.getLogger("django_keyspace.backend")
+
+
+@functools.cache  # once for each process, which opens many connections
+def watch() -> None:
+    """Look at the outcome of each task that this process or its forks run."""
+    task_postrun.connect(_requeue_if_unsent)
+
+
+def _requeue_if_unsent(task: Any = None, task_id: str = "", retval: object = None, **details: object) -> None:
+    if not isinstance(retval, Reject) or not task.acks_late or not _is_raised_by_retry(retval):
+        return
+    failure = store_failure(retval.reason)
+    if failure is None or isinstance(failure, NoSpace):  # in a full store, the job would run again and again
+        return
+    retval.requeue = True  # the worker reads this exception after the signal
+    logger.warning("The task %s[%s] could not send its retry, and will run again: %s", task.name, task_id, failure)
+
+
+def _is_raised_by_retry(rejection: BaseException) -> bool:
+    """Tell Celery's rejection from a task's own, which may give the same reason."""
+    functions = [frame.f_code.co_qualname for frame, _ in walk_tb(rejection.__traceback__)]
+    return functions[-1:] == ["Task.retry"]
