@@ -261,13 +261,14 @@ class LargeDeletion(Procedure):
     def attempt(self) -> None:
         before = self.cluster.leader.runtime.applied_index
         assert self.client.write(("prune", 0, b"file:")) == self.FILES
-        self.cluster.settle()
         self.cluster.until(self._is_freed, "Rows that no record needs are never freed.")
         assert self.cluster.leader.runtime.applied_index > before + 1, "The deletion has left nothing for later."
 
     def _is_freed(self) -> bool:
         leader = self.cluster.leader
-        return leader is not None and not spare_rows(leader.machine.store)
+        if leader is None or not leader.runtime.has_applied_all:  # after a power cut, its store starts empty
+            return False
+        return not spare_rows(leader.machine.store)
 
 
 class SlicedClear(Procedure):
