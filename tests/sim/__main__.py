@@ -11,10 +11,11 @@ from time import monotonic
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
 
+from tests.sim.profiles import AIMED
 from tests.sim.run import LOGS, Outcome, commit, run_many, run_seed
 
 SEEDS_FOR_KINDS = 300
-"""A range of so many seeds, or more, has to show every kind of fault."""
+"""A range of so many seeds, or more, has to show every kind of fault, and every overlap."""
 
 
 def main() -> int:
@@ -53,7 +54,7 @@ def main() -> int:
     if totals.failures:
         failed = ", ".join(str(outcome.seed) for outcome in totals.failures[:50])
         print(f"Failed at commit {commit()}: seeds {failed}", file=sys.stderr)
-    lacks = bool(totals.missing) and options.profile is None and totals.seeds >= SEEDS_FOR_KINDS
+    lacks = bool(totals.missing) and options.profile in (None, AIMED.name) and totals.seeds >= SEEDS_FOR_KINDS
     return 1 if totals.failures or lacks else 0
 
 

@@ -13,6 +13,7 @@ from typing import Any
 from django_keyspace.exceptions import KeyspaceError, NoConnection
 from django_keyspace.node import raft as consensus
 from django_keyspace.node.raft import make_membership
+from tests.sim.aimed import Ambush
 from tests.sim.assembly import assemble, patched
 from tests.sim.backlogs import BacklogWatch
 from tests.sim.checker import check
@@ -120,6 +121,8 @@ class SimCluster:
             threads = self.random.choice((1, 1, 2))
             self.clients.append(SimClient(self, f"c{number}", threads, self.plan.think_ms))
         self.spirit = self.make_spirit()
+        if self.plan.profile.aims:
+            self.watch.on_moment = Ambush(self.spirit).strike
         if self.plan.profile.checks_backlogs:
             BacklogWatch(self).check()
 

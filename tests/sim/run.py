@@ -16,17 +16,20 @@ from pathlib import Path
 from time import monotonic, process_time
 from traceback import format_exception
 
-from tests.sim import clock, disk
+from tests.sim import clock, disk, journals
 from tests.sim.cluster import SimCluster
 from tests.sim.etcd import profiles as etcd_profiles
 from tests.sim.etcd.cluster import EtcdCluster
-from tests.sim.profiles import PLACES, PROFILES
+from tests.sim.profiles import AIMED, PLACES, PROFILES
 
 FAULTS = tuple(sorted({name for _, profile in PROFILES for name in profile.faults} - set(PLACES)))
+AIMED_KINDS = (*journals.OVERLAPS, *(f"disk:enospc_{operation}" for operation in disk.METADATA_OPERATIONS), "reopened")
+"""The events that must occur in many seeds of the mix ``aimed``."""
 KINDS = (
     *(f"fault:{name}" for name in FAULTS),
     *(f"disk:{kind}" for kind in disk.KINDS),
     *(f"clock:{kind}" for kind in clock.KINDS),
+    *AIMED_KINDS,
     "loss", "duplicate", "reorder", "spike", "cut_frame", "lost_in_flight",
     "lost_request", "cut_request", "resend", "late_answer", "logged_twice", "session_expired",
     "cut_write", "power_cut", "gave_up", "unusable", "rejoin", "slow_apply", "sign",
@@ -163,7 +166,7 @@ def run_many(
         until_s: begin no more after that, on the monotonic clock.
         tell: called with each outcome.
     """
-    totals = Totals(LOGS[log][1])
+    totals = Totals(AIMED_KINDS if profile == AIMED.name else LOGS[log][1])
     source = iter(seeds)
     if jobs <= 1:
         for seed in source:

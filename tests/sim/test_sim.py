@@ -19,7 +19,7 @@ CHUNK = 6
 CHUNKS = 6
 """So many times so many seeds, of all profiles."""
 RICH_SEEDS = range(1000, 1600)
-"""Seeds of the full mix. They are run until every kind of fault has happened."""
+"""Seeds of the full mix and the aimed one. They are run until every kind of fault has happened."""
 
 
 @pytest.mark.slow
@@ -60,7 +60,7 @@ def test_the_rows_that_deletions_leave_are_freed_alike_everywhere(log: str) -> N
 def test_every_kind_of_fault_happens() -> None:
     totals = Totals()
     for seed in RICH_SEEDS:
-        outcome = run_seed(seed, "everything")
+        outcome = run_seed(seed, "everything" if seed % 3 else "aimed")
         complain(outcome)
         totals.add(outcome)
         if not totals.missing:

@@ -64,6 +64,8 @@ class Workload:
             makers += [(10, self._large), (1, self._drop_large), (3, self._bulky), (0.3, self._drop_bulky)]
         if plan.profile.defers_freeing:
             makers += [(6, self._with_rows), (3, self._prune), (0.5, self._drop_queue)]
+        if plan.profile.aims:
+            makers += [(8, self._sized)]
         self._weights = [weight for weight, _ in makers]
         self._makers = [maker for _, maker in makers]
 
@@ -81,6 +83,11 @@ class Workload:
 
     def _set(self) -> Wish:
         return Wish("write", ("set", 0, self._key(), self.value(), None, "always"))
+
+    def _sized(self) -> Wish:
+        """An entry that may need a new file of the journal, where a smaller one still fits."""
+        value = self.value(self._random.choice((2_000, 9_000, 20_000, 40_000)))
+        return Wish("write", ("set", 0, self._key(), value, None, "always"))
 
     def _presence(self) -> Wish:
         presence = self._random.choice(("absent", "present"))
