@@ -68,8 +68,13 @@ class Ambush:
             return
         if moment == INSTALL:
             node.store_disk.fill(self.random.randint(0, STORE_FILES + 2))
-        node.disk.capacity_bytes = node.disk.used_bytes
         node.disk.faults = Faults(enospc=self.random.choice((0.0, 0.5, 0.7)))
+        # A member that sees a full disk takes no entries. So the space goes only just before the slow write ends.
+        self.world.at(node.write_ms * 1000, None, self.take_space, node)
+
+    def take_space(self, node: SimNode) -> None:
+        if not self.spirit.rests:
+            node.disk.capacity_bytes = node.disk.used_bytes
 
     def keep_leader_busy(self) -> None:
         """Have more entries arrive while the disk works on the first ones."""
