@@ -1,0 +1,1 @@
+"""One table of calls, which every form of a call must follow."""
