@@ -1,17 +1,46 @@
-"""Selects the quick tests, which ``scripts/test`` runs without arguments."""
+"""Selects the quick tests, which ``scripts/test`` runs without arguments.
+
+A test is quick, whatever its folder, unless it costs too much: it has one of ``OMITTED_MARKERS``, or ``COSTLY`` lists it.
+"""
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parent.parent
 OMITTED_MARKERS = {"slow", "stress", "exhaustive", "node"}
-OMITTED_FOLDERS = {
-    *("benchmarks", "client", "cluster", "dashboard", "django_suite", "example", "fuzz"),
-    *("management", "multiprocess", "mutate", "node", "sim", "soak", "stepwise"),
-}
+COSTLY = (
+    # They run whole programs, or simulate whole clusters.
+    *("benchmarks", "cluster", "django_suite", "example", "fuzz", "multiprocess", "mutate", "sim", "soak", "stepwise"),
+    "dashboard",
+    "client/test_interrupts.py",
+    "management/test_monitoring.py",
+    "node/kyoto",
+    # They wait for real timeouts or for other servers.
+    "client/test_cluster_calls.py",
+    "management/test_import.py",
+    "management/test_import_servers.py",
+    "management/test_import_site.py",
+    "management/test_prometheus.py",
+    "node/cluster",
+    "node/etcd",
+    "node/server",
+    # Each takes seconds of processor time, mostly to create stores and fill them.
+    "management/test_partial_effects.py",
+    "node/journal/test_stateful.py",
+    "node/raft/test_schedules.py",
+    "node/replication/test_full_disk.py",
+    "node/replication/test_housekeeping.py",
+    "node/replication/test_periodic_work.py",
+    "node/replication/test_slow_members.py",
+    "node/replication/test_snapshot_interval.py",
+    "node/replication/test_snapshots.py",
+    "node/state",
+)
+"""Files and folders of ``tests/`` that cost too much as a whole, although few of their tests are slow on their own."""
 SAMPLE = (
     "tests/cluster/test_clients.py::test_a_counter_stays_exact_when_the_leader_is_killed",
     "tests/keyspace/test_expectations.py::test_row",
@@ -26,37 +55,12 @@ SAMPLE = (
     "tests/node/test_flags.py",
     "tests/sim/test_sim.py::test_seeds[0]",
 )
-"""Tests of nodes and clusters that run despite their folder or markers. They must pass on a busy machine with only Python."""
-DETERMINISTIC = (
-    "tests/client/test_confirmed_reads.py",
-    "tests/client/test_consistency.py",
-    "tests/client/test_old_nodes.py",
-    "tests/client/test_retries.py",
-    "tests/client/test_sequence_numbers.py",
-    "tests/client/test_single_node_retries.py",
-    "tests/client/test_witnesses.py",
-    "tests/management/test_permissions.py",
-    "tests/node/replication/test_applier.py",
-    "tests/node/replication/test_commit_notifier.py",
-    "tests/node/replication/test_driver.py",
-    "tests/node/replication/test_exactly_once.py",
-    "tests/node/replication/test_group_commit.py",
-    "tests/node/replication/test_partly_applied_groups.py",
-    "tests/node/replication/test_persistence.py",
-    "tests/node/replication/test_proposals.py",
-    "tests/node/replication/test_provisional.py",
-    "tests/node/replication/test_reads.py",
-    "tests/node/replication/test_staleness.py",
-    "tests/node/replication/test_stalls.py",
-)
-"""Files that need no socket and no real clock. They run despite their folder, except for tests with an omitted marker."""
+"""Tests that run despite their cost or markers. They must pass on a busy machine with only Python."""
 
 
 def omits_path(path: Path) -> bool:
     """Return whether a file or folder has no quick tests, so that pytest need not import it."""
-    return _is_in_omitted_folder(path) and not any(
-        (ROOT / name.partition("::")[0]).is_relative_to(path) for name in (*SAMPLE, *DETERMINISTIC)
-    )
+    return _is_costly(path) and not any((ROOT / name.partition("::")[0]).is_relative_to(path) for name in SAMPLE)
 
 
 def includes(item: pytest.Item) -> bool:
@@ -65,11 +69,9 @@ def includes(item: pytest.Item) -> bool:
         return True
     if any(marker.name in OMITTED_MARKERS for marker in item.iter_markers()):
         return False
-    return item.nodeid.startswith(DETERMINISTIC) or not _is_in_omitted_folder(item.path)
+    return not _is_costly(item.path)
 
 
-def _is_in_omitted_folder(path: Path) -> bool:
-    match path.parts[len(ROOT.parts) :]:
-        case "tests", folder, *_:
-            return folder in OMITTED_FOLDERS
-    return False
+@cache
+def _is_costly(path: Path) -> bool:
+    return any(path.is_relative_to(ROOT / "tests" / name) for name in COSTLY)

@@ -93,6 +93,7 @@ def test_invalid_locations_show_the_valid_form(location: str) -> None:
         parse_location(location)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60))
 def test_any_text_is_a_location_or_a_configuration_error(text: str) -> None:
     for location in (text, f"keyspace://{text}", f"keyspace+unix://{text}"):

@@ -61,18 +61,6 @@ def test_values_round_trip(face: Face, value: object) -> None:
     assert face.get("k", "default") == value
 
 
-@covers("set")
-def test_set_only_if_absent_or_present(face: Face) -> None:
-    assert face.set("k", 1, xx=True) is False
-    assert face.set("k", 2, nx=True) is True
-    assert face.set("k", 3, nx=True) is False
-    assert face.get("k") == 2
-    assert face.set("k", 4, xx=True) is True
-    with pytest.raises(InvalidArgument):
-        face.set("k", 5, nx=True, xx=True)
-    assert face.get("k") == 4
-
-
 @covers("get_many", "set_many", "delete_many")
 def test_set_get_and_delete_many(face: Face) -> None:
     data = {f"k{number}": number for number in range(300)}

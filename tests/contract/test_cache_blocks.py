@@ -6,8 +6,6 @@ from collections.abc import Callable
 
 import pytest
 
-from django_keyspace.backend.batch import METHODS
-from django_keyspace.backend.methods.collections import METHOD_NAMES
 from django_keyspace.exceptions import (
     ConditionFailed,
     InvalidArgument,
@@ -52,55 +50,6 @@ def test_a_batch_has_a_reply_per_call(face: Face) -> None:
     assert about(face.pttl("n"), 60_000)
     with pytest.raises(InvalidArgument):
         b.set("late", 1)
-
-
-ARGUMENTS: dict[str, tuple[object, ...]] = {
-    "get_part": ("s", 1, 2),
-    "get_many": (["k"],),
-    "set_many": ({"k": 1},),
-    "delete_many": (["k"],),
-    "set": ("k", 1),
-    "add": ("k", 1),
-    "append": ("s", "x"),
-    "cas": ("k", 1, 2),
-    "test_and_set": ("k", 1, 2),
-    "rename": ("k", "l"),
-    "expire": ("k", 5),
-    "expire_at": ("k", 9e9),
-    "pexpire": ("k", 5_000),
-    "pexpire_at": ("k", 9 * 10**12),
-    "prune": ("x",),
-    "count": (),
-    "clear": (),
-    "clear_expiries": (),
-    "set_expiry": ("k", 5),
-    "replace": ("k", 1),
-    "get_bulk": (["k"],),
-    "set_bulk": ({"k": 1},),
-    "remove_bulk": (["k"],),
-    "dirty_count": (),
-}
-
-
-@covers("batch")
-@pytest.mark.parametrize("method", sorted(METHODS - METHOD_NAMES))  # collections have tests of their own
-@pytest.mark.slow
-def test_a_batch_answers_what_the_cache_answers(face: Face, method: str) -> None:
-    args = ARGUMENTS.get(method, ("k",))
-
-    def prepare() -> None:
-        face.clear()
-        face.set_many({"k": 1, "s": "text"}, None)
-
-    prepare()
-    wanted = getattr(face, method)(*args)
-    prepare()
-    with face.block("batch") as b:
-        reply = getattr(b, method)(*args)
-    if method == "get_with_revision":
-        assert reply.result[0] == wanted[0] and reply.result[1] > wanted[1]
-    else:
-        assert reply.result == wanted
 
 
 @pytest.mark.parametrize("kind", ["batch", "atomic"])

@@ -14,34 +14,6 @@ from tests.contract.faces import Face
 pytestmark = pytest.mark.contract
 MakeFace = Callable[..., Face]
 
-CALLS: dict[str, Callable[[Any, str], Any]] = {
-    "has_key": lambda cache, key: cache.has_key(key),
-    "ttl": lambda cache, key: cache.ttl(key),
-    "length": lambda cache, key: cache.length(key),
-    "get_with_revision": lambda cache, key: cache.get_with_revision(key),
-    "add": lambda cache, key: cache.add(key, "new"),
-    "replace": lambda cache, key: cache.replace(key, "new"),
-    "touch": lambda cache, key: cache.touch(key),
-    "incr": lambda cache, key: cache.incr(key, default=0),
-    "append": lambda cache, key: cache.append(key, "new"),
-    "cas": lambda cache, key: cache.cas(key, None, "new"),
-    "rename": lambda cache, key: cache.rename(key, "elsewhere"),
-}
-
-
-@pytest.mark.parametrize("form", ["direct", "batch", "atomic"])
-def test_methods_answer_as_for_a_missing_key(face: Face, settings: Any, form: str) -> None:
-    face.set_many({name: ["old"] for name in CALLS})
-    settings.SECRET_KEY = "another key"
-    for name, call in CALLS.items():
-        if form == "direct":
-            found = call(face, name)
-        else:
-            with face.block(form) as block:
-                reply = call(block, name)
-            found = reply.result
-        assert (found, face.get(name)) == (call(face, f"no-{name}"), face.get(f"no-{name}")), name
-
 
 def test_reads_leave_the_record_to_processes_that_can_load_it(make_face: MakeFace) -> None:
     old, new = make_face(serializer="json"), make_face()

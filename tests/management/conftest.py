@@ -20,8 +20,8 @@ from django_keyspace.store import open_store
 from django_keyspace.store.registry import forget_store
 from django_keyspace.testing import RunningCluster, RunningNode, running_cluster, running_node
 
-CLUSTER = pytest.param("cluster", marks=pytest.mark.slow)
-KINDS = ("folder", "node", CLUSTER)
+CLUSTER = pytest.param("cluster", marks=[pytest.mark.slow, pytest.mark.node])
+KINDS = ("folder", pytest.param("node", marks=pytest.mark.node), CLUSTER)
 
 
 @dataclass(frozen=True)

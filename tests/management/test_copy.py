@@ -14,8 +14,6 @@ from django_keyspace.store import forget_store, open_store
 from tests.management.conftest import Place, place_of, run
 from tests.management.samples import MODELS, contents, fill
 
-pytestmark = pytest.mark.node
-
 
 @pytest.fixture
 def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
@@ -26,10 +24,10 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
 @pytest.mark.parametrize(
     "kinds",
     [
-        ("folder", "node"),
-        pytest.param(("node", "cluster"), marks=pytest.mark.slow),
-        pytest.param(("cluster", "folder"), marks=pytest.mark.slow),
-        ("node", "folder"),
+        pytest.param(("folder", "node"), marks=pytest.mark.node),
+        pytest.param(("node", "cluster"), marks=[pytest.mark.slow, pytest.mark.node]),
+        pytest.param(("cluster", "folder"), marks=[pytest.mark.slow, pytest.mark.node]),
+        pytest.param(("node", "folder"), marks=pytest.mark.node),
         ("folder", "folder"),
     ],
 )
@@ -42,6 +40,16 @@ def test_full_copy(kinds: tuple[str, str], request: pytest.FixtureRequest, tmp_p
         if kinds[0] == "folder":
             two.engine.execute("remove_expiry", 0, b"named")
             assert two.engine.execute("ttl", 0, b"named") > 3_600_000
+
+
+def test_each_database_is_copied_from_its_first_key(
+    folder: Place, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    folder.put("z", "x")
+    folder.put("a", "x", database=2)
+    with place_of("folder", request, tmp_path / "target") as target:
+        assert run("keyspace_copy", folder.location, target.location, "--json").json["records"] == 2
+        assert contents(target.engine) == contents(folder.engine)
 
 
 def test_partial_copy(place: Place, folder: Place) -> None:

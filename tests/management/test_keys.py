@@ -22,8 +22,6 @@ from django_keyspace.operations import MODELS_BASE
 from tests.management.conftest import Place, alias_at, run
 from tests.management.samples import HOSTILE
 
-pytestmark = pytest.mark.node
-
 
 def test_record_lifecycle(place: Place) -> None:
     at = ("--location", place.location)
@@ -212,6 +210,16 @@ def test_the_timeout_of_a_bulk_delete_grows_with_the_records(
     monkeypatch.setattr(targets, "remote_engine", spy := Mock(wraps=targets.remote_engine))
     assert run(*command, "--yes", "--json", "--location", place.location).json == {"deleted": 3_000}
     assert spy.call_args.kwargs["timeout_ms"] == 13_000
+
+
+def test_clear_keeps_durable_records_unless_told_otherwise(place: Place) -> None:
+    place.put("cached", "x", flags=4)
+    place.put("kept", "x")
+    clear = ("keyspace_clear", "--database", 0, "--location", place.location, "--yes")
+    assert run(*clear).out == "1 record deleted.\n"
+    assert (place.has("cached"), place.has("kept")) == (False, True)
+    assert run(*clear, "--everything").out == "1 record deleted.\n"
+    assert not place.has("kept")
 
 
 def test_clear_takes_the_database_from_the_alias(place: Place, settings: Any) -> None:
