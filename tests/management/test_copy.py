@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -50,6 +51,24 @@ def test_each_database_is_copied_from_its_first_key(
     with place_of("folder", request, tmp_path / "target") as target:
         assert run("keyspace_copy", folder.location, target.location, "--json").json["records"] == 2
         assert contents(target.engine) == contents(folder.engine)
+
+
+def test_the_mark_of_a_new_database_has_no_key(folder: Place, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Releases up to 0.14 resume after that key, and would skip the records before it."""
+    folder.put("z", "x")
+    folder.put("a", "x", database=2)
+    mark = tmp_path / "mark"
+    write = record_pages._write
+
+    def breaks_in_the_second(send: Any, calls: list[Any], *rest: Any) -> Any:
+        if any(database == 2 for _, database, *_ in calls):
+            raise NoConnection("The node has gone.")
+        return write(send, calls, *rest)
+
+    monkeypatch.setattr(record_pages, "_write", breaks_in_the_second)
+    assert run("keyspace_copy", folder.location, tmp_path / "new", "--mark", mark).error is not None
+    noted = json.loads(mark.read_text())
+    assert noted["part"] > 0 and noted["key"] == ""
 
 
 def test_partial_copy(place: Place, folder: Place) -> None:

@@ -79,7 +79,8 @@ class Records:
         self.place.engine.execute("clear", 0, True)
         for key, (value, timeout) in state.items():
             if not isinstance(value, Hash | Set | Scores | List):
-                self.cache.set(key, value, timeout, **options)
+                version, _, name = key.rpartition(":")
+                self.cache.set(name, value, timeout, version or None, **options)
                 continue
             if isinstance(value, Hash):
                 self.cache.hset(key, mapping=value)

@@ -239,28 +239,42 @@ TIMEOUTS = [
     Row(TEXT, call.clear_expiries(), 0, OK),
 ]
 
+LISTED = THREE | {"A": Record(0, None), "8:a3": Record(4, None)}
+"""With a key before all others, and one of another version."""
+ALL = {"A": 0, "a1": 1, "a2": 2, "b1": 3}
+
+
+def _listed(keys: list[str], **arguments: Any) -> Iterator[Row]:
+    """Yield the rows of all methods that take the arguments of ``list_keys``."""
+    results = {"list_keys": keys, "list_key_values": {key: ALL[key] for key in keys}, "count": len(keys)}
+    for method, result in results.items():
+        yield Row(LISTED, Call(method, (), arguments), result, OK)
+        yield Row(LISTED, Call(f"dirty_{method}", (), arguments), result, OK)
+
+
+def _without(*keys: str) -> State:
+    return {key: record for key, record in LISTED.items() if key not in keys}
+
+
 LISTINGS = [
-    Row(THREE, call.count(), 3, OK),
-    Row(THREE, call.count("a", "a2"), 1, OK),
-    Row(THREE, call.count("", "a2", 0, True, False), 1, OK),
-    Row(THREE, call.count(count=2), 2, OK),
-    Row(THREE, call.dirty_count("a"), 2, OK),
-    Row(THREE, call.list_keys(), ["a1", "a2", "b1"], OK),
-    Row(THREE, call.list_keys("a", "a1", skip=True), ["a2"], OK),
-    Row(THREE, call.list_keys(count=2, forward=False), ["b1", "a2"], OK),
-    Row(THREE, call.dirty_list_keys("a"), ["a1", "a2"], OK),
-    Row(THREE, call.list_key_values("a"), {"a1": 1, "a2": 2}, OK),
-    Row(THREE, call.dirty_list_key_values("b"), {"b1": 3}, OK),
-    Row(THREE, call.get_range("a2", "b1"), {"a2": 2}, OK),
-    Row(THREE, call.get_range(max_keys=2), {"a1": 1, "a2": 2}, OK),
-    Row(THREE, call.match_prefix("a", 1), ["a1"], OK),
-    Row(THREE, call.keys("*1"), ["a1", "b1"], OK),
-    Row(THREE, call.iter_keys("a*"), ["a1", "a2"], OK),
-    Row(THREE, call.iter_from("a2"), [("a2", 2), ("b1", 3)], OK),
-    Row(THREE, call.prune("a"), 2, OK, ONLY_B),
-    Row(THREE, call.prune("c"), 0, OK),
-    Row(THREE, call.delete_pattern("a*"), 2, OK, ONLY_B),
-    Row(THREE, call.delete_pattern("*1"), 2, OK, {"a2": THREE["a2"]}),
+    *_listed(list(ALL)),
+    *_listed(["a2"], prefix="a", start_key="a1", skip=True),
+    *_listed(["a2", "a1"], start_key="a2", count=2, forward=False),
+    *_listed(["b1"], start_key="b", count=2),
+    Row(LISTED, call.get_range(), ALL, OK),
+    Row(LISTED, call.get_range("a2", "b1"), {"a2": 2}, OK),
+    Row(LISTED, call.get_range(max_keys=2), {"A": 0, "a1": 1}, OK),
+    Row(LISTED, call.match_prefix("a"), ["a1", "a2"], OK),
+    Row(LISTED, call.match_prefix("a", 1), ["a1"], OK),
+    Row(LISTED, call.match_prefix("a", 0), [], OK),
+    Row(LISTED, call.keys(), list(ALL), OK),
+    Row(LISTED, call.keys("*1"), ["a1", "b1"], OK),
+    Row(LISTED, call.iter_keys(), list(ALL), OK),
+    Row(LISTED, call.iter_from("a2"), [("a2", 2), ("b1", 3)], OK),
+    Row(LISTED, call.prune("a"), 2, OK, _without("a1", "a2")),
+    Row(LISTED, call.prune("c"), 0, OK),
+    Row(LISTED, call.delete_pattern("a*"), 2, OK, _without("a1", "a2")),
+    Row(LISTED, call.delete_pattern("?1"), 2, OK, _without("a1", "b1")),
 ]
 
 HASH = k(Hash(a=1, b=False))

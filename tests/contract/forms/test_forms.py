@@ -10,6 +10,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.cache.backends.base import default_key_func
@@ -17,6 +18,7 @@ from django.utils.safestring import mark_safe
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.batch import METHODS
+from django_keyspace.exceptions import LockLost
 from django_keyspace.kyoto import KyotoTycoon, TokyoTyrant
 from django_keyspace.store import forget_store, open_store
 from django_keyspace.store.records.record import FLAGS_AT, HEADER_BYTES, TYPE_AT
@@ -39,7 +41,7 @@ def _cluster_with_leases(folder: Path) -> Iterator[Place]:
         place._alias_state.engine.close()
 
 
-@pytest.fixture(scope="module", params=_params(["embedded", "node", "node-beside", "cluster"]))
+@pytest.fixture(scope="module", params=_params(["embedded", "node"]))
 def records(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, long_lived: Callable[[str], Place]
 ) -> Iterator[Records]:
@@ -125,8 +127,7 @@ def _name(row: Row | LockRow) -> str:
     return f"{row.call!s:.70} on {before!s:.20}"
 
 
-@pytest.mark.parametrize("row", table.CACHE, ids=_name)
-def test_cache(records: Records, ways: list[Way], runner: asyncio.Runner, row: Row) -> None:
+def _assert_row(records: Records, ways: list[Way], runner: asyncio.Runner, row: Row) -> None:
     offered = [way for way in ways if way.offers(row.call)]
     runs = [(Records.put, way) for way in offered]
     runs += [(put, way) for put in _equivalent_states(row) for way in offered if way.kind in ("plain", "local")]
@@ -140,11 +141,35 @@ def test_cache(records: Records, ways: list[Way], runner: asyncio.Runner, row: R
         assert comparable(records.left()) == expected, where
 
 
+@pytest.mark.parametrize("row", table.CACHE, ids=_name)
+def test_cache(records: Records, ways: list[Way], runner: asyncio.Runner, row: Row) -> None:
+    _assert_row(records, ways, runner, row)
+
+
+on_copies = pytest.mark.parametrize("records", _params(["node-beside", "cluster"]), indirect=True, scope="module")
+
+
+@on_copies
+@pytest.mark.parametrize("row", [*table.READS, *table.LISTINGS], ids=_name)
+def test_lease_and_local_reads(records: Records, ways: list[Way], runner: asyncio.Runner, row: Row) -> None:
+    _assert_row(records, ways, runner, row)
+
+
+@pytest.mark.parametrize("method", ["dirty_get", "dirty_count", "dirty_list_keys", "dirty_list_key_values"])
+def test_a_dirty_read_sends_its_limit(records: Records, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+    cache = make_cache(records.place)
+    send = Mock(wraps=cache._send_operation)
+    monkeypatch.setattr(cache, "_send_operation", send)
+    getattr(cache, method)("k", max_staleness_ms=60_000)
+    assert send.call_args_list[0].args[:4] == ("at", "dirty", 0, 60_000)
+
+
 def test_every_method_of_a_block_has_a_row() -> None:
     in_table = {getattr(KeyspaceCache, row.call.method) for row in table.CACHE}
     assert {name for name in METHODS if getattr(KeyspaceCache, name) not in in_table} == set()
 
 
+@on_copies
 def test_local_reads_come_from_the_copy(records: Records, ways: list[Way], runner: asyncio.Runner) -> None:
     """Otherwise the rows would compare a node's answers with themselves."""
     records.put(table.TEXT)
@@ -163,6 +188,31 @@ def test_an_unreadable_item_fails_like_a_missing_one(records: Records, ways: lis
     for way in ways:
         assert way.run(call.hget("hash", "a", "default"), runner) == ("default", FAILED), way
         assert way.run(call.lindex("list", 0), runner) == (None, FAILED), way
+
+
+def test_a_revision_permits_one_swap(records: Records, ways: list[Way], runner: asyncio.Runner) -> None:
+    for way in ways:
+        records.put(table.TEXT)
+        value, revision = way.run(call.get_with_revision("k"), runner).result
+        swap = call.cas("k", None, "new", revision=revision)
+        assert (value, way.run(swap, runner), way.run(swap, runner)) == ("old", (True, OK), (False, FAILED)), way
+
+
+def test_an_expiry_of_a_key_can_be_removed(records: Records, ways: list[Way], runner: asyncio.Runner) -> None:
+    for way in ways:
+        for removal in (call.remove_expiry("k"), call.clear_expiries()):
+            records.put(table.FOREVER)
+            records.cache.set_expiry("k", GIVEN)
+            assert (way.run(removal, runner), records.left()) == ((1, OK), table.FOREVER), way
+
+
+def test_clear_deletes_durable_records_only_if_asked(records: Records, ways: list[Way], runner: asyncio.Runner) -> None:
+    durable = make_cache(records.place, evictable=False)
+    for way in ways:
+        records.put({"j": table.OTHER})
+        durable.set("k", "old", None)
+        assert (way.run(call.clear(), runner), records.left()) == ((1, OK), table.FOREVER), way
+        assert (way.run(call.clear(everything=True), runner), records.left()) == ((1, OK), {}), way
 
 
 @pytest.mark.parametrize("kind", ["batch", "atomic"])
@@ -259,6 +309,9 @@ def test_lock(records: Records, ways: list[Way], runner: asyncio.Runner, row: Lo
             assert locks["another"].acquire()
         records.cache.touch("lock:job", OLD)
         _assert_outcome(way.run(row.call, runner, locks["this"]), row, way)
+        if row.call.method == "release":
+            with pytest.raises(LockLost, match="has not been acquired"):
+                locks["this"].token  # noqa: B018
         holders = [name for name, lock in locks.items() if lock.owned()]
         assert (holders or ["nobody"], records.cache.ttl("lock:job")) == ([row.holder], About(row.timeout)), way
 

@@ -115,7 +115,7 @@ def ways_of(kind: str, cache: KeyspaceCache, forms: tuple[str, ...]) -> list[Way
 
 def general_ways(place: Place) -> list[Way]:
     """Return every form on a plain cache, and the forms that take a path of their own on the other kinds."""
-    other_version = {"VERSION": 3}
+    other_version = {"VERSION": 30}  # longer than the table's, so that listings notice it too
     return [
         *ways_of("plain", make_cache(place), ("blocking", "async", "batch", "atomic")),
         *ways_of("version", make_cache(place, params=other_version), ("blocking", "async", *BLOCKS[2:])),
