@@ -272,7 +272,9 @@ LISTINGS = [
     Row(LISTED, call.iter_keys(), list(ALL), OK),
     Row(LISTED, call.iter_from("a2"), [("a2", 2), ("b1", 3)], OK),
     Row(LISTED, call.prune("a"), 2, OK, _without("a1", "a2")),
+    Row(LISTED, call.prune("b", atomic=True), 1, OK, _without("b1")),
     Row(LISTED, call.prune("c"), 0, OK),
+    Row(LISTED, call.prune("a", atomic="yes"), InvalidArgument, REFUSED),
     Row(LISTED, call.delete_pattern("a*"), 2, OK, _without("a1", "a2")),
     Row(LISTED, call.delete_pattern("?1"), 2, OK, _without("a1", "b1")),
 ]

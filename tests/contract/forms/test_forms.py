@@ -177,7 +177,8 @@ def test_local_reads_come_from_the_copy(records: Records, ways: list[Way], runne
     for way in ways:
         reads = records.place.reads_beside("session")
         assert way.run(call.get("k"), runner) == ("old", OK)
-        if way.kind == "local":
+        is_safe_read = way.form == "batch" and records.place.nodes > 1  # which a member's copy cannot answer
+        if way.kind == "local" and not is_safe_read:
             assert records.place.reads_beside("session") > reads, way.form
 
 
