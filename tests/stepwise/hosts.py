@@ -32,7 +32,7 @@ from tests.sim.process import SimScheduler, SimWriter
 from tests.sim.world import World
 from tests.stepwise.loop import Loop, running_host
 from tests.stepwise.network import Network
-from tests.stepwise.threads import LockstepFuture, LockstepThreads
+from tests.stepwise.threads import LockstepFuture, LockstepThreads, wait_in_lockstep
 
 ELECTION_MS = 1_000
 SILENT_MEMBER_MS = 3 * ELECTION_MS
@@ -211,6 +211,7 @@ class Host:
 
         async def shut_down() -> None:
             await self.member.hand_over()
+            self._scripts.stop()
             await self.member.stop()
             self.world.at(0, None, self.kill)
 
@@ -332,7 +333,7 @@ def simulated_parts(world: World) -> Iterator[None]:
         (peers, {"monotonic": now_s}),
         (link, {"monotonic": now_s}),
         (runner, {"steady_s": now_s}),
-        (scripts, {"Future": LockstepFuture}),
+        (scripts, {"Future": LockstepFuture, "wait": wait_in_lockstep}),
         (writable, {"StoreCopy": PlainCopy}),
     ]
     with ExitStack() as stack:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from concurrent.futures import Future
-from queue import SimpleQueue
+from collections.abc import Callable, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future
+from queue import Empty, SimpleQueue
 from typing import Any
 
 from tests.stepwise.loop import Loop
@@ -23,11 +23,19 @@ class LockstepFuture(Future[Any]):
     """A future whose timeout runs in virtual time, and for which only a script's thread may wait."""
 
     def result(self, timeout: float | None = None) -> Any:
-        if not self.done():
-            thread = threading.current_thread()
-            assert isinstance(thread, _Thread), "The event loop waits for a future that is not done: the node freezes."
-            thread.wait_for(self, timeout)
+        wait_in_lockstep([self], timeout, FIRST_COMPLETED)
         return super().result(0)
+
+
+def wait_in_lockstep(futures: Sequence[Future[Any]], timeout_s: float | None, return_when: str) -> None:
+    """Stands in for ``concurrent.futures.wait``."""
+    if return_when != FIRST_COMPLETED:
+        raise NotImplementedError(return_when)
+    if any(future.done() for future in futures):
+        return
+    thread = threading.current_thread()
+    assert isinstance(thread, _Thread), "The event loop waits for a future that is not done: the node freezes."
+    thread.wait_for(futures, timeout_s)
 
 
 class _Thread(threading.Thread):
@@ -65,10 +73,14 @@ class _Thread(threading.Thread):
             self.start()
         else:
             self._turns.put(None)
-        self._pauses.get(timeout=WAIT_S)()
+        try:
+            continuation = self._pauses.get(timeout=WAIT_S)
+        except Empty:
+            raise RuntimeError("A script's thread waits in real time. Replace that wait in simulated_parts.") from None
+        continuation()
 
-    def wait_for(self, future: Future[Any], timeout_s: float | None) -> None:
-        """Let the loop run until a future is done, or the time is up."""
+    def wait_for(self, futures: Sequence[Future[Any]], timeout_s: float | None) -> None:
+        """Let the loop run until one of the futures is done, or the time is up."""
         is_waiting = True
 
         def wake() -> None:
@@ -79,7 +91,8 @@ class _Thread(threading.Thread):
             raise ProcessEnded
         if timeout_s is not None:
             self._loop.call_later(timeout_s, wake)
-        future.add_done_callback(lambda _: self._loop.call_later(WORK_S, wake))
+        for future in futures:
+            future.add_done_callback(lambda _: self._loop.call_later(WORK_S, wake))
         self._pauses.put(lambda: None)
         self._turns.get()
         is_waiting = False
