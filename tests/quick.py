@@ -28,10 +28,15 @@ COSTLY = (
     "node/cluster",
     "node/etcd",
     "node/server",
-    # Each takes seconds of processor time, mostly to create stores and fill them.
+    # They take much processor time for few rules, mostly to fill stores or to try generated cases.
+    "management/test_docs.py",
     "management/test_partial_effects.py",
+    "node/journal/test_mutations.py",
     "node/journal/test_stateful.py",
+    "node/raft/test_messages.py",
     "node/raft/test_schedules.py",
+    "node/replication/test_disk_space.py",
+    "node/replication/test_disk_trouble.py",
     "node/replication/test_full_disk.py",
     "node/replication/test_housekeeping.py",
     "node/replication/test_periodic_work.py",
@@ -39,6 +44,7 @@ COSTLY = (
     "node/replication/test_snapshot_interval.py",
     "node/replication/test_snapshots.py",
     "node/state",
+    "node/test_conversion.py",
 )
 """Files and folders of ``tests/`` that cost too much as a whole, although few of their tests are slow on their own."""
 SAMPLE = (
