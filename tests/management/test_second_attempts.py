@@ -164,25 +164,68 @@ def test_a_repeated_copy_drops_the_entries_of_an_object_that_it_skips(members: A
     assert_copied(members, "bcd")
 
 
+@contextmanager
+def written_before_the_objects(write: Callable[[], object]) -> Iterator[None]:
+    """Let the site write once, after a copy has read the source's index entries."""
+    pages = Database.pages
+    writes = [write]
+
+    def write_after(database: Database, prefix: bytes = b"") -> Any:
+        yield from pages(database, prefix)
+        if writes and prefix.startswith(object_copy.UNIQUE):
+            writes.pop()()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Database, "pages", write_after)
+        yield
+    assert not writes
+
+
+@pytest.fixture(params=["empty", "in use"])
+def live_members(request: pytest.FixtureRequest) -> Any:
+    """Two objects in the source. A target that knows their model takes them in a merge."""
+    objects = member_model().objects
+    if request.param == "in use":
+        objects.using("new").create(email="gone").delete()
+    objects.create(email="a", plan="paid")
+    objects.create(email="b")
+    return objects
+
+
+def edit_and_add(members: Any) -> None:
+    members.filter(email="a").update(plan="free")
+    members.create(email="c")
+
+
 @pytest.mark.parametrize("flag", ["--yes", "--keep-existing"])
-def test_a_repeated_copy_indexes_what_the_site_wrote_during_the_first(flag: str) -> None:
-    members = member_model().objects
-    members.create(email="a", plan="paid")
+@pytest.mark.parametrize("then", ["nothing", "delete", "update"])
+def test_a_repeated_copy_indexes_what_the_site_wrote_during_the_first(live_members: Any, flag: str, then: str) -> None:
+    source_state = object_copy.ModelCopy._source_state
 
-    def write_after_the_entries(database: Database, rows: list[tuple[bytes, bytes]]) -> bool:
-        if any(key.startswith(object_copy.UNIQUE) for key, _ in rows):
-            members.update(plan="free")
-            members.create(email="b")
-        return False
+    def fail_at_the_end(copy: object_copy.ModelCopy) -> Any:
+        if copy.target.has_prefix(object_copy.OBJECT):
+            raise NoConnection("The node has gone.")
+        return source_state(copy)
 
-    def fail(*arguments: Any) -> None:
-        raise NoConnection("The node has gone.")
+    with written_before_the_objects(lambda: edit_and_add(live_members)), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(object_copy.ModelCopy, "_source_state", fail_at_the_end)
+        assert "has gone" in str(run("keyspace_copy", "default", "new", "--yes").error)
+    if then == "delete":
+        live_members.exclude(email="b").delete()
+    elif then == "update":
+        live_members.filter(email="a").update(email="d")
+    assert "reindex" not in succeed("keyspace_copy", "default", "new", flag)
+    assert_copied(live_members, {"nothing": "abc", "delete": "b", "update": "bcd"}[then])
 
-    with outage(write_after_the_entries), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(object_copy.ModelCopy, "_trust_indexes", fail)
-        assert run("keyspace_copy", "default", "new").error is not None
-    succeed("keyspace_copy", "default", "new", flag)
-    assert_copied(members, "ab")
+
+def test_each_copy_asks_for_the_reindex_that_the_target_needs(live_members: Any) -> None:
+    with written_before_the_objects(lambda: edit_and_add(live_members)):
+        assert succeed("keyspace_copy", "default", "new", "--yes").count("Run keyspace_reindex") == 1
+    assert live_members.using("new").get(email="a").plan == "free"
+    assert succeed("keyspace_copy", "default", "new", "--yes").count("Run keyspace_reindex") == 1
+    succeed("keyspace_reindex", "moves", "--using", "new")
+    assert "reindex" not in succeed("keyspace_copy", "default", "new", "--yes")
+    assert_copied(live_members, "abc")
 
 
 def test_entries_that_the_site_writes_during_a_merge_stay(monkeypatch: pytest.MonkeyPatch) -> None:
