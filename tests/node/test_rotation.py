@@ -13,7 +13,7 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.remote import ask_node
 from django_keyspace.exceptions import AuthenticationFailed
 from django_keyspace.protocol.addresses import parse_location
-from django_keyspace.protocol.security import make_security
+from django_keyspace.protocol.security import Security, make_security
 from django_keyspace.testing import RunningNode, running_node
 from tests.management.conftest import run
 from tests.waiting import await_condition
@@ -64,20 +64,51 @@ def test_a_client_reads_its_file_again(node: RunningNode, tmp_path: Path, is_asy
         count()
 
 
+def reach(node: RunningNode, security: Security) -> None:
+    ask_node(parse_location(node.location).endpoints[0], security, "node_status", timeout_ms=20_000)
+
+
 def test_each_address_keeps_the_secret_that_it_has_accepted(node: RunningNode, tmp_path: Path) -> None:
     security = make_security(uses_tls=False)
     (tmp_path / "site.secret").write_text(NEW)
-
-    def reach(one: RunningNode) -> None:
-        ask_node(parse_location(one.location).endpoints[0], security, "node_status", timeout_ms=20_000)
-
     with running_node(secret_file=tmp_path / "site.secret") as rotated:
         for one in (rotated, node, rotated, node):
-            reach(one)
+            reach(one, security)
     # The site has seen the new secret, so it no longer depends on the file for the remaining nodes.
     (tmp_path / "site.secret").unlink()
     restart_with(node, NEW)
-    reach(node)
+    reach(node, security)
+
+
+def test_a_node_may_return_to_the_old_secret_until_all_have_left_it(node: RunningNode, tmp_path: Path) -> None:
+    security = make_security(uses_tls=False)
+    (tmp_path / "other.secret").touch(0o600)
+    (tmp_path / "other.secret").write_text(OLD)
+    with running_node(secret_file=tmp_path / "other.secret") as other:
+        reach(other, security)
+        (tmp_path / "site.secret").write_text(NEW)
+        for secret in (NEW, OLD, NEW):
+            restart_with(node, secret)
+            reach(node, security)
+        (tmp_path / "other.secret").write_text(NEW)
+        other.send_signal(signal.SIGHUP)
+        await_condition(lambda: "Reloaded the secret" in other.errors())
+        reach(other, security)
+    restart_with(node, OLD)
+    with pytest.raises(AuthenticationFailed):
+        reach(node, security)
+
+
+def test_nodes_behind_one_address_change_their_secrets_one_at_a_time(node: RunningNode, tmp_path: Path) -> None:
+    security = make_security(uses_tls=False)
+    reach(node, security)
+    node.stop()
+    (tmp_path / "site.secret").write_text(NEW)
+    address = str(parse_location(node.location).endpoints[0])
+    with running_node(node_id="rotated", listen=address, secret_file=tmp_path / "site.secret") as rotated:
+        reach(rotated, security)
+    node.start()
+    reach(node, security)
 
 
 def test_a_secret_in_an_option_needs_a_restart(node: RunningNode) -> None:
