@@ -88,6 +88,18 @@ def test_a_certificate_without_its_chain_is_named_until_it_is_replaced(host: str
     assert tls.warnings() == []
 
 
+@pytest.mark.parametrize(("is_alone", "has_peer_ca"), [(True, False), (True, True), (False, False)])
+def test_a_lone_member_without_cas_for_peers_needs_no_trust(is_alone: bool, has_peer_ca: bool, tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    tls = ServerTls(files.cert, files.key, None if has_peer_ca else files.strangers_ca)
+    tls.meet_peers(files.strangers_ca if has_peer_ca else None)
+    tls.is_alone = lambda: is_alone
+    needs_trust = has_peer_ca or not is_alone
+    assert bool(tls.warnings()) == needs_trust
+    files.issue("node", "127.0.0.1")
+    assert any(tls.reload_if_changed() for _ in range(2)) != needs_trust
+
+
 def test_a_forced_certificate_that_lost_the_advertised_host(tmp_path: Path) -> None:
     files = Certificates(tmp_path)
     tls = ServerTls(files.cert, files.key, None)

@@ -20,7 +20,7 @@ from django_keyspace.exceptions import ConfigurationError, TransportError
 from django_keyspace.node.cli import config_from
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.config_check import check
-from django_keyspace.node.process import NodeDidNotStart, RunningNode, free_ports
+from django_keyspace.node.process import NodeDidNotStart, RunningNode, free_ports, option_flags
 from django_keyspace.testing import running_cluster
 from django_keyspace.testing.cluster import ask_node, await_found
 from tests.certificates import Certificates
@@ -28,6 +28,7 @@ from tests.cluster.releases import NEXT, OURS, files_of, make_release
 from tests.earlier_releases import release_source
 from tests.node.etcd.servers import RealEtcd
 from tests.node.replicas import incr, put
+from tests.waiting import await_condition
 
 LOG = "etcd://10.0.0.1:2379,10.0.0.2:2379/shop"
 Make = Callable[..., RunningNode]
@@ -200,6 +201,21 @@ def test_new_node_copies_the_store_when_the_log_is_trimmed(make: Make, tmp_path:
     late.start()
     assert await_found(lambda: _equal(first, late))
     assert "the store of the node at" in late.errors()
+
+
+@pytest.mark.slow
+@pytest.mark.node
+@pytest.mark.exhaustive
+def test_a_certificate_needs_the_trust_of_peers_only_once_there_are_any(make: Make, tmp_path: Path) -> None:
+    (tmp_path / "certificates").mkdir()
+    certificates = Certificates(tmp_path / "certificates")
+    flags = option_flags(certificates.node_options())
+    first = start(make("n1", *flags))
+    assert not ask(first, "node_status")["warnings"]
+    certificates.issue("node", "127.0.0.1")
+    await_condition(lambda: "Reloaded the certificate" in first.errors())
+    make("n2", *flags).start()
+    await_condition(lambda: "Other nodes would refuse" in " ".join(ask(first, "node_status")["warnings"]))
 
 
 @pytest.mark.slow
