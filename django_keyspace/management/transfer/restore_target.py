@@ -84,17 +84,17 @@ def require_empty(data: str) -> None:
     if not os.path.isdir(data):
         raise ConfigurationError(f"{data} is a file. Nothing was restored. Name a folder that does not exist yet.")
     names = set(folder_content(data))
-    if names and not (has_unfinished_restore(data) and names <= {STAGING_FOLDER, *_LEFTOVERS}):
-        what = (
-            "is the data folder of a node"
-            if IDENTITY_FILE in names
-            else "holds a store"
-            if names & {DATA_FILE, STATE_FILE}
-            else ""
-        )
-        merge = f"{replacement_advice(data)} For a working store, use --location instead, with or without --replace."
-        remedy = merge if what else "Name a new or empty folder."
-        raise ConfigurationError(f"{data} {what or 'is not empty'}. Nothing was restored. {remedy}")
+    if not names:
+        return
+    if has_unfinished_restore(data) and names <= {STAGING_FOLDER, *_LEFTOVERS}:
+        return
+    if not names & {IDENTITY_FILE, DATA_FILE, STATE_FILE}:
+        raise ConfigurationError(f"{data} is not empty. Nothing was restored. Name a new or empty folder.")
+    what = "is the data folder of a node" if IDENTITY_FILE in names else "holds a store"
+    raise ConfigurationError(
+        f"{data} {what}. Nothing was restored. {replacement_advice(data)} For a working store, use --location instead, "
+        "with or without --replace."
+    )
 
 
 def replacement_advice(folder: str) -> str:
