@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from django_keyspace.node.raft import ADD, Change, backlogs
+from django_keyspace.node.raft.messages import HeartbeatResponse
+from django_keyspace.node.raft.state import State
 from django_keyspace.node.replication import applier
 from django_keyspace.node.server.monitoring.metrics import Metrics
 from django_keyspace.node.server.write_throttle import WriteThrottle
@@ -74,6 +76,18 @@ def test_rule_64_stopping_followers_slow_nobody(make_cluster: Make) -> None:
     for node in cluster.followers():
         node.runtime.is_stopping = True
     assert lacks_successor(cluster, cluster.leader()) == {False}
+
+
+def test_rule_64_followers_of_earlier_releases_slow_nobody(make_cluster: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    def report_without_a_reason(state: State, leader: str) -> None:
+        state.send(HeartbeatResponse(leader, state.node, state.term, 0, state.log_time_ms))
+
+    cluster = started(make_cluster)
+    monkeypatch.setattr(backlogs, "tell_leader", report_without_a_reason)  # as distant ones do, for good
+    leader = cluster.leader()
+    assert lacks_successor(cluster, leader) == {False}
+    state = leader.runtime.raft._state
+    assert all(backlogs.is_behind(state, progress) for progress in state.peers.values())
 
 
 def test_rule_64_a_distant_voter_can_succeed(make_cluster: Make, monkeypatch: pytest.MonkeyPatch) -> None:
