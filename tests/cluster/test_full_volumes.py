@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 from django_keyspace.exceptions import NoSpace
 from django_keyspace.testing import running_cluster
-from tests.cluster.helpers import await_copy, await_true, do, put
+from tests.cluster.helpers import await_copy, await_log, await_true, do, put
 from tests.cluster.nemesis.disks import Volume
 
 pytestmark = [pytest.mark.node, pytest.mark.slow]
@@ -41,17 +42,24 @@ def test_reads_continue_when_other_files_fill_all_volumes(mount: Mount, tmp_path
     volumes = [mount(name, kind) for name in ("n1", "n2", "n3")]
     with running_cluster(data=tmp_path, max_bytes=4 * MIB) as cluster:
         put(cluster, "session", "1")
-        for volume in volumes:
-            volume.fill()
+        followers = cluster.followers()
+        numbers = itertools.count()
 
         def is_refused() -> bool:
             try:
-                put(cluster, "page", "x" * 500_000)  # the journal has room for it, but the store would have to grow
+                put(cluster, f"page:{next(numbers)}", "x" * 100_000)  # the store has to grow for each
             except NoSpace:
                 return True
             return False
 
-        await_true(is_refused, "no write was refused")
+        def fill_and_write() -> bool:
+            for volume in volumes:
+                volume.fill()  # each time, because a member frees what it can
+            for follower in followers:
+                await_log(cluster, follower.node_id, "refuses writes")
+            return is_refused()
+
+        await_true(fill_and_write, "no write was refused")
         assert do(cluster, "exists", 0, b"session") is True
         for volume in volumes:
             volume.make_room()

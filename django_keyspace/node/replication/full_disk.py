@@ -7,7 +7,7 @@ majority. It then answers reads, and refuses writes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import KeyspaceError, NoSpace, NotLeader
 from django_keyspace.node.identity import name_of
@@ -18,6 +18,9 @@ from django_keyspace.node.replication.member_room import RECOVERY_CHECKS, Member
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
+
+HANDOVER_WAIT_TICKS: Final = 3
+"""A full leader waits this long before it hands over, so that followers whose disks have filled up too can report it."""
 
 
 class FullDisk:
@@ -33,7 +36,12 @@ class FullDisk:
         self._room = room
         self._parts = driver.parts
         self._heard_leader_ms = 0
+        self._handover_wait_ms = HANDOVER_WAIT_TICKS * driver.settings.tick_ms
         self.is_store_stuck = False
+
+    @property
+    def _full_ms(self) -> int:
+        return self._parts.clock.monotonic_ms() - self._directory.full_since_ms
 
     def tick(self) -> None:
         """Leave the leadership to the other voters if they can store writes, and otherwise stand for it."""
@@ -43,7 +51,7 @@ class FullDisk:
         is_needed = self._is_needed()
         if raft.role is not Role.LEADER:
             raft.set_may_lead(is_needed and not self.is_store_stuck)
-        elif not is_needed and not raft.is_handing_over:
+        elif not is_needed and not raft.is_handing_over and self._full_ms >= self._handover_wait_ms:
             full = self._room.reported_full()
             successor = raft.successor(avoid=full)
             if successor is not None and successor not in full:
@@ -66,8 +74,7 @@ class FullDisk:
             if leaderless_ms < self._directory.patience_ms and not self._is_needed():
                 return self._directory.redirect_from_full_disk()  # the others have room, and may still be electing
             return self.read_refusal() or self._directory.no_room(self._room.reported_full())
-        full_ms = self._parts.clock.monotonic_ms() - self._directory.full_since_ms
-        may_recover = full_ms < RECOVERY_CHECKS * driver.settings.upkeep_ms
+        may_recover = self._full_ms < RECOVERY_CHECKS * driver.settings.upkeep_ms
         if self._is_needed() and not may_recover:
             return self._no_space()
         return NotLeader(f"Node {driver.name} takes no writes now. Nothing was done. Its disk is full.", None, None)
@@ -95,7 +102,7 @@ class FullDisk:
 
     def _no_space(self) -> NoSpace:
         full = {self._driver.node, *self._room.reported_full()}
-        # A follower finds its disk full only when an entry arrives, and a full leader sends none.
+        # A follower does not count as full for an entry that it has not seen, and a full leader sends none.
         crowded = sorted(map(name_of, self._room.crowded() - full))
         also = f", and space is short on {', '.join(crowded)}" if crowded else ""
         return NoSpace(f"{full_disks(full)}{also}. Free some disk space there.")
