@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import json
 import os
 from pathlib import Path
@@ -14,11 +16,12 @@ from django_keyspace.exceptions import DamagedStore, StorageError, UncleanStore
 from django_keyspace.store import Store
 from django_keyspace.store.files import failed_sync, folder
 from django_keyspace.store.files.folder import DATA_FILE, FAILED_SYNC_FILE, STATE_FILE
+from django_keyspace.store.files.open_elsewhere import Presence
 from tests.store.helpers import got, put, small_options
 
 
-def make(path: Path) -> Store:
-    store = Store(str(path), small_options(durability="interval"))
+def make(path: Path, durability: str = "interval") -> Store:
+    store = Store(str(path), small_options(durability=durability))
     store._maintenance.start = lambda: None
     return store
 
@@ -98,6 +101,68 @@ def test_upkeep_rewrites_the_data_and_does_not_mark_it_clean(tmp_path: Path, mon
     assert written == [str(tmp_path / DATA_FILE)] and not is_clean(tmp_path)
     store.shutdown()
     assert is_clean(tmp_path)
+
+
+def open_beside_unsynced_writes(path: Path) -> Store:
+    """Return a store with ``commit``, in whose folder a killed process with another setting has left unsynced writes."""
+    killed = make(path, "none")
+    put(killed, b"unsynced", kept=True)
+    killed._close()
+    store = make(path, "commit")
+    with contextlib.closing(Presence(str(path))):
+        put(store, b"first")
+    assert not is_clean(path)
+    return store
+
+
+def fail_next_commit(store: Store, code: int) -> None:
+    def fail(*_: Any) -> None:
+        del store._commit
+        error = lmdb.Error(f"mdb_txn_commit: {os.strerror(code)}")
+        error.code = code
+        raise error
+
+    store._commit = fail
+
+
+@pytest.mark.parametrize("by", ["a write", "the fast path", "the upkeep"])
+def test_commit_does_not_vouch_for_writes_that_its_failed_sync_may_have_dropped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by: str
+) -> None:
+    store = open_beside_unsynced_writes(tmp_path)
+    written: list[str] = []
+    monkeypatch.setattr(folder, "write_anew", written.append)
+    with monkeypatch.context() as broken:
+        if by == "the upkeep":
+            failing = Failing(store._opened().lmdb, "sync", lmdb.Error("Input/output error"))
+            broken.setattr(store._opened(), "lmdb", failing)
+            with pytest.raises(StorageError):
+                store._maintenance.tick()
+        elif by == "the fast path":
+            broken.setattr(store._maintenance, "is_running", True)
+            fail_next_commit(store, errno.EIO)
+            put(store, b"k")  # the retry succeeds, so the caller sees nothing of the error
+        else:
+            fail_next_commit(store, errno.EIO)
+            with pytest.raises(StorageError):
+                put(store, b"k")
+    for _ in range(6):
+        store._maintenance.tick()
+    assert written == [str(tmp_path / DATA_FILE)] and not is_clean(tmp_path)
+    store.shutdown()
+    assert is_clean(tmp_path)
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
+def test_failed_commit_is_no_failed_sync_in_a_clean_store_or_on_a_full_disk(tmp_path: Path, code: int) -> None:
+    store = open_beside_unsynced_writes(tmp_path)
+    if code == errno.EIO:
+        store.mark_clean()
+    fail_next_commit(store, code)
+    with contextlib.suppress(StorageError):
+        put(store, b"k")
+    assert not (tmp_path / FAILED_SYNC_FILE).exists()
+    store.shutdown()
 
 
 def test_rewrite_changes_nothing_and_keeps_holes(tmp_path: Path) -> None:
