@@ -10,10 +10,10 @@ import logging
 from traceback import walk_tb
 from typing import Any
 
-from celery.exceptions import Reject
+from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.signals import task_postrun
 
-from django_keyspace.backend.celery_writes import store_failure
+from django_keyspace.backend.celery_writes import alias_in_url, store_failure
 from django_keyspace.exceptions import NoSpace
 
 logger = logging.getLogger("django_keyspace.backend")
@@ -28,11 +28,23 @@ def watch() -> None:
 def _requeue_if_unsent(task: Any = None, task_id: str = "", retval: object = None, **details: object) -> None:
     if not isinstance(retval, Reject) or not task.acks_late or not _is_raised_by_retry(retval):
         return
-    failure = store_failure(retval.reason)
-    if failure is None or isinstance(failure, NoSpace):  # in a full store, the job would run again and again
+    if alias_in_url(task.app.conf.broker_write_url) is None:  # a process may have several apps
+        return
+    if not _is_due_to_outage(retval.reason):
         return
     retval.requeue = True  # the worker reads this exception after the signal
-    logger.warning("The task %s[%s] could not send its retry, and will run again: %s", task.name, task_id, failure)
+    logger.warning(
+        "The task %s[%s] could not send its retry, and will run again: %r", task.name, task_id, retval.reason
+    )
+
+
+def _is_due_to_outage(send_error: object) -> bool:
+    if isinstance(send_error, SoftTimeLimitExceeded):  # the limit has ended the wait for the store
+        return True
+    failure = store_failure(send_error)
+    if isinstance(failure, NoSpace):  # in a full store, the job would run again and again
+        return False
+    return failure is not None
 
 
 def _is_raised_by_retry(rejection: BaseException) -> bool:
