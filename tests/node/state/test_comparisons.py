@@ -79,6 +79,7 @@ CHANGES = {
     "other database": lambda txn, environment: txn.put(b"a", b"b", db=environment.databases[1]),
     "model": lambda txn, environment: txn.put(b"a", b"b", db=environment.databases[max(environment.databases)]),
     "page of a collection": lambda txn, environment: txn.put(b"\xff" * 24, b"b", db=environment.deadlines),
+    "expiry by name": lambda txn, environment: txn.put(b"\xff" * 24, b"b", db=environment.overlay),
 }
 
 
