@@ -32,7 +32,9 @@ class Hash(dict[str, Any]):
 
 
 class Set(frozenset[Any]):
-    pass
+    def __repr__(self) -> str:
+        # It is part of tests' names, on which all workers must agree. The order of a set differs between processes.
+        return f"Set({sorted(self)})"
 
 
 class Scores(dict[Any, float]):
