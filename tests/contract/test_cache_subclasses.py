@@ -112,6 +112,7 @@ def test_tenants_do_not_see_each_other_by_any_method(cache: Any) -> None:
 def test_scripts_see_the_tenants_keys(cache: Any) -> None:
     cache.load_script("function put(key) db:set(key, 'of ' .. key) return db:get(key) end")
     assert cache.script("put", ["x"]) == "of x" == cache.get("x")
+    assert cache.script("put", ["y"], version=2) == "of y" == cache.get("y", version=2)
     tenant.set("blue")
     assert cache.get("x") is None
 

@@ -391,7 +391,10 @@ LOCKS = [
     LockRow("this", call.extend(), None, OK, "this", DEFAULT),
     LockRow("this", call.extend(GIVEN), None, OK, "this", GIVEN),
     LockRow("this", call.extend(timedelta(seconds=GIVEN)), None, OK, "this", GIVEN),
-    LockRow("this", call.extend(0), InvalidArgument, REFUSED, "this", OLD),
+    *(
+        LockRow("this", call.extend(bad), InvalidArgument, REFUSED, "this", OLD)
+        for bad in (0, "5", True, float("nan"), float("inf"))
+    ),
     LockRow("lost", call.extend(GIVEN), LockLost, FAILED, "another", OLD),
     LockRow("this", call.owned(), True, OK, "this", OLD),
     LockRow("lost", call.owned(), False, OK, "another", OLD),
