@@ -424,11 +424,15 @@ def test_rule_43_full_disk_during_an_install_does_not_stop_the_node(
     small.settle()
 
 
-def test_a_leader_does_not_send_a_refused_snapshot_again_at_once(small: Cluster) -> None:
+def test_a_leader_does_not_send_a_refused_snapshot_again_at_once(
+    small: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It waits for `transfer_retry_ms`. Otherwise it would flood a peer whose disk is full."""
     leader, follower = small.leader(), small.followers()[0]
     leave_behind(small, follower)
     follower.disk.capacity_bytes = follower.disk.used_bytes
+    # As if the snapshot were larger than the journal's margin, and that margin were still free.
+    monkeypatch.setattr(follower.runtime.parts.journal, "fits", lambda data_bytes, queued: True)
     small.cut()
     small.until(lambda: follower.runtime.status().is_full)
     began_ms, before = small.now_ms, len(sent(leader, BEGIN))
