@@ -12,6 +12,7 @@ import pytest
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend.arguments.timeouts import expire_of_backend_timeout
 from django_keyspace.exceptions import NotSupported
 from tests.contract.engines import Place
 
@@ -147,6 +148,23 @@ def test_a_key_that_is_hashed_can_be_used_and_not_listed(place: Place) -> None:
     ):
         with pytest.raises(NotSupported, match=r"Hashed\.make_key"):
             call()
+
+
+def test_keys_that_are_changed_can_be_listed_with_their_reverse(place: Place) -> None:
+    class Shouting(KeyspaceCache):
+        def make_key(self, key: Any, version: Any = None) -> str:
+            return super().make_key(key.upper(), version)
+
+    cache = make(Shouting, place, reverse_key_function=lambda made: made.rpartition(":")[2].lower())
+    cache.set("ab", 1)
+    cache.set_many({"ac": 1, "b": 1}, version=2)
+    assert (cache.list_keys("a"), cache.list_keys("a", version=2)) == (["ab"], ["ac"])
+
+
+def test_a_subclasss_deadline_keeps_its_milliseconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 2_000_000_000
+    monkeypatch.setattr("time.time_ns", lambda: now_s * 10**9)
+    assert expire_of_backend_timeout(lambda timeout: now_s + timeout, 0.25) == 250
 
 
 def test_keys_are_validated_by_the_subclass(place: Place) -> None:
