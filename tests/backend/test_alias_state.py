@@ -44,7 +44,8 @@ def test_creating_a_cache_object_opens_nothing(store_folder: Path) -> None:
         pass
     cache.close()
     cache.shutdown()
-    assert cache.get_many([]) == {} and cache.last_status is None
+    assert cache.last_status is None
+    assert cache.get_many([]) == {}
     assert not store_folder.exists()
 
 
