@@ -9,6 +9,7 @@ Messages are named tuples of plain values; the links between nodes carry them.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from django_keyspace._utils.checksum import crc32
@@ -203,7 +204,9 @@ class SnapshotReceiver:
         """Cancel the current transfer, and remove its partial file."""
         if self._file is not None:
             self._file.close()
-            self._snapshots.disk.remove(self._name)
+            # A copy-on-write disk may have no room even for this. The next transfer or start removes the file then.
+            with suppress(NoSpace):
+                self._snapshots.disk.remove(self._name)
         self._begin = self._file = None
 
     def _take_beginning(self, begin: SnapshotBegin, applied_index: int) -> SnapshotAck | None:
