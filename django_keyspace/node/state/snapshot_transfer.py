@@ -236,9 +236,9 @@ class SnapshotReceiver:
             return self._refuse(begin.transfer, f"its size of {begin.size_bytes} bytes is invalid")
         disk = self._snapshots.disk
         self.cancel()
-        self._require_room_to_install(begin.size_bytes)
         self._name = self._snapshots.path(f"received{NEW_SUFFIX}")
-        disk.remove(self._name)
+        disk.remove(self._name)  # first, since a file that an earlier transfer left may take the room for this one
+        self._require_room_to_install(begin.size_bytes)
         self._file = disk.create(self._name)
         self._begin = begin
         self._offset = 0
