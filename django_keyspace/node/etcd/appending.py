@@ -257,37 +257,65 @@ class Appender:
             self._leader.committed(request.entries)
         self.flush()
 
+    # --- Errors -------------------------------------------------------------------------------------------------------
+
     def _failed(self, request: _Request, error: EtcdError) -> None:
         """Retry the request, split it, or give up."""
         if isinstance(error, EtcdFull):
-            is_retry = self._may_be_applied
-            # etcd applies the transaction that crosses its quota, and still reports this error.
-            self._may_be_applied = True
-            self._unanswered_since_ms = None
-            self._set_quota_full(is_full=True)
-            if is_retry and request.entries:
-                # A full etcd refuses a retry without comparing. If the entries are in the log, safe reads wait for them.
-                self._etcd.transact([], self._head_and_lead, [], partial(self._outcome_read, request))
-            else:
-                self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
+            self._wait_for_quota(request)
         elif isinstance(error, EtcdUnknown):
-            self._may_be_applied = True
-            now_ms = self._clock.monotonic_ms()
-            if self._unanswered_since_ms is None:
-                self._unanswered_since_ms = now_ms
-            if now_ms - self._unanswered_since_ms < UNANSWERED_MS:
-                self._scheduler.call_later(RETRY_MS, self._send, request)
-            else:
-                self._leader.refused((), error)
-        elif not (isinstance(error, EtcdTooLarge) and self._lower_limits(request, error)):
-            entries = [self._waiting[0]] if request.pieces else request.entries
-            self._leader.refused(() if self._may_be_applied else entries, error)
+            self._retry_unanswered(request, error)
+        elif isinstance(error, EtcdTooLarge):
+            self._split(request, error)
+        else:
+            self._give_up(request, error)
+
+    def _wait_for_quota(self, request: _Request) -> None:
+        """Retry for as long as etcd is full."""
+        is_retry = self._may_be_applied
+        # etcd applies the transaction that crosses its quota, and still reports this error.
+        self._may_be_applied = True
+        self._unanswered_since_ms = None
+        self._set_quota_full(is_full=True)
+        if is_retry and request.entries:
+            # A full etcd refuses a retry without comparing. If the entries are in the log, safe reads wait for them.
+            self._etcd.transact([], self._head_and_lead, [], partial(self._outcome_read, request))
+        else:
+            self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
+
+    def _retry_unanswered(self, request: _Request, error: EtcdUnknown) -> None:
+        """Send the request again, or step down after :data:`UNANSWERED_MS`."""
+        self._may_be_applied = True
+        now_ms = self._clock.monotonic_ms()
+        if self._unanswered_since_ms is None:
+            self._unanswered_since_ms = now_ms
+        if now_ms - self._unanswered_since_ms < UNANSWERED_MS:
+            self._scheduler.call_later(RETRY_MS, self._send, request)
+        else:
+            self._give_up(request, error)
+
+    def _split(self, request: _Request, error: EtcdTooLarge) -> None:
+        """Send the same entries in smaller requests, if that is possible and safe."""
+        is_lowered = self._lower_limits(request, error)
+        if not is_lowered:
+            self._give_up(request, error)
         elif self._may_be_applied:
             # A member with higher limits may still apply the earlier attempt. Only a new term fences it off.
             self._leader.overtaken()
         else:
             self._request = None
             self.flush()
+
+    def _give_up(self, request: _Request, error: EtcdError) -> None:
+        """Step down, and name the entries that are certainly not in the log."""
+        not_logged: Sequence[Entry]
+        if self._may_be_applied:
+            not_logged = ()
+        elif request.pieces:  # a piece commits no entry, but belongs to the first one that waits
+            not_logged = [self._waiting[0]]
+        else:
+            not_logged = request.entries
+        self._leader.refused(not_logged, error)
 
     def _lower_limits(self, request: _Request, error: EtcdTooLarge) -> bool:
         """Halve the limit that the request exceeded. Returns False if it cannot be split any further."""

@@ -207,6 +207,7 @@ class Persistence:
 
     def _restored(self, meta: consensus.SnapshotMeta, error: KeyspaceError | None) -> None:
         if isinstance(error, NoSpace):
+            # The store has been replaced, so the journal has to follow, even if the core is gone.
             self._driver.waits_for_room(error)
             self._scheduler.call_later(self._retry_ms, self._restore, meta)
             return
@@ -214,19 +215,22 @@ class Persistence:
             self._driver.fail(error)
             return
         self._is_replacing = False
-        if self._is_over:
-            return
-        held, self._held_back = self._held_back, []
-        # The first batch came with the snapshot that is now installed. A further snapshot holds back the rest again.
-        later = len(held)
-        for at, (ready, _) in enumerate(held):
-            if at > 0 and ready.snapshot is not None:
-                later = at
-                break
-        for ready, batch in held[:later]:
+        if not self._is_over:
+            self._write_held_back()
+
+    def _write_held_back(self) -> None:
+        """Write the batches that have waited for the installed snapshot. A further snapshot holds back the rest again."""
+        waiting = deque(self._held_back)
+        self._held_back = []
+        # The first batch came with the snapshot that is now installed.
+        ready, batch = waiting.popleft()
+        self._write(ready.number, batch)
+        while waiting:
+            ready, batch = waiting[0]
+            if ready.snapshot is not None:
+                self._held_back = list(waiting)
+                self._install()
+                return
+            waiting.popleft()
             self._write(ready.number, batch)
-        if later < len(held):
-            self._held_back = held[later:]
-            self._install()
-        else:
-            self._driver.installing(begins=False)
+        self._driver.installing(begins=False)
