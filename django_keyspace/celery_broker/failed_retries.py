@@ -26,7 +26,11 @@ def watch() -> None:
 
 
 def _requeue_if_unsent(task: Any = None, task_id: str = "", retval: object = None, **details: object) -> None:
-    if not isinstance(retval, Reject) or not task.acks_late or not _is_raised_by_retry(retval):
+    if not isinstance(retval, Reject):
+        return
+    if not task.acks_late:
+        return
+    if not _is_raised_by_retry(retval):
         return
     if alias_in_url(task.app.conf.broker_write_url) is None:  # a process may have several apps
         return

@@ -182,7 +182,7 @@ class _Attempt:
         return most_rows
 
     def _read_stores(self, progress: Progress) -> None:
-        while len(self._members) > 1 and any(member.digest is None for member in self._members.values()):
+        while self._has_more_to_compare():
             for _ in range(MARKERS_PER_ROUND):
                 self._send_marker()
             for name, member in list(self._members.items()):
@@ -192,6 +192,11 @@ class _Attempt:
                     self._leave_out(name, error)
             rows = min((member.rows for member in self._members.values()), default=progress.done)
             progress.advance(rows - progress.done)
+
+    def _has_more_to_compare(self) -> bool:
+        if len(self._members) < 2:
+            return False
+        return any(member.digest is None for member in self._members.values())
 
     def _send_marker(self) -> None:
         began_s = monotonic()
