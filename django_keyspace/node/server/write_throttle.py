@@ -21,6 +21,8 @@ BYTES_PER_S: Final = 1_000_000
 DELAY_S_MAX: Final = 1.0
 TIMEOUT_SHARE: Final = 0.25
 """No reply is delayed beyond this part of its client's timeout, so that the client neither retries nor gives up."""
+UNKNOWN_TIMEOUT_MS: Final = 1_000
+"""Applies if the client names no timeout. It is short, because a late reply would fail a write that has succeeded."""
 CHECK_S: Final = 0.02
 """How often the need for a delay is checked while replies wait."""
 RAMP_DOUBLINGS: Final = 5
@@ -37,6 +39,12 @@ class _Reply:
     writer: int
     send: Callable[[], None]
     since_s: float
+
+
+def _longest_delay_s(timeout_ms: int | None) -> float:
+    if timeout_ms is None:
+        timeout_ms = UNKNOWN_TIMEOUT_MS
+    return min(TIMEOUT_SHARE * timeout_ms / 1000, DELAY_S_MAX)
 
 
 class WriteThrottle:
@@ -69,21 +77,19 @@ class WriteThrottle:
             timeout_ms: the client's timeout, if it is known.
         """
         bytes_per_s: float = BYTES_PER_S
-        longest_s = DELAY_S_MAX
-        if not self._observe_backlog():
-            ramped_s = self._loop.time() - self._backlog_seen_s
-            if ramped_s >= self._ramp_s:
+        longest_s = _longest_delay_s(timeout_ms)
+        has_backlog = self._observe_backlog()
+        if not has_backlog:
+            since_backlog_s = self._loop.time() - self._backlog_seen_s
+            ramp_left_s = self._ramp_s - since_backlog_s
+            if ramp_left_s <= 0:
                 return 0
-            bytes_per_s *= 2 ** (RAMP_DOUBLINGS * ramped_s / self._ramp_s)
-            longest_s = min(longest_s, self._ramp_s - ramped_s)
-        if timeout_ms is not None:
-            longest_s = min(longest_s, TIMEOUT_SHARE * timeout_ms / 1000)
-        # Connections get equal shares of the speed, and so do the calls of one connection. In a single queue, a
-        # visitor's page would wait behind a job's megabytes.
-        own_replies = self._replies_by_writer[writer]
-        writers = len(self._replies_by_writer) + (0 if own_replies else 1)
-        share_s = writers * (own_replies + 1) * size_bytes / bytes_per_s
-        return max(min(share_s, longest_s - waited_s), 0)
+            doublings = RAMP_DOUBLINGS * since_backlog_s / self._ramp_s
+            bytes_per_s *= 2**doublings
+            longest_s = min(longest_s, ramp_left_s)
+        wanted_s = size_bytes * self._shares(writer) / bytes_per_s
+        allowed_s = max(longest_s - waited_s, 0)
+        return min(wanted_s, allowed_s)
 
     def hold(self, writer: int, delay_s: float, send: Callable[[], None]) -> None:
         """Call ``send`` after at most ``delay_s``, and never before this method has returned."""
@@ -94,19 +100,36 @@ class WriteThrottle:
             self._is_checking = True
             self._loop.call_later(CHECK_S, self._check)
 
+    def _shares(self, writer: int) -> int:
+        """Return into how many parts the speed is divided for a new reply to this writer.
+
+        Connections get equal parts, and so do the calls of one connection. In a single queue, a visitor's page would wait
+        behind a job's megabytes.
+        """
+        writers = len(self._replies_by_writer)
+        if writer not in self._replies_by_writer:
+            writers += 1
+        own_replies = self._replies_by_writer[writer] + 1
+        return writers * own_replies
+
     def _observe_backlog(self) -> bool:
-        """Return whether a successor is lacking now, and note for how long."""
+        """Return whether a successor is lacking now. If so, make the ramp as long as the backlog has lasted."""
         if not self._lacks_successor():
             self._backlog_since_s = None
             return False
         now_s = self._loop.time()
         if self._backlog_since_s is None:
-            # A backlog that returns with the full speed continues the last one, and so earns a longer ramp.
-            has_returned = now_s - self._backlog_seen_s < 2 * self._ramp_s
-            self._backlog_since_s = now_s - self._ramp_s if has_returned else now_s
+            self._backlog_since_s = now_s - self._carried_over_s(now_s)
         self._backlog_seen_s = now_s
-        self._ramp_s = min(now_s - self._backlog_since_s, RAMP_S_MAX)
+        lasted_s = now_s - self._backlog_since_s
+        self._ramp_s = min(lasted_s, RAMP_S_MAX)
         return True
+
+    def _carried_over_s(self, now_s: float) -> float:
+        """Return how much of the last backlog counts toward a new one. If it returns soon, the last ramp was too short."""
+        since_backlog_s = now_s - self._backlog_seen_s
+        has_returned_soon = since_backlog_s < 2 * self._ramp_s
+        return self._ramp_s if has_returned_soon else 0
 
     def _check(self) -> None:
         """Send all replies if a successor has caught up, or if this node is stopping or no longer leads."""

@@ -38,6 +38,7 @@ async def lag(setting: Setting, monkeypatch: pytest.MonkeyPatch) -> Lag:
     """Gives the server a throttle whose delays outlast the test."""
     monkeypatch.setattr(write_throttle, "BYTES_PER_S", 1)
     monkeypatch.setattr(write_throttle, "DELAY_S_MAX", 3_600)
+    monkeypatch.setattr(write_throttle, "UNKNOWN_TIMEOUT_MS", 86_400_000)
     lag = Lag(setting.server.metrics)
     setting.server.throttle = lag.throttle
     return lag
@@ -179,7 +180,7 @@ async def test_writers_share_the_speed() -> None:
     sent: list[int] = []
     for _ in range(3):
         throttle.hold(job, 3_600, lambda: sent.append(job))
-    assert throttle.delay_s(job, 200_000, 0) == pytest.approx(0.8)
+    assert throttle.delay_s(job, 200_000, 0, timeout_ms=5_000) == pytest.approx(0.8)
     assert throttle.delay_s(visitor, 20_000, 0) == pytest.approx(0.04), "a page does not queue behind the job"
     lag.is_lasting = False
     await until(lambda: len(sent) == 3)
@@ -188,7 +189,44 @@ async def test_writers_share_the_speed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("waited_s", "timeout_ms", "delay_s"), [(0, None, 1), (0.3, 60_000, 0.7), (2, None, 0), (0.02, 400, 0.08)]
+    ("waited_s", "timeout_ms", "delay_s"),
+    [(0, 5_000, 1), (0.3, 60_000, 0.7), (2, 5_000, 0), (0.02, 400, 0.08), (0, None, 0.25), (0.3, None, 0)],
 )
 async def test_the_delay_is_bounded(waited_s: float, timeout_ms: int | None, delay_s: float) -> None:
     assert Lag(Metrics()).throttle.delay_s(1, 10**8, waited_s, timeout_ms) == pytest.approx(delay_s)
+
+
+class TimedBacklogs:
+    """A throttle on a clock that the test sets."""
+
+    def __init__(self) -> None:
+        self._loop = mock.Mock()
+        self._lacks_successor = mock.Mock()
+        self._throttle = WriteThrottle(self._loop, self._lacks_successor, Metrics())
+
+    def delay_s(self, now_s: float, *, has_backlog: bool, size_bytes: int = 100_000) -> float:
+        self._loop.time.return_value = now_s
+        self._lacks_successor.return_value = has_backlog
+        return self._throttle.delay_s(1, size_bytes, 0, timeout_ms=5_000)
+
+
+@pytest.mark.parametrize(("lasted_s", "ramp_s"), [(0.5, 0.5), (60, 2)])
+def test_the_speed_rises_gradually_after_a_backlog(lasted_s: float, ramp_s: float) -> None:
+    backlogs = TimedBacklogs()
+    ended_s = 100 + lasted_s
+    assert backlogs.delay_s(100, has_backlog=True) == pytest.approx(0.1)
+    assert backlogs.delay_s(ended_s, has_backlog=True) == pytest.approx(0.1)
+    assert backlogs.delay_s(ended_s + 0.2 * ramp_s, has_backlog=False) == pytest.approx(0.05)
+    assert backlogs.delay_s(ended_s + 0.4 * ramp_s, has_backlog=False) == pytest.approx(0.025)
+    assert backlogs.delay_s(ended_s + 0.9 * ramp_s, has_backlog=False, size_bytes=10**8) == pytest.approx(0.1 * ramp_s)
+    assert backlogs.delay_s(ended_s + ramp_s, has_backlog=False) == 0
+
+
+@pytest.mark.parametrize(("pause_s", "is_ramp_longer"), [(0.9, True), (1.1, False)])
+def test_a_backlog_that_returns_soon_lengthens_the_ramp(pause_s: float, is_ramp_longer: bool) -> None:
+    backlogs = TimedBacklogs()
+    for began_s in (100, 100.5 + pause_s):
+        backlogs.delay_s(began_s, has_backlog=True)
+        backlogs.delay_s(began_s + 0.5, has_backlog=True)
+        delay_s = backlogs.delay_s(began_s + 1.25, has_backlog=False)
+    assert (delay_s > 0) is is_ramp_longer
