@@ -73,10 +73,10 @@ class JournalWatch:
         self.checked_commit = 0
         self.refusals = node.disk.counts["enospc"]
         self.reopenings_left = 0
-        self._append = self.journal.append
+        self.unfinished: Sequence[Batch] = ()
         self._submit = node.writer.submit
         self._install = node.machine.install
-        self.journal.append = self.append  # type: ignore[method-assign]
+        node.writer._journal = self  # the writer only appends, and a compiled journal's methods cannot be replaced
         node.writer.submit = self.submit
         node.machine.install = self.install
         self.check_content()
@@ -148,11 +148,24 @@ class JournalWatch:
         for moment in sorted(moments):
             self.counts[f"overlap:crash_in_{moment}"] += 1
 
+    def unfinished_end(self) -> tuple[int, int] | None:
+        """Return the index and term at which the log ends if the write that the process died in has reached the disk."""
+        entries = [entry for batch in self.unfinished for entry in batch.entries]
+        if not entries:
+            return None
+        return entries[-1].index, entries[-1].term
+
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def append(self, batches: Sequence[Batch]) -> None:
         syncs = self.journal.syncs
-        self._append(batches)
+        self.unfinished = batches
+        try:
+            self.journal.append(batches)
+        except NoSpace:
+            self.unfinished = ()
+            raise
+        self.unfinished = ()
         firsts = [batch.entries[0].index for batch in batches if batch.entries]
         if firsts:
             self.check_history(min(firsts))
