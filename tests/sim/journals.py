@@ -56,6 +56,17 @@ def position_of(journal: Journal) -> Position:
     return Position(state.term, state.vote, last, journal.term(last))
 
 
+class WatchedJournal:
+    """A journal with another ``append``. The methods of a compiled journal cannot be replaced."""
+
+    def __init__(self, journal: Journal, append: Callable[[Sequence[Batch]], None]) -> None:
+        self._journal = journal
+        self.append = append
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._journal, name)
+
+
 class JournalWatch:
     """Watches the journal of one process, from its start.
 
@@ -76,7 +87,7 @@ class JournalWatch:
         self.unfinished: Sequence[Batch] = ()
         self._submit = node.writer.submit
         self._install = node.machine.install
-        node.writer._journal = self  # the writer only appends, and a compiled journal's methods cannot be replaced
+        node.writer._journal = WatchedJournal(self.journal, self.append)
         node.writer.submit = self.submit
         node.machine.install = self.install
         self.check_content()
