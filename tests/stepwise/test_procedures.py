@@ -15,6 +15,8 @@ pytestmark = [pytest.mark.slow, source_only]
 
 SAMPLE_SIZE = 4
 PARTITIONS = (Fault.SENDER_PARTITION, Fault.RECEIVER_PARTITION)
+IMPOSSIBLE = {("compact", Fault.SENDER_POWER), ("compact", Fault.SENDER_PARTITION)}
+"""A member compacts its journal without a message, so no step has a sender."""
 
 
 @pytest.mark.parametrize("procedure", PROCEDURES)
@@ -29,7 +31,8 @@ def test_a_sample_of_steps(procedure: str) -> None:
 @pytest.mark.parametrize("procedure", PROCEDURES)
 def test_every_step(procedure: str, fault: Fault) -> None:
     interruptions = [one for one in interruptions_of(procedure) if one.fault is fault]
-    assert interruptions
+    is_possible = (procedure, fault) not in IMPOSSIBLE
+    assert bool(interruptions) is is_possible
     for interruption in interruptions:
         check(interruption)
 
