@@ -78,8 +78,11 @@ def replay(options: argparse.Namespace) -> int:
 def tell_failure(outcome: Outcome) -> None:
     if outcome.failure:
         log = "" if outcome.log == "bundled" else f"--log {outcome.log} "
-        profile = f"{outcome.profile}; replay: python -m tests.sim {log}--seed {outcome.seed}"
-        print(f"FAILED: seed {outcome.seed} ({profile}), commit {commit()}\n{outcome.failure[-3000:]}", flush=True)
+        replay_command = f"python -m tests.sim {log}--seed {outcome.seed} --profile {outcome.profile}"
+        print(
+            f"FAILED: seed {outcome.seed} (replay: {replay_command}), commit {commit()}\n{outcome.failure[-3000:]}",
+            flush=True,
+        )
 
 
 if __name__ == "__main__":

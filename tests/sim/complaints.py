@@ -9,4 +9,5 @@ from tests.sim.run import Outcome
 
 def complain(outcome: Outcome) -> None:
     if outcome.failure:
-        pytest.fail(f"python -m tests.sim --log {outcome.log} --seed {outcome.seed}\n{outcome.failure}", pytrace=False)
+        replay_command = f"python -m tests.sim --log {outcome.log} --seed {outcome.seed} --profile {outcome.profile}"
+        pytest.fail(f"{replay_command}\n{outcome.failure}", pytrace=False)
