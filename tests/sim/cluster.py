@@ -174,6 +174,8 @@ class SimCluster:
                 may_be_full = False
                 Call(self.clients[0], "c1.room", Wish("write", ("delete_many", 0, tuple(BULKY))), 20_000)
             elif last is None:
+                if self.leader_sees_full_disks():
+                    continue  # a member that restarts with room sends no report, so its last one has to expire
                 wish = Wish("write", ("set", 0, b"last", self.clients[0].workload.value(), None, "always"))
                 last = Call(self.clients[0], "c1.last", wish, 20_000)
             elif last.is_over and self.is_whole() and not self.spare_rows():
@@ -185,6 +187,11 @@ class SimCluster:
         if rows := self.spare_rows():
             raise Violated(f"Rows of deleted records are never freed, such as {rows[0]!r}: {self.describe()}")
         self.finish()
+
+    def leader_sees_full_disks(self) -> bool:
+        """Whether the leader refuses writes because of what the members have reported."""
+        leader = self.newest_leader()
+        return leader is not None and leader.runtime.lacks_majority_with_room
 
     def spare_rows(self) -> list[bytes]:
         """The rows in the leader's store that no record needs."""

@@ -116,6 +116,10 @@ class EtcdCluster(SimCluster):
 
     # --- Inspection ---------------------------------------------------------------------------------------------------
 
+    def leader_sees_full_disks(self) -> bool:
+        """Nodes on etcd report no disks to each other."""
+        return False
+
     def newest_leader(self) -> EtcdNode | None:
         leaders = [node for node in self.nodes.values() if node.is_running and node.leads]
         return max(leaders, key=lambda node: node.runtime.term) if leaders else None
