@@ -77,12 +77,8 @@ def replay(options: argparse.Namespace) -> int:
 
 def tell_failure(outcome: Outcome) -> None:
     if outcome.failure:
-        log = "" if outcome.log == "bundled" else f"--log {outcome.log} "
-        replay_command = f"python -m tests.sim {log}--seed {outcome.seed} --profile {outcome.profile}"
-        print(
-            f"FAILED: seed {outcome.seed} (replay: {replay_command}), commit {commit()}\n{outcome.failure[-3000:]}",
-            flush=True,
-        )
+        print(f"FAILED: seed {outcome.seed} (replay: {outcome.replay_command}), commit {commit()}")
+        print(outcome.failure[-3000:], flush=True)
 
 
 if __name__ == "__main__":

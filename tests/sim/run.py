@@ -59,6 +59,11 @@ class Outcome:
     failure: str = ""
     log: str = "bundled"
 
+    @property
+    def replay_command(self) -> str:
+        """The command that repeats this run. Without the profile, the seed might draw another one."""
+        return f"python -m tests.sim --log {self.log} --seed {self.seed} --profile {self.profile}"
+
 
 @dataclass
 class Totals:
