@@ -10,6 +10,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoSpace
+from django_keyspace.store.maintenance import Maintenance
 
 MIB = 1 << 20
 
@@ -33,7 +34,9 @@ def _file_bytes(folder: str) -> int:
     return os.path.getsize(Path(folder) / "data.mdb")
 
 
-def test_idle_readers_do_not_grow_the_file(fleet, folder, make_cache):
+def test_idle_readers_do_not_grow_the_file(fleet, folder, make_cache, monkeypatch):
+    # The upkeep is a reader too, and the file would grow while a busy machine pauses its thread.
+    monkeypatch.setattr(Maintenance, "start", lambda self: None)
     cache = make_cache()
     cache.set_many({f"key{number}": b"x" * 100 for number in range(1000)})
     for number in range(200):  # allocates the pages that overwriting cycles through

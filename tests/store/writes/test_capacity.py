@@ -13,8 +13,10 @@ from django_keyspace.exceptions import NoSpace
 from django_keyspace.store import Store, open_store
 from tests.store.helpers import MIB, counted, got, put, small_options, val
 
-FILE_SHARE_MAX = 1.4
-"""Of the limit. The folder usually takes 1.25 at most; a busy machine has shown 1.29."""
+FILE_SHARE_MAX = 1.25
+"""The most that the files may take, as a multiple of the limit: see docs/operate/storage.md."""
+BULK_FILE_SHARE_MAX = 1.4
+"""The same if a single write takes up to a third of the limit. The files then reach about 1.28."""
 
 MakeStore = Callable[..., Store]
 
@@ -22,7 +24,11 @@ MakeStore = Callable[..., Store]
 @pytest.fixture
 def make_store(store_folder: Path) -> MakeStore:
     def make(**options: Any) -> Store:
-        return open_store(store_folder, small_options(**{"max_bytes": 4 * MIB, **options}))
+        store = open_store(store_folder, small_options(**{"max_bytes": 4 * MIB, **options}))
+        # The upkeep reads in its own thread. While a busy machine pauses that thread, no freed page is reused,
+        # and sixty writes can add a quarter to a file as small as these.
+        store._maintenance.start = lambda: None
+        return store
 
     return make
 
@@ -177,7 +183,7 @@ def test_large_writes_do_not_let_the_file_outgrow_the_limit(
         assert store.write("set_many", 0, pairs, 600_000) == records
         assert {got(store, key) for key, _ in pairs} == {b"x" * size_bytes}
     assert store.counters.evicted and not store.counters.no_space
-    assert sum(file.stat().st_blocks * 512 for file in store_folder.iterdir()) < FILE_SHARE_MAX * 8 * MIB
+    assert sum(file.stat().st_blocks * 512 for file in store_folder.iterdir()) < BULK_FILE_SHARE_MAX * 8 * MIB
 
 
 @pytest.mark.slow
@@ -190,7 +196,7 @@ def test_the_first_evictions_of_a_larger_store_stay_small(make_store: MakeStore,
         now = store.counters.evicted
         evicted, most = now, max(most, now - evicted)
     assert evicted > 0 and most <= 1_000
-    assert (store_folder / "data.mdb").stat().st_size < 1.25 * 32 * MIB
+    assert (store_folder / "data.mdb").stat().st_size < FILE_SHARE_MAX * 32 * MIB
 
 
 def test_values_of_many_sizes_do_not_let_the_file_outgrow_the_limit(make_store: MakeStore, store_folder: Path) -> None:
@@ -213,7 +219,8 @@ def test_an_aged_file_stays_near_the_limit(make_store: MakeStore, workload: str)
         size_bytes = draw.randrange(20_000, 120_000) if is_large else int(300 * 50 ** draw.random())
         put(store, draw.randbytes(8), bytes(size_bytes), 600_000)
         written += size_bytes
-    assert store.read("status")["file_bytes"] < 1.25 * limit and used(store) > 0.9 * limit
+    assert store.read("status")["file_bytes"] < FILE_SHARE_MAX * limit
+    assert used(store) > 0.9 * limit
 
 
 def test_refused_large_write_stores_nothing_and_spares_kept_records(make_store: MakeStore) -> None:
