@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +15,8 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.backend import KeyspaceCache
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend.outages import pending_deletes
 from django_keyspace.backend.sync_async import effects
 from django_keyspace.backend.sync_async.effects import pauses_s
 from django_keyspace.exceptions import LockLost, LockNotAcquired, StorageError, UnknownOutcome
@@ -179,6 +181,7 @@ def test_waiting_tasks_do_not_block_the_loop(cache: KeyspaceCache, monkeypatch: 
 def test_lock_cannot_be_acquired_or_held_during_an_outage(
     store_folder: Path, monkeypatch: pytest.MonkeyPatch, on_error: str, error: Exception
 ) -> None:
+    monkeypatch.setattr(pending_deletes.InvalidatingEngine, "_start_thread", lambda engine: None)
     cache = KeyspaceCache(str(store_folder), {"OPTIONS": {"on_error": on_error}})
     held = cache.lock("held")
     assert held.acquire()
@@ -217,22 +220,37 @@ def test_error_in_the_block_is_not_masked_by_a_failed_release(
         raise ZeroDivisionError
 
 
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("block_fails", [False, True])
-@pytest.mark.parametrize("error", [StorageError, UnknownOutcome, asyncio.CancelledError])
-def test_a_thread_frees_the_lock_of_a_block_whose_release_failed(
-    store_folder: Path, monkeypatch: pytest.MonkeyPatch, is_async: bool, block_fails: bool, error: type[BaseException]
-) -> None:
-    monkeypatch.setattr("django_keyspace.backend.outages.pending_deletes.RETRY_S", 0.01)
-    cache = KeyspaceCache(str(store_folder), {})
-    lock = cache.lock("job", timeout=3600)
+@contextlib.contextmanager
+def failing_calls(cache: KeyspaceCache, error: type[BaseException]) -> Iterator[None]:
+    """Fail the calls of a cache's locks, but not those of the thread that frees them."""
 
     def fail(name: str, *arguments: Any) -> Any:
         raise error("The store is gone.")
 
-    def work() -> None:
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(cache, "_send_operation", fail)
         patch.setattr(cache, "_asend_operation", fail)
+        yield
+
+
+@pytest.fixture
+def _quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending_deletes, "RETRY_S", 0.01)
+
+
+@pytest.mark.usefixtures("_quick_retries")
+@pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("block_fails", [False, True])
+@pytest.mark.parametrize("error", [StorageError, UnknownOutcome, asyncio.CancelledError])
+def test_a_thread_frees_the_lock_of_a_block_whose_release_failed(
+    store_folder: Path, backend: type[KeyspaceCache], is_async: bool, block_fails: bool, error: type[BaseException]
+) -> None:
+    cache = backend(str(store_folder), {})
+    lock = cache.lock("job", timeout=3600)
+
+    def work() -> None:
+        outage.enter_context(failing_calls(cache, error))
         if block_fails:
             raise ZeroDivisionError
 
@@ -240,14 +258,71 @@ def test_a_thread_frees_the_lock_of_a_block_whose_release_failed(
         async with lock:
             work()
 
-    expected = ZeroDivisionError if block_fails and error is not asyncio.CancelledError else error
-    with monkeypatch.context() as patch, pytest.raises(expected):
+    # As in redis-py, the error of a DjangoRedisCache's release replaces that of the block.
+    keeps_own_error = block_fails and backend is KeyspaceCache and error is not asyncio.CancelledError
+    with contextlib.ExitStack() as outage, pytest.raises(ZeroDivisionError if keeps_own_error else error):
         if is_async:
             asyncio.run(work_in_a_task())
         else:
             with lock:
                 work()
     await_condition(lambda: not lock.locked(), what="the lock stays taken")
+
+    with cache.lock("job", timeout=3600) as next_holder:
+        lock.release()
+        assert next_holder.owned()
+    with pytest.raises(LockLost, match="already released"):
+        lock.release()
+
+
+@pytest.mark.usefixtures("_quick_retries")
+@pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
+@pytest.mark.parametrize("error", [StorageError, asyncio.CancelledError])
+def test_a_thread_finishes_a_failed_call_of_release(
+    store_folder: Path, backend: type[KeyspaceCache], error: type[BaseException]
+) -> None:
+    cache = backend(str(store_folder), {})
+    lock = cache.lock("job", timeout=3600)
+    assert lock.acquire()
+    with failing_calls(cache, error), pytest.raises(error):
+        asyncio.run(lock.arelease())
+    await_condition(lambda: not lock.locked(), what="the lock stays taken")
+    lock.release()
+
+    assert lock.acquire()
+    cache.clear()
+    with pytest.raises(LockLost, match="expired"):
+        lock.release()
+
+
+@pytest.mark.usefixtures("_quick_retries")
+def test_a_thread_finishes_a_cancelled_release_by_token(store_folder: Path) -> None:
+    cache = DjangoRedisCache(str(store_folder), {})
+    lock = cache.lock("job")
+    assert lock.acquire(token="worker 1")
+    with failing_calls(cache, asyncio.CancelledError), pytest.raises(asyncio.CancelledError):
+        asyncio.run(cache.lock("job").ado_release("worker 1"))
+    await_condition(lambda: not lock.locked(), what="the lock stays taken")
+
+
+@pytest.mark.parametrize("failed_call", ["acquire", "release"])
+def test_a_late_release_spares_the_next_acquisition_with_the_same_token(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch, failed_call: str
+) -> None:
+    monkeypatch.setattr(pending_deletes.InvalidatingEngine, "_start_thread", lambda engine: None)
+    cache = DjangoRedisCache(str(store_folder), {})
+    lock = cache.lock("job")
+    if failed_call == "acquire":
+        with failing_calls(cache, UnknownOutcome), pytest.raises(UnknownOutcome):
+            lock.acquire(token="worker 1")
+    else:
+        assert lock.acquire(token="worker 1")
+        with failing_calls(cache, StorageError), pytest.raises(StorageError):
+            lock.release()
+        lock.release()
+    assert lock.acquire(token="worker 1")
+    cache._alias_state.pending._send_everything()
+    assert lock.owned()
 
 
 def test_ctrl_c_while_waiting_and_while_holding_leaves_nothing(
