@@ -264,10 +264,10 @@ def test_a_source_that_changes_or_lacks_an_index(settings: Any, tmp_path: Path, 
     members.create(email="a")
     put = object_copy.Database.put
 
-    def write_between(database: Any, rows: Any, *more: Any, **options: Any) -> None:
+    def write_between(database: Any, rows: Any, *more: Any, **options: Any) -> int:
         if rows and rows[0][0].startswith(b"u"):
             members.update(plan="paid")
-        put(database, rows, *more, **options)
+        return put(database, rows, *more, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(object_copy.Database, "put", write_between)
