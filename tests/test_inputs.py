@@ -85,6 +85,26 @@ def test_writing_preserves_links_and_permissions(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["link", "made", "other", "private", "target"]
 
 
+@pytest.mark.parametrize(("mode", "is_replaced"), [(0o600, True), (0o640, False)])
+def test_writing_without_chmod_keeps_the_mode(
+    mode: int, is_replaced: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*arguments: object, **options: object) -> None:
+        raise PermissionError
+
+    file = tmp_path / "file"
+    file.write_text("old")
+    file.chmod(mode)
+    os.utime(file, (0, 0))
+    inode = file.stat().st_ino
+    monkeypatch.setattr(os, "chmod", refuse)
+    write(file)
+    assert file.read_text() == "new"
+    assert stat.S_IMODE(file.stat().st_mode) == mode
+    assert file.stat().st_mtime > 0
+    assert (file.stat().st_ino != inode) == is_replaced, "a rename is atomic, unlike writing in place"
+
+
 def _umask() -> int:
     umask = os.umask(0)
     os.umask(umask)

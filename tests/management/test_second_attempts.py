@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -17,7 +18,7 @@ import pytest
 from django.core.cache import cache, caches
 
 from django_keyspace._platform import IS_WINDOWS
-from django_keyspace.exceptions import ConfigurationError, NoConnection, StorageError
+from django_keyspace.exceptions import ConfigurationError, NoConnection, NoSpace, StorageError
 from django_keyspace.management.output import progress
 from django_keyspace.management.transfer import backup_file, object_copy, record_copy, run_lock
 from django_keyspace.management.transfer.record_pages import Database
@@ -45,10 +46,10 @@ def outage(is_due: Callable[[Database, list[tuple[bytes, bytes]]], bool]) -> Ite
     """Make the target of a copy unreachable when it is about to get certain rows."""
     put = Database.put
 
-    def put_or_fail(database: Database, rows: Any, *more: Any, **options: Any) -> None:
+    def put_or_fail(database: Database, rows: Any, *more: Any, **options: Any) -> int:
         if is_due(database, rows):
             raise NoConnection("The node has gone.")
-        put(database, rows, *more, **options)
+        return put(database, rows, *more, **options)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Database, "put", put_or_fail)
@@ -60,9 +61,9 @@ def outage(is_due: Callable[[Database, list[tuple[bytes, bytes]]], bool]) -> Ite
 RESUMABLE = ("keyspace_copy", "default", "new", "--mark", "mark")
 
 
-def stop_after_database_0() -> None:
+def stop_after_database_0(*flags: str) -> None:
     with outage(lambda database, rows: database.number == MODELS_BASE + 1):
-        assert "To resume" in str(run(*RESUMABLE).error)
+        assert "To resume" in str(run(*RESUMABLE, *flags).error)
 
 
 def test_a_resumed_copy_brings_what_has_changed(place: Place, settings: Any) -> None:
@@ -120,6 +121,139 @@ def test_a_resumed_copy_counts_what_it_checks_without_writing_it(monkeypatch: py
     assert "Checking" in ran.err
     assert "Copied 1 of" in ran.err
     assert "Replaced" not in ran.err
+
+
+# --- Resumed copies that keep what exists ---------------------------------------------------------------------------------
+
+KEEPING = (*RESUMABLE, "--keep-existing")
+
+
+def emails_in_target(members: Any) -> str:
+    succeed("keyspace_check_models", "moves", "--using", "new")
+    return "".join(sorted(member.email for member in members.using("new").filter(plan="free")))
+
+
+def test_a_resumed_merge_revives_nothing_that_the_target_has_deleted(place: Place, settings: Any) -> None:
+    settings.CACHES = settings.CACHES | {"new": alias_at(place.location)}
+    new = caches["new"]
+    members = member_model().objects
+    cache.set_many({"same": 1, "edited": 1, "ended": 1})
+    cache.sadd("cart", "tea")
+    for email in "ab":
+        members.create(email=email)
+    stop_after_database_0("--keep-existing")
+    new.delete_many(["ended", "cart"])
+    new.set("edited", 2)
+    members.using("new").filter(email="a").delete()
+
+    said = succeed(*KEEPING)
+    assert new.get_many(new.keys()) == {"same": 1, "edited": 2}
+    assert emails_in_target(members) == "b"
+    assert "already had 1 record," in said
+    assert "Left out 2 records and 1 object that the target lacks" in said
+
+    assert "again without --mark" in said
+    assert "Left out" not in succeed("keyspace_copy", "default", "new", "--keep-existing")
+    assert sorted(new.keys()) == ["cart", "edited", "ended", "same"]
+    assert emails_in_target(members) == "ab"
+
+
+def test_a_second_interruption_does_not_move_the_mark_back() -> None:
+    cache.set("ended", 1)
+    stop_after_database_0("--keep-existing")
+    caches["new"].delete("ended")
+    with outage(lambda database, rows: database.number == MODELS_BASE):
+        assert run(*KEEPING).error is not None
+    assert "Left out 1 record that" in succeed(*KEEPING)
+    assert caches["new"].keys() == []
+
+
+@contextmanager
+def room_for_one_of(prefix: bytes) -> Iterator[None]:
+    """Let the target of a copy fill up after the first of the keys with a prefix."""
+    put = Database.put
+
+    def put_one(database: Database, rows: Any, *more: Any, **options: Any) -> int:
+        if not any(key.startswith(prefix) for key, _ in rows):
+            return put(database, rows, *more, **options)
+        put(database, rows[:1], *more, **options)
+        raise NoSpace("The store is full.")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Database, "put", put_one)
+        yield
+
+
+def test_the_mark_covers_what_has_arrived_of_a_page() -> None:
+    cache.set_many({"a": 1, "b": 1})
+    with room_for_one_of(b":1:"):
+        assert "is full" in str(run(*KEEPING).error)
+    assert caches["new"].delete("a")
+    succeed(*KEEPING)
+    assert caches["new"].keys() == ["b"]
+
+
+@pytest.mark.parametrize("loses_schema", [False, True])
+def test_the_mark_covers_the_first_objects_of_a_new_model(loses_schema: bool, tmp_path: Path) -> None:
+    members = member_model().objects
+    for email in "abc":
+        members.create(email=email)
+    with room_for_one_of(object_copy.OBJECT):
+        assert "is full" in str(run(*KEEPING).error)
+    if loses_schema:
+        caches["new"].shutdown()
+        shutil.rmtree(tmp_path / "new")
+    else:
+        members.using("new").get(pk=1).delete()
+    assert "Left out 1 object that" in succeed(*KEEPING)
+    assert emails_in_target(members) == "bc"
+    members.using("new").create(email="a")  # no entry has kept the unique value
+
+
+def test_the_mark_covers_the_first_objects_of_a_merged_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    members = member_model().objects
+    members.using("new").create(pk=9, email="z")
+    for email in "abc":
+        members.create(email=email)
+    replace = object_copy.ModelCopy._replace
+
+    def replace_once(*arguments: Any) -> Any:
+        if members.using("new").count() > 1:
+            raise NoConnection("The node has gone.")
+        return replace(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(object_copy, "_BLOCK_OBJECTS", 1)
+        patch.setattr(object_copy.ModelCopy, "_replace", replace_once)
+        assert "has gone" in str(run(*KEEPING).error)
+    members.using("new").get(email="a").delete()
+    assert "Left out 1 object that" in succeed(*KEEPING)
+    assert emails_in_target(members) == "bcz"
+
+
+@pytest.mark.parametrize("command", ["keyspace_copy default new", "keyspace_restore backup --alias new"])
+def test_a_merge_says_what_the_target_already_had(command: str, place: Place, settings: Any) -> None:
+    settings.CACHES = settings.CACHES | {"new": alias_at(place.location)}
+    new = caches["new"]
+    members = member_model().objects
+    cache.set_many({"both": 1, "old": 1})
+    new.set("both", 2)
+    for one in (cache, new):
+        one.sadd("small", "tea")
+        one.rpush("large", *range(2500))
+    for email in "abc":
+        members.create(email=email)
+    for email in "zb":
+        members.using("new").create(email=email)
+    succeed("keyspace_backup", "--to", "backup")
+
+    said = succeed(*command.split(), "--keep-existing")
+    assert "The target already had 3 records and 2 objects," in said
+    assert "moves.member: left out 1 object (key 1) that the target has with other content" in said
+    assert emails_in_target(members) == "bcz"
+    result = run(*command.split(), "--keep-existing", "--json").json
+    assert (result["records"], result["existing_records"], result["existing_objects"]) == (0, 4, 3)
+    assert "already had" not in succeed(*command.split(), "--yes")
 
 
 # --- Repeated copies of models --------------------------------------------------------------------------------------------
@@ -316,12 +450,81 @@ def test_a_backup_replaces_the_files_of_a_killed_one(backup: str) -> None:
     assert sorted(os.listdir("backups")) == [".file.lock", "file"]
 
 
+@pytest.mark.parametrize(
+    "command", ["keyspace_backup --to file", "keyspace_dump_models moves --output file", " ".join(RESUMABLE)]
+)
+def test_files_can_be_written_to_a_share_that_refuses_chmod(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*arguments: Any, **options: Any) -> None:
+        raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    member_model().objects.create(email="a")
+    monkeypatch.setattr(os, "chmod", refuse)
+    succeed(*command.split())
+
+
 def test_a_backup_to_a_file_system_without_locks(backup: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(descriptor: int, operation: int) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
     monkeypatch.setattr(run_lock, "flock", refuse)
     assert "verified" in succeed("keyspace_backup", "--to", backup)
+
+
+@needs_posix
+def test_every_user_can_read_a_lock_file() -> None:
+    umask = os.umask(0o077)
+    try:
+        with run_lock.run_lock("lock", ""):
+            assert stat.S_IMODE(os.stat("lock").st_mode) == 0o644
+    finally:
+        os.umask(umask)
+
+
+def refuse_to_open(monkeypatch: pytest.MonkeyPatch, *, is_readable: bool) -> None:
+    """Make existing files look like another user's, even to root."""
+    system_open = os.open
+
+    def open_as_stranger(path: str, flags: int, *more: Any) -> int:
+        is_refused = flags & os.O_RDWR or not is_readable
+        if path == "lock" and is_refused and not flags & os.O_EXCL:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return system_open(path, flags, *more)
+
+    monkeypatch.setattr(os, "open", open_as_stranger)
+
+
+@needs_posix
+@pytest.mark.parametrize("is_nfs", [False, True])
+def test_the_lock_file_of_another_user_excludes_only_while_it_is_held(
+    is_nfs: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flock = run_lock.flock
+
+    def flock_as_on_nfs(descriptor: int, operation: int) -> None:
+        if operation == run_lock.LOCK_EXCLUSIVE:
+            os.write(descriptor, b"")  # raises EBADF unless the file is open for writing
+        flock(descriptor, operation)
+
+    if is_nfs:
+        monkeypatch.setattr(run_lock, "flock", flock_as_on_nfs)
+    refuse_to_open(monkeypatch, is_readable=True)
+    with run_lock.run_lock("lock", ""):
+        with pytest.raises(ConfigurationError, match="held"), run_lock.run_lock("lock", "held"):
+            pass
+        assert os.path.exists("lock")
+    Path("lock").touch()
+    with run_lock.run_lock("lock", "held"):
+        pass
+    assert not os.path.exists("lock")
+
+
+@needs_posix
+def test_an_unreadable_lock_file_is_left_to_the_operator(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("lock").touch()
+    refuse_to_open(monkeypatch, is_readable=False)
+    with pytest.raises(StorageError, match="delete that file"), run_lock.run_lock("lock", ""):
+        pass
+    assert os.path.exists("lock")
 
 
 @needs_posix
