@@ -50,3 +50,23 @@ def root_pem(authority: trustme.CA, days_left: int) -> bytes:
     )
     key = load_pem_private_key(authority.private_key_pem.bytes(), password=None)
     return builder.sign(key, SHA256()).public_bytes(Encoding.PEM)
+
+
+def name_issuer_by_serial(cert: str, authority: trustme.CA, issuer_pem: bytes) -> None:
+    """Sign the certificate in a file again, so that it names one version of its CA by serial number, as easy-rsa does."""
+    original = x509.load_pem_x509_certificate(Path(cert).read_bytes())
+    issuer = x509.load_pem_x509_certificate(issuer_pem)
+    key_id = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
+    reference = x509.AuthorityKeyIdentifier(key_id, [x509.DirectoryName(issuer.issuer)], issuer.serial_number)
+    builder = x509.CertificateBuilder(
+        issuer_name=original.issuer,
+        subject_name=original.subject,
+        public_key=original.public_key(),
+        serial_number=original.serial_number,
+        not_valid_before=original.not_valid_before_utc,
+        not_valid_after=original.not_valid_after_utc,
+        extensions=[extension for extension in original.extensions if extension.oid != reference.oid],
+    )
+    key = load_pem_private_key(authority.private_key_pem.bytes(), password=None)
+    signed = builder.add_extension(reference, critical=False).sign(key, SHA256())
+    Path(cert).write_bytes(signed.public_bytes(Encoding.PEM))

@@ -11,14 +11,17 @@ from unittest.mock import patch
 import pytest
 import trustme
 
+from django_keyspace.exceptions import ConfigurationError
 from django_keyspace.node.__main__ import main
 from django_keyspace.node.cli import config_from
 from django_keyspace.node.config import NodeConfig
 from django_keyspace.node.credential_reload import CredentialReloader
+from django_keyspace.node.etcd.options import EtcdOptions
 from django_keyspace.node.process import option_flags
 from django_keyspace.node.tls import ServerTls
 from django_keyspace.protocol.certificates import certificates_of
-from tests.certificates import Certificates, root_pem
+from django_keyspace.protocol.security import make_security
+from tests.certificates import Certificates, name_issuer_by_serial, root_pem
 
 SECRET = "old-" * 8
 SPOILERS = {
@@ -193,6 +196,36 @@ def test_only_the_cas_in_use_count_in_a_bundle(
         tls.meet_peers(files.ca)
     assert round(tls.ends_in_s / 86_400) == days_left
     assert [files.ca in warning for warning in tls.warnings()] == ([True] if days_left < 14 else [])
+
+
+@pytest.mark.parametrize("flag", ["tls_ca", "tls_peer_ca"])
+@pytest.mark.parametrize("named_days", [5, 900])
+def test_a_renewal_does_not_replace_a_ca_that_is_named_by_serial(flag: str, named_days: int, tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    versions = {days: root_pem(files.authority, days) for days in (5, 900, 2000)}
+    Path(files.ca).write_bytes(b"".join(versions.values()))
+    name_issuer_by_serial(files.cert, files.authority, versions[named_days])
+    tls = ServerTls(files.cert, files.key, files.ca if flag == "tls_ca" else None)
+    tls.meet_peers(files.ca if flag == "tls_peer_ca" else None)
+    assert round(tls.ends_in_s / 86_400) == named_days
+    assert [files.ca in warning for warning in tls.warnings()] == ([True] if named_days == 5 else [])
+
+
+@pytest.mark.parametrize("content", ["", "\n"])
+@pytest.mark.parametrize("name", ["ca", "cert", "key"])
+def test_an_empty_file_is_named_as_empty(name: str, content: str, tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    paths = {"ca": files.ca, "cert": files.cert, "key": files.key}
+    Path(paths[name]).write_text(content)
+    loaders = [
+        lambda: ServerTls(**paths),
+        lambda: EtcdOptions(**paths).read_tls(),
+        lambda: make_security(uses_tls=True, tls=paths),
+    ]
+    for load in loaders:
+        with pytest.raises(ConfigurationError) as refused:
+            load()
+        assert str(refused.value).endswith(f": {paths[name]} is empty.")
 
 
 @pytest.mark.parametrize(("own_days", "other_days"), [(5, 900), (900, 5)])
