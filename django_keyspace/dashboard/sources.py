@@ -20,7 +20,7 @@ from django_keyspace.management.cluster.diagnosis import lag_of
 from django_keyspace.management.cluster.health import Verdict, health_of_nodes, health_of_store
 from django_keyspace.management.cluster.node_client import ask_all
 from django_keyspace.management.cluster.node_reports import ask_reports
-from django_keyspace.management.cluster.risks import risks_of
+from django_keyspace.management.cluster.risks import durability_risks, risks_of
 from django_keyspace.management.output.tables import duration, plain, size
 from django_keyspace.management.targets import Target, target_from
 from django_keyspace.management.top import measure_top, slow_calls
@@ -102,7 +102,8 @@ def health_and_nodes(target: Target) -> tuple[Verdict, list[dict[str, Any]]]:
                 "up": duration(facts["uptime_ms"]) if facts else "",
             }
         )
-    return health_of_nodes(answers, risks_of(answers, target.nodes)), nodes
+    risks = risks_of(answers, target.nodes) + durability_risks(target.aliases(), target.nodes)
+    return health_of_nodes(answers, risks), nodes
 
 
 def charts_of(target: Target) -> list[Chart]:
