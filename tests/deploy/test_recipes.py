@@ -138,7 +138,7 @@ def test_the_records_follow_the_site_to_a_node(host: Host) -> None:
 
 @pytest.mark.node
 def test_the_nightly_backup_follows_the_site_to_a_node(host: Host) -> None:
-    (nightly,) = re.findall(r"^0 3 \* \* \* (.*)", PAGE, re.MULTILINE)
+    (nightly,) = re.findall(r"^0 3 \* \* \* (.*)", BACKUPS, re.MULTILINE)
     (restore,) = re.findall("^python manage.py (keyspace_restore .* --replace)", BACKUPS, re.MULTILINE)
     with running_node() as node:
         with (host.root / "env").open("a") as file:
