@@ -345,6 +345,14 @@ TABLE = [
         "a_removed_leader_leads_until_its_removal_is_applied",
     ),
     Mutation(
+        "leave-without-announcing",
+        40,
+        "replication.send_commits",
+        always(None),
+        MEMBERS,
+        "a_removed_leader_leads_until_its_removal_is_applied",
+    ),
+    Mutation(
         "removed-nodes-disturb",
         40,
         "state.State.hears_leader",

@@ -31,6 +31,7 @@ With each `Ready`, in the order of their numbers
 6.  Apply `committed` to the state machine, in order and at any pace, then call :meth:`~Raft.applied`. These entries are
     durable on this node, so the state machine is never ahead of its log. The core hands out a bounded number of bytes at
     a time, and continues after `applied`. While a follower lags, call :meth:`~Raft.report_behind` with each tick.
+    Peers learn of a commit with the next append or heartbeat. To tell them sooner, call :meth:`~Raft.send_commits`.
 7.  Answer each of `reads` once the state machine has applied its index. Retry `refused_reads` on another node. Answer no
     read of any kind before :attr:`~Raft.replayed` is true.
 
@@ -79,7 +80,7 @@ What the core decides by itself
 
 All queues are bounded: see :class:`Config`. A leader steps down if it has not heard from a majority for an election
 timeout, or if its disk holds the cluster up (``slow_disks.py``). A node grants no vote within an election timeout of its start.
-A leader whose own removal is committed transfers leadership and becomes a follower.
+A leader that has applied its own removal announces that commit, transfers leadership and becomes a follower.
 """
 
 from .config import Config

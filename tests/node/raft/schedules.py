@@ -118,7 +118,12 @@ class Schedule:
                 self.cluster.tick(name, self.random.randrange(3))
 
     def work_somewhere(self) -> bool:
-        return self.cluster.work(self.some_node()) is not None
+        name = self.some_node()
+        if self.cluster.work(name) is not None:
+            return True
+        if self.running(name):
+            self.cluster[name].send_commits()  # as an idle node does
+        return False
 
     def deliver_something(self) -> bool:
         """Mostly the oldest message, sometimes any."""
