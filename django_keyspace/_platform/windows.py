@@ -18,6 +18,8 @@ from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID
 from functools import cache, partial
 from typing import Any, Final, TypeVar
 
+from django_keyspace._utils.volumes import UNLIMITED_BYTES
+
 _T = TypeVar("_T")
 
 SYSTEM: Final[str] = "Windows"
@@ -188,7 +190,8 @@ def data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
 
 
 def free_disk_bytes(path: str | os.PathLike[str]) -> int:
-    return shutil.disk_usage(path).free
+    usage = shutil.disk_usage(path)
+    return usage.free if usage.total else UNLIMITED_BYTES
 
 
 def is_mounted_read_only(file: str | int) -> bool:

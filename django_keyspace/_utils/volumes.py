@@ -1,4 +1,4 @@
-"""Lets the root of a new volume count as an empty folder."""
+"""Peculiarities of volumes: the root of a new one is not empty, and some have no size."""
 
 from __future__ import annotations
 
@@ -6,6 +6,11 @@ import os
 from typing import Final
 
 LOST_AND_FOUND: Final = "lost+found"
+UNLIMITED_BYTES: Final = 2**50
+"""The free space of a file system that reports no size, such as ramfs, a tmpfs without a limit, or some FUSE mounts.
+
+Their 0 free blocks do not mean that they are full. A number keeps the checks and alerts that compare free space working.
+"""
 
 
 def folder_content(path: str | os.PathLike[str]) -> list[str]:

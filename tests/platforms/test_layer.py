@@ -10,11 +10,13 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from django_keyspace import _platform
 from django_keyspace._platform import LOCK_EXCLUSIVE, LOCK_SHARED, UNLOCK, flock, pread, pwrite
+from django_keyspace._utils.volumes import UNLIMITED_BYTES
 
 LAYER = Path(_platform.__file__).parent
 PACKAGE = LAYER.parent
@@ -131,6 +133,16 @@ def test_a_lock_can_be_repeated_and_leaves_the_content_readable(opened: Open, pa
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(_platform.IS_WINDOWS, reason="Windows has no statvfs")
+@pytest.mark.parametrize(("blocks", "free_bytes"), [(0, UNLIMITED_BYTES), (1_000, 0)], ids=["no size", "full"])
+def test_a_file_system_without_a_size_is_not_full(
+    monkeypatch: pytest.MonkeyPatch, blocks: int, free_bytes: int
+) -> None:
+    figures = SimpleNamespace(f_frsize=4096, f_blocks=blocks, f_bavail=0)
+    monkeypatch.setattr(os, "statvfs", lambda path: figures)
+    assert _platform.free_disk_bytes(".") == free_bytes
+
+
 def test_processes_agree_on_the_boot_and_its_clock() -> None:
     code = "from django_keyspace._platform import *; print(read_boot_id(), boot_ns())"
     before_ns = _platform.boot_ns()
