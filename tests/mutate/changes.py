@@ -101,9 +101,11 @@ def alone_at_once(original: Any) -> Any:
 
 
 def room_for_everything(original: Any) -> Any:
-    return lambda progress, config: (
-        progress.flow is Flow.REPLICATE or (progress.flow is Flow.PROBE and not progress.probing)
-    )
+    return lambda progress, config: progress.flow is Flow.REPLICATE or original(progress, config)
+
+
+def repeat_the_entries(original: Any) -> Any:
+    return lambda progress, config: not progress.probing if progress.flow is Flow.PROBE else original(progress, config)
 
 
 def restart_always(original: Any) -> Any:

@@ -228,6 +228,22 @@ TABLE = [
         "a_follower_far_behind_is_found_in_few_rounds",
     ),
     Mutation(
+        "repeat-probed-entries",
+        18,
+        "progress.Progress.has_room",
+        changes.repeat_the_entries,
+        LOG,
+        "a_probe_is_repeated_without_its_entries",
+    ),
+    Mutation(
+        "flood-after-a-lost-probe",
+        18,
+        "progress.Progress.has_missed_probe",
+        always(False),
+        LOG,
+        "lost_entries_of_a_probe_are_sent_again_as_a_probe",
+    ),
+    Mutation(
         "read-without-quorum",
         19,
         "reads.confirmed_round",

@@ -39,6 +39,9 @@ class Progress:
         next_index: the next entry to send.
         flow: how entries are sent; see the module's docstring.
         probing: an append was sent while probing and is unanswered.
+        has_probed_entries: an unanswered probe had entries. Heartbeats overtake entries, so on a thin link they may still be
+            on their way. Until the peer answers, further probes are empty, or their copies would clog the link.
+        has_repeated_probe: such an empty probe was sent.
         check: a lagging peer has answered a heartbeat. It needs an append, even an empty one, to reveal a lost message.
         pending_snapshot: index of the snapshot that is on its way.
         snapshot_tick: when that transfer last made progress.
@@ -57,6 +60,8 @@ class Progress:
         "behind_until_tick",
         "check",
         "flow",
+        "has_probed_entries",
+        "has_repeated_probe",
         "heard_tick",
         "match",
         "next_index",
@@ -73,6 +78,8 @@ class Progress:
         self.next_index = next_index
         self.flow = Flow.PROBE
         self.probing = False
+        self.has_probed_entries = False
+        self.has_repeated_probe = False
         self.check = False
         self.pending_snapshot = 0
         self.snapshot_tick = 0
@@ -92,10 +99,14 @@ class Progress:
     def _change_flow(self, flow: Flow, next_index: int) -> None:
         self.flow = flow
         self.next_index = next_index
-        self.probing = self.check = False
+        self._end_probe()
+        self.check = False
         self.pending_snapshot = 0
         self._inflight.clear()
         self._inflight_bytes = 0
+
+    def _end_probe(self) -> None:
+        self.probing = self.has_probed_entries = self.has_repeated_probe = False
 
     def become_probe(self) -> None:
         """Start probing for the end of the peer's log, after the pending snapshot if there is one."""
@@ -122,12 +133,16 @@ class Progress:
             return (
                 len(self._inflight) < config.inflight_messages_max and self._inflight_bytes < config.inflight_bytes_max
             )
-        return self.flow is Flow.PROBE and not self.probing
+        return self.flow is Flow.PROBE and not self.probing and not self.has_probed_entries
 
     def sent(self, last_index: int, size_bytes: int) -> None:
         """Record that an append up to `last_index` was sent. It had no entries if `size_bytes` is 0."""
         if self.flow is Flow.PROBE:
             self.probing = True
+            if size_bytes:
+                self.has_probed_entries = True
+            elif self.has_probed_entries:
+                self.has_repeated_probe = True
         elif size_bytes:
             self.next_index = last_index + 1
             self._inflight.append((last_index, size_bytes))
@@ -143,7 +158,11 @@ class Progress:
                 break
             self._inflight.popleft()
             self._inflight_bytes -= size_bytes
-        self.probing = False
+        self._end_probe()
+
+    def has_missed_probe(self, index: int) -> bool:
+        """Return whether an acceptance up to `index` answers only an empty probe, so that the entries were lost."""
+        return self.has_repeated_probe and index == self.next_index - 1
 
     def is_stale_rejection(self, rejected_index: int) -> bool:
         """Return whether a rejection is outdated by later replies."""
@@ -157,4 +176,4 @@ class Progress:
             self.become_probe()
             return
         self.next_index = max(min(rejected_index, hint_index + 1), self.match + 1)
-        self.probing = False
+        self._end_probe()

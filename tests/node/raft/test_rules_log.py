@@ -196,6 +196,38 @@ def test_rule_17_reads_and_members_are_bounded() -> None:
     bench.raft.read_index()
 
 
+def leader_that_probes_n3() -> Bench:
+    """Return a leader that has just sent n3 the first of three missing appends."""
+    bench = Bench(terms=[1, 1], append_entries_max=1)
+    bench.lead_settled(["n2"])
+    bench.raft.step(AppendResponse("n1", "n3", bench.raft.term, False, 2, 0, 0))
+    assert appended_indexes(bench) == [[1]]
+    return bench
+
+
+def appended_indexes(bench: Bench) -> list[list[int]]:
+    return [[entry.index for entry in request.entries] for request in bench.of(AppendRequest)]
+
+
+def test_rule_18_a_probe_is_repeated_without_its_entries() -> None:
+    bench = leader_that_probes_n3()
+    for _ in range(3):
+        bench.tick()
+        bench.beat("n2", "n3")
+        assert appended_indexes(bench) == [[]], "the entries may still be on a thin link"
+    bench.accept("n3", index=1)
+    assert appended_indexes(bench) == [[2], [3]]
+
+
+def test_rule_18_lost_entries_of_a_probe_are_sent_again_as_a_probe() -> None:
+    bench = leader_that_probes_n3()
+    bench.tick()
+    bench.beat("n2", "n3")
+    bench.work()
+    bench.accept("n3", index=0)
+    assert appended_indexes(bench) == [[1]]
+
+
 def test_rule_18_a_follower_far_behind_is_found_in_few_rounds() -> None:
     """Both logs have a long end of their own, of a few terms: each round skips a term, not an entry."""
     cluster = Cluster(("n1", "n2"))

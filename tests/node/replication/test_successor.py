@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.node.raft import ADD, Change, backlogs
-from django_keyspace.node.raft.messages import HeartbeatResponse
+from django_keyspace.node.raft.messages import AppendRequest, HeartbeatResponse, code_of
 from django_keyspace.node.raft.state import State
 from django_keyspace.node.replication import applier
 from django_keyspace.node.server.monitoring.metrics import Metrics
@@ -104,6 +104,35 @@ def test_rule_64_a_distant_voter_can_succeed(make_cluster: Make, monkeypatch: py
     state = leader.runtime.raft._state
     cluster.until(lambda: backlogs.is_behind(state, state.peers[distant.id]))
     assert not leader.runtime.lacks_successor()
+
+
+def delay_appends(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, node: Node, delay_ms: int) -> None:
+    def carry(sender: str, to: str, frame: tuple[Any, ...]) -> None:
+        is_delayed = to == node.id and frame[1] == code_of(AppendRequest)
+        cluster.world.at(delay_ms * MS if is_delayed else MS, None, cluster.arrive, sender, to, frame)
+
+    monkeypatch.setattr(cluster, "carry", carry)
+
+
+@pytest.mark.parametrize(("delay_ms", "lacks"), [(ELECTION_MS // 4, False), (2 * ELECTION_MS, True)])
+def test_rule_64_a_voter_that_lacks_entries_is_no_successor(
+    make_cluster: Make, monkeypatch: pytest.MonkeyPatch, delay_ms: int, lacks: bool
+) -> None:
+    cluster = started(make_cluster)
+    leader, (lagging, slow) = cluster.leader(), cluster.followers()
+    delay_appends(cluster, monkeypatch, lagging, delay_ms)
+    stall(slow)
+    assert lacks_successor(cluster, leader) == {lacks}
+    cluster.run(delay_ms + ELECTION_MS)
+    assert not leader.runtime.lacks_successor(), "it counts again once it has the entries"
+
+
+def test_rule_64_a_voter_that_lacks_entries_slows_nobody(make_cluster: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = started(make_cluster)
+    leader, (lagging, near) = cluster.leader(), cluster.followers()
+    delay_appends(cluster, monkeypatch, lagging, 2 * ELECTION_MS)
+    assert lacks_successor(cluster, leader) == {False}
+    assert not leader.runtime.raft.lacks_successor(unfit={near.id})
 
 
 def test_rule_64_a_follower_with_a_full_store_slows_nobody(make_cluster: Make, monkeypatch: pytest.MonkeyPatch) -> None:
