@@ -211,6 +211,23 @@ async def test_refused_hold_fails_the_script_and_leaves_the_loop_running(
     assert await ran(service, COUNT) == 1
 
 
+async def test_a_held_write_names_its_hold(store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a cluster's log could not refuse the write of a hold that it has revoked."""
+    named: list[Hold | None] = []
+    released: list[Hold] = []
+
+    def refuse(calls: Any, size_bytes: int, done: Any, hold: Hold | None = None) -> None:
+        named.append(hold)
+        raise NotLeader("The hold was revoked.")
+
+    monkeypatch.setattr(runner_module, "FREE_ATTEMPTS", 0)
+    monkeypatch.setattr(log, "propose_held", refuse)
+    monkeypatch.setattr(log, "release_hold", released.append)
+    service = ScriptService(store, log, asyncio.get_running_loop())
+    assert isinstance(await ran(service, COUNT), NotLeader)
+    assert len(named) == 1 and named == released
+
+
 @pytest.mark.parametrize("waits_for", ["propose", "hold"])
 async def test_stopping_frees_the_threads_that_wait_for_the_log(
     store: Store, log: LocalLog, monkeypatch: pytest.MonkeyPatch, waits_for: str

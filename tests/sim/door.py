@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from django_keyspace.exceptions import KeyspaceError, Overloaded
+from django_keyspace.exceptions import KeyspaceError
 from django_keyspace.operations import Limits, check_call
 from django_keyspace.store.records.record import ValueType, payload_of
 from tests.sim.world import Violated
@@ -81,14 +81,12 @@ class _Script:
         self.call = call
         self.reply = reply
         self.turn: Any = None
-        self.term = 0
         self.turn = self.runtime.hold(self.granted)
 
     def granted(self, error: KeyspaceError | None) -> None:
         if error is not None:
             self.reply(error)
         else:
-            self.term = self.runtime.term
             # In a real node, a script runs in a process of its own meanwhile.
             self.node.scheduler.in_thread("script", lambda: None, lambda _: self.run())
 
@@ -103,7 +101,7 @@ class _Script:
         block = ("atomic", ((database, seen),), writes)
         call = ("once", session, sequence, lowest, again, block, b"%d" % number)
         try:
-            self.runtime.propose_held([call], _size(call), self.done)
+            self.runtime.propose_held([call], _size(call), self.done, self.turn)
         except KeyspaceError as refused:
             self.runtime.release_hold(self.turn)
             self.reply(refused)
@@ -111,11 +109,9 @@ class _Script:
     def done(self, results: list[Any]) -> None:
         self.runtime.release_hold(self.turn)
         result = results[0]
-        if result is None and self.term == self.runtime.term:
-            raise Violated(f"A script was overtaken, and {self.node.id} held the log for it: {self.call}")
         if result is None:
-            self.reply(Overloaded("The script was overtaken while somebody else led. Try again."))
-        elif isinstance(result, KeyspaceError):
+            raise Violated(f"A script was overtaken, and {self.node.id} held the log for it: {self.call}")
+        if isinstance(result, KeyspaceError):
             self.reply(result)
         else:
             self.reply((int(result), self.runtime.applied_index, 0))
