@@ -65,10 +65,12 @@ def test_a_member_that_is_behind_is_reported_and_does_not_lead(log, tmp_path, mo
         assert f'keyspace_cluster_caught_up{{member="{slow.node_id}"}} 1' in page(slow, "/metrics")
 
 
-def test_large_writes_wait_while_both_followers_are_behind(tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize("log", ["bundled", "etcd"])
+def test_large_writes_wait_while_both_followers_are_behind(log, tmp_path, monkeypatch, request) -> None:
     (tmp_path / "sitecustomize.py").write_text(HOLD_UP)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    with running_cluster(3, http="127.0.0.1:0", election_timeout_ms=1_000) as cluster:
+    flags = {"log": request.getfixturevalue("one_server").address()} if log == "etcd" else {}
+    with running_cluster(3, http="127.0.0.1:0", election_timeout_ms=1_000, **flags) as cluster:
         leader = cluster.leader()
         cache = KeyspaceCache(cluster.location, {"OPTIONS": {"timeout_ms": 30_000}})
         gates = [tmp_path / str(node.pid) for node in cluster.followers()]
@@ -76,7 +78,7 @@ def test_large_writes_wait_while_both_followers_are_behind(tmp_path, monkeypatch
             gate.touch()
 
         def is_delayed() -> bool:
-            cache.set("large", os.urandom(200_000), timeout=None)
+            cache.set("large", os.urandom(1_200_000), timeout=None)  # large enough to be applied on a thread
             return "keyspace_cluster_write_delay_seconds_total 0.0\n" not in page(leader, "/metrics")
 
         await_true(is_delayed, "no reply was delayed")

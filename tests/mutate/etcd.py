@@ -101,4 +101,11 @@ TABLE = [
         always(False),
         Search("slow appliers", log="etcd"),
     ),
+    RuntimeMutation(
+        "announce-no-backlog",
+        "does not tell the leader that it is behind",
+        "node.etcd.standing.StandingReporter.observe",
+        always(None),
+        NamedTest("etcd/test_standing.py", "test_rule_64_one_current_node_is_enough"),
+    ),
 ]

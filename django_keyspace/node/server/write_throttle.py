@@ -1,7 +1,7 @@
 """Delays the replies to large writes while the leader has no current successor (rule 64).
 
-Followers acknowledge entries before they apply them. A job could therefore leave every other store minutes behind, and the
-site would wait that long after a failover. The writes themselves are not delayed, so their order is unchanged.
+A write does not wait until the followers have applied it. A job could therefore leave every other store minutes behind,
+and the site would wait that long after a failover. The writes themselves are not delayed, so their order is unchanged.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class WriteThrottle:
 
     Arguments:
         loop: the node's event loop.
-        lacks_successor: returns whether this node leads, and only a backlog keeps the other voters from taking over.
+        lacks_successor: returns whether this node leads, and only a backlog keeps the other members from taking over.
         metrics: where the delays are counted.
     """
 
