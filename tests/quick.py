@@ -47,6 +47,21 @@ COSTLY = (
     "node/test_conversion.py",
 )
 """Files and folders of ``tests/`` that cost too much as a whole, although few of their tests are slow on their own."""
+CHEAP = (
+    "node/cluster/test_bootstrap.py",
+    "node/cluster/test_config.py",
+    "node/cluster/test_fencing.py",
+    "node/cluster/test_handshake.py",
+    "node/cluster/test_relocation.py",
+    "node/server/test_admin.py",
+    "node/server/test_leader_changes.py",
+    "node/server/test_retried_writes.py",
+    "node/server/test_security.py",
+    "node/server/test_turns.py",
+    "node/server/test_write_admission.py",
+    "node/state/test_comparisons.py",
+)
+"""Files that are quick although their folders are costly. The markers of their tests still count."""
 SAMPLE = (
     "tests/cluster/test_clients.py::test_a_counter_stays_exact_when_the_leader_is_killed",
     "tests/keyspace/test_expectations.py::test_row",
@@ -66,7 +81,11 @@ SAMPLE = (
 
 def omits_path(path: Path) -> bool:
     """Return whether a file or folder has no quick tests, so that pytest need not import it."""
-    return _is_costly(path) and not any((ROOT / name.partition("::")[0]).is_relative_to(path) for name in SAMPLE)
+    if not _is_costly(path):
+        return False
+    exceptions = [ROOT / name.partition("::")[0] for name in SAMPLE]
+    exceptions += [ROOT / "tests" / name for name in CHEAP]
+    return not any(exception.is_relative_to(path) for exception in exceptions)
 
 
 def includes(item: pytest.Item) -> bool:
@@ -80,4 +99,6 @@ def includes(item: pytest.Item) -> bool:
 
 @cache
 def _is_costly(path: Path) -> bool:
+    if any(path == ROOT / "tests" / name for name in CHEAP):
+        return False
     return any(path.is_relative_to(ROOT / "tests" / name) for name in COSTLY)

@@ -94,6 +94,15 @@ def test_a_resumed_copy_brings_what_has_changed(place: Place, settings: Any) -> 
     succeed("keyspace_check_models", "moves", "--using", "new")
 
 
+@pytest.mark.parametrize("longer", ["default", "new"])
+def test_a_resumed_copy_compares_a_collection_to_its_end(longer: str) -> None:
+    cache.rpush("queue", "a", "b")
+    stop_after_database_0()
+    caches[longer].rpush("queue", "c")
+    succeed(*RESUMABLE)
+    assert caches["new"].lrange("queue", 0, -1) == cache.lrange("queue", 0, -1)
+
+
 def test_a_resumed_copy_fills_a_target_that_was_deleted(tmp_path: Path) -> None:
     members = member_model().objects
     members.create(email="a")

@@ -150,7 +150,8 @@ def test_replayed_or_reflected_proof_is_refused(guarded: RunningNode) -> None:
     assert first.receive() == (1, "ok", False)
     first.close()
     for overheard in (proof, fields["proof"]):
-        second, _ = greeted(guarded, nonce)
+        second, hello = greeted(guarded, nonce)
+        assert hello[2]["nonce"] != fields["nonce"]
         second.send((PROOF, overheard))
         assert last_words(second)[:2] == (0, "authentication-failed")
     third, hello = greeted(guarded, nonce)
