@@ -202,6 +202,40 @@ def test_dirty_and_session_reads_continue_without_a_leader() -> None:
         await_condition(lambda: dirty.get("menu") and session.get("menu"))
 
 
+def test_calls_that_are_cancelled_before_their_timeout_start_the_bypass(store_folder: Path) -> None:
+    async def is_skipped() -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.02):
+                return not await cache.aset("price", "new")
+        return False
+
+    cache = cache_of(store_folder, timeout_ms=400)
+    await_condition(lambda: cache.set("price", "old"))
+    with contextlib.closing(WriterLock(str(store_folder / LOCK_FILE))) as writer:
+        writer.acquire(60)
+        try:
+            await_condition(lambda: asyncio.run(is_skipped()))
+        finally:
+            writer.release()
+    await_condition(lambda: cache.set("price", "new"))
+
+
+def test_a_cancelled_call_starts_no_bypass_of_a_healthy_node(node: RunningNode, network: Network) -> None:
+    async def main() -> None:
+        call = asyncio.create_task(cache.aget("price"))
+        await asyncio.sleep(0)
+        call.cancel()
+        await asyncio.wait([call])
+        assert call.cancelled()
+
+    cache = cache_of(node.location)
+    engine = cache._alias_state.pending._bypass
+    asyncio.run(main())
+    assert not engine.is_active
+    await_condition(lambda: not engine._probers)
+    assert not engine.is_active
+
+
 def test_a_folder_with_a_paused_writer(store_folder: Path) -> None:
     cache = cache_of(store_folder, timeout_ms=200)
     await_condition(lambda: cache.set_many({"price": "old", "menu": "tea"}) == [])

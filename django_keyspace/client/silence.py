@@ -1,0 +1,73 @@
+"""Notices a node that does not answer calls whose callers were cancelled before they could report a timeout."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from django_keyspace._platform import steady_s
+from django_keyspace.client import timers
+
+
+class Silence:
+    """Watches one node on behalf of the cancelled calls of all event loops.
+
+    A cancellation says nothing about the node, because a site's own timeout can be very short. A timeout is reported only
+    once the node has had as much time as a waiting caller would have given it.
+
+    Arguments:
+        timed_out: reports a timeout, with the current time.
+        answered: reports that the node has sent something after such a timeout.
+
+    Attributes:
+        arrivals: how often data has arrived from the node. A call reads this when it begins.
+    """
+
+    def __init__(self, timed_out: Callable[[float], None], answered: Callable[[], None]) -> None:
+        self.arrivals = 0
+        self._timed_out = timed_out
+        self._answered = answered
+        self._is_reported = False
+        self._waited_s = 0.0
+        self._counted_until_s = 0.0
+
+    def end(self) -> None:
+        """Note that data has arrived."""
+        self.arrivals += 1
+        self._waited_s = 0.0
+        if self._is_reported:
+            self._is_reported = False
+            self._answered()
+
+    def report(self) -> None:
+        """Report that a cancelled call has timed out. A connection does this for the calls that it has sent."""
+        self._is_reported = True
+        self._waited_s = 0.0
+        self._timed_out(steady_s())
+
+    def watch_unsent(self, arrivals: int, until_s: float) -> None:
+        """Report the timeout of a call that was waiting for a connection, unless the node sends something first.
+
+        Arguments:
+            arrivals: the value of :attr:`arrivals` when the call began.
+            until_s: when the attempt would have timed out.
+        """
+
+        def check() -> None:
+            if self.arrivals == arrivals:
+                self.report()
+
+        timers.call_later(asyncio.get_running_loop(), until_s - steady_s(), check)
+
+    def add_wait(self, arrivals: int, began_s: float, until_s: float) -> None:
+        """Add up the waits of cancelled calls, and report a timeout once they are as long as an attempt.
+
+        Under WSGI, each async view has its own event loop, which ends before any timer is due.
+        """
+        if self.arrivals != arrivals:
+            return
+        now_s = steady_s()
+        self._waited_s += now_s - max(began_s, self._counted_until_s)  # of calls that overlap, only one counts
+        self._counted_until_s = now_s
+        if self._waited_s >= until_s - began_s:
+            self.report()
