@@ -21,6 +21,7 @@ from django.db import models as f
 
 from django_keyspace import kv
 from django_keyspace._platform import IS_WINDOWS
+from django_keyspace.exceptions import UnknownOutcome
 from django_keyspace.kv import registry
 from django_keyspace.management.transfer import model_loading
 from tests.kv.drift import drift
@@ -204,6 +205,29 @@ def test_existing_objects_are_overwritten_or_kept(written: Any) -> None:
     assert [(obj.text, obj.rank) for obj in Note.objects.all()] == [("note 1", 0), ("note 2", 0)]
     assert [obj.pk for obj in Note.objects.filter(rank=9)] == []
     assert Note.objects.create().pk == 3  # continues after the ids in the file
+
+
+@pytest.mark.parametrize("keep_existing", [False, True])
+@pytest.mark.parametrize("arrives", [False, True])
+def test_objects_without_an_id_are_stored_once_if_an_answer_is_lost(
+    written: Any, monkeypatch: pytest.MonkeyPatch, arrives: bool, keep_existing: bool
+) -> None:
+    def send(name: str, *arguments: Any) -> Any:
+        if name != "atomic":
+            return real_send(name, *arguments)
+        patch.undo()
+        if arrives:
+            real_send(name, *arguments)
+        raise UnknownOutcome("No answer.")
+
+    Note.objects.create(text="first")
+    storage = Note._storage()
+    real_send = storage._send_operation
+    lines = [{"model": "samples.note", "fields": {"text": text}} for text in "abc"]
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "_send_operation", send)
+        assert load(written(*lines), keep_existing=keep_existing) == "Loaded 3 objects.\n"
+    assert [each.text for each in Note.objects.all()] == ["first", "a", "b", "c"]
 
 
 def test_signals_say_raw(written: Any) -> None:

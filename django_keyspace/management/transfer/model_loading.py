@@ -182,10 +182,11 @@ class Loader:
         if not waiting:
             return False
         alive = [item for _, item in waiting if not item.has_expired]
+        without_id = {entry.number for entry, item in waiting if not item.obj._is_pk_set()}
         stored = self._store_block(alive) if alive else 0
         if stored is None:
             for entry, item in waiting:
-                self._store_one(entry, item)
+                self._store_one(entry, item, is_new=entry.number in without_id)
         else:
             self.tally.update({LOADED: stored, KEPT: len(alive) - stored, EXPIRED: len(waiting) - len(alive)})
         for _, item in waiting:
@@ -204,11 +205,13 @@ class Loader:
         except KeyspaceError:
             return None  # storing them one by one will show which object fails
 
-    def _store_one(self, entry: Entry, item: Dumped) -> None:
+    def _store_one(self, entry: Entry, item: Dumped, *, is_new: bool) -> None:
         if item.has_expired:
             self.tally[EXPIRED] += 1
             return
         try:
-            self.tally[store(item, keep_existing=self._keep_existing)] += 1
+            outcome = store(item, keep_existing=self._keep_existing)
         except KeyspaceError as error:
             raise InvalidEntry(entry, error) from error
+        # If an object that came without an id exists already, the failed block has stored it.
+        self.tally[LOADED if is_new else outcome] += 1
