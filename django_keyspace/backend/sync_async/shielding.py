@@ -1,0 +1,75 @@
+"""Lets async work finish although its caller is cancelled, as a view is when its visitor leaves."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from asgiref.sync import sync_to_async
+
+from django_keyspace.client import timers
+
+logger = logging.getLogger("django_keyspace.backend")
+
+_Result = TypeVar("_Result")
+
+GRACE_S: Final = 0.25
+"""A cancelled caller waits this long for the work. That is usually enough, and a site's timeout still works in an outage."""
+
+_unattended: Final[set[asyncio.Task[Any]]] = set()
+"""The tasks whose callers have left. An event loop refers to its tasks only weakly."""
+
+
+class _LastingTask(asyncio.Task[_Result]):
+    """A task that ``asyncio.run()`` waits for at its end, instead of cancelling it. Under WSGI, each view has such an end."""
+
+    def cancel(self, msg: object = None) -> bool:
+        return False
+
+
+async def run_to_completion(work: Coroutine[Any, Any, _Result]) -> _Result:
+    """Await a coroutine that no cancellation interrupts. If the caller is cancelled, an error of the work is logged."""
+    context = contextvars.copy_context()
+    task = _LastingTask(work, context=context)
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        task.add_done_callback(_log_error)
+        try:
+            await timers.wait(task, GRACE_S)
+        finally:
+            _unattended.add(task)
+            task.add_done_callback(_unattended.discard)
+        raise
+    for variable, value in context.items():  # as if the work had run in the caller's task
+        variable.set(value)
+    return task.result()
+
+
+def has_caller_left() -> bool:
+    """Return whether the running task is work of :func:`run_to_completion` that has outlasted its caller."""
+    return asyncio.current_task() in _unattended
+
+
+async def call_in_thread(function: Callable[[], _Result]) -> _Result:
+    """Like ``sync_to_async(function)()``, but it also works once the caller's request has ended, and its thread with it."""
+    if has_caller_left():
+        return await sync_to_async(_outside_request, thread_sensitive=False)(function)
+    return await sync_to_async(function)()
+
+
+def _outside_request(function: Callable[[], _Result]) -> _Result:
+    from django.db import close_old_connections  # a cache needs no database otherwise
+
+    try:
+        return function()
+    finally:
+        close_old_connections()  # as at the end of a request
+
+
+def _log_error(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        logger.warning("A call has failed after its caller was cancelled: %r", error, exc_info=error)

@@ -1,0 +1,60 @@
+"""Keeps the write of an object together with its ``post_save`` or ``post_delete``, on which the invalidation of tags relies."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from django.dispatch import Signal
+
+from django_keyspace.backend.sync_async.shielding import call_in_thread, has_caller_left, run_to_completion
+from django_keyspace.exceptions import UnknownOutcome
+from django_keyspace.kv import signals
+from django_keyspace.operations.steps import Steppable, Steps
+
+
+@dataclass(frozen=True, slots=True)
+class AnnouncedWrite:
+    """A write and the signal that follows it. Cancelling the caller stops neither, as with the ORM's async methods.
+
+    Attributes:
+        storage: runs the write.
+        write: the steps of the write.
+        signal: is sent if the write succeeds.
+        arguments: those of the signal. The write may add to them.
+    """
+
+    storage: Steppable
+    write: Steps[bool]
+    signal: Signal
+    arguments: dict[str, Any]
+
+    def run(self) -> bool:
+        """Write, send the signal, and return the write's result."""
+        try:
+            result = self.storage._run(self.write)
+        except UnknownOutcome:
+            signals.outcome_unknown.send(**self.arguments)
+            raise
+        self.signal.send(**self.arguments)
+        return result
+
+    async def arun(self) -> bool:
+        """Async version of :meth:`run`."""
+        return await run_to_completion(self._write_and_send())
+
+    async def _write_and_send(self) -> bool:
+        try:
+            result = await self.storage._arun(self.write)
+        except UnknownOutcome:
+            await self._send(signals.outcome_unknown)
+            raise
+        await self._send(self.signal)
+        return result
+
+    async def _send(self, signal: Signal) -> None:
+        if has_caller_left():  # asend() would need the thread of a request that may have ended
+            await call_in_thread(partial(signal.send, **self.arguments))
+        else:
+            await signal.asend(**self.arguments)
