@@ -15,7 +15,8 @@ from django_keyspace.backend.cache import KeyspaceCache
 from django_keyspace.backend.django_redis.cache import DjangoRedisCache
 
 _OWN_METHODS: Final = {
-    name: (getattr(KeyspaceCache, name), getattr(DjangoRedisCache, name)) for name in ("get", "set", "aset", "touch")
+    name: (getattr(KeyspaceCache, name), getattr(DjangoRedisCache, name))
+    for name in ("get", "set", "aset", "touch", "has_key", "ahas_key")
 }
 
 

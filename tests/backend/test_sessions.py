@@ -163,3 +163,36 @@ def test_a_decorator_that_knows_only_djangos_arguments_gets_no_others(
     with mock.patch.object(cache, "set", narrow_set):
         do(session, "save")
     assert session.load()["cart"] == "tea"
+
+
+def test_a_new_session_gets_another_key_if_its_first_is_taken(settings: Any, store_folder: Path, do: Do) -> None:
+    taken, session = log_in(settings, store_folder), SessionStore()
+    with mock.patch("django_keyspace.sessions.get_random_string", side_effect=[taken.session_key, "x" * 32]):
+        do(session, "create")
+    assert (session.session_key, taken["user"]) == ("x" * 32, "ada")
+
+
+class AskedCache(KeyspaceCache):
+    asked = mock.Mock(return_value=False)
+
+    def has_key(self, key: Any, version: Any = None) -> bool:
+        return self.asked(key)
+
+
+def test_a_new_session_asks_a_subclass_whether_its_key_exists(settings: Any, store_folder: Path, do: Do) -> None:
+    asked = []
+
+    class Asking(SessionStore):
+        def exists(self, session_key: str) -> bool:
+            asked.append(session_key)
+            return False
+
+        async def aexists(self, session_key: str) -> bool:
+            return self.exists(session_key)
+
+    log_in(settings, store_folder)
+    do(session := Asking(), "create")
+    assert asked == [session.session_key]
+    log_in(settings, store_folder, f"{__name__}.AskedCache")
+    do(session := SessionStore(), "create")
+    AskedCache.asked.assert_called_with(session.cache_key)
