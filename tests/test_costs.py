@@ -1,24 +1,31 @@
-"""The round trips, writes and bytes of everyday calls on a node.
+"""The round trips, writes, log entries and bytes of everyday calls on a node, and of the manual's recipes.
 
 Neither ten times as much stored data nor Sentry's cache spans may raise them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import random
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
-from django.core.cache import cache
+from django.core.cache import cache, caches
 from django.db import models
-from django.test import override_settings
+from django.http import HttpRequest, HttpResponse
+from django.template import Context, Engine
+from django.test import RequestFactory, override_settings
+from django.views.decorators.cache import cache_page
 
-from django_keyspace import kv
-from django_keyspace.backend import KeyspaceCache
+from django_keyspace import kv, tags
+from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from django_keyspace.backend.tagging import computations
 from django_keyspace.kv import registry
+from django_keyspace.operations import unwrap
 from django_keyspace.sessions import SessionStore
 from django_keyspace.testing import running_node
 from tests.celery_broker.project import jobs_alias, make_app
@@ -32,23 +39,47 @@ REPETITIONS = 5
 
 
 class Row(NamedTuple):
-    """A statement and its cost. ``setup`` runs before it, unmeasured. Both see the names of a fixture, and an unused ``key``."""
+    """A statement and its cost. ``setup`` runs before it, unmeasured. Both see the names of a fixture, and an unused ``key``.
+
+    Each write is an entry in a cluster's log. ``logged_reads`` counts the entries that only read.
+    """
 
     statement: str
     trips: int
     writes: int
     bytes_max: int
     setup: str = ""
+    logged_reads: int = 0
 
 
 STORED = "cache.set(key, 1)"
 TAGGED = "cache.set(key, 1, tags=['prices'])"
+INVALIDATED = "cache.set(key, 1, tags=key); cache.invalidate_tags(key)"
 BEING_RECOMPUTED = "cache.set(key, 1, 300); cache.set(f'flight:{key}', 'another caller')"
 SESSION = "session = SessionStore(); session['user'] = 1; session.save()"
 OBJECT = "visit = Visit.objects.create(user=key)"
 FINISHED_GROUP = (
     "task_ids = {key + digit for digit in '0123456789'}; [app.backend.mark_as_done(each, 1) for each in task_ids]"
 )
+LARGE_BYTES = 20_000
+LARGE = random.Random(1).randbytes(LARGE_BYTES // 2).hex()
+TAG_LOG = 4_200
+"""The most that the latest invalidations take. A miss downloads them once tags are in use."""
+ONCE = LARGE_BYTES + TAG_LOG + 3_000
+"""The traffic of a call in which the value ``large`` travels once, and no other large value."""
+TWICE = ONCE + LARGE_BYTES
+"""A refill downloads the old value and uploads the new one."""
+
+
+def hit_miss_and_refill(statement: str, miss: tuple[int, int], hit_trips: int, refill: tuple[int, int]) -> list[Row]:
+    """Return the rows of a statement that caches ``large`` with the tag ``key``. The hit is this process's first."""
+    return [
+        Row(statement, *miss, ONCE),
+        Row(statement, hit_trips, 0, ONCE, statement),
+        Row(statement, *refill, TWICE, f"{statement}; cache.invalidate_tags(key)"),
+    ]
+
+
 COSTS = {
     "values": [
         Row("cache.get(key)", 1, 0, 200, STORED),
@@ -65,10 +96,19 @@ COSTS = {
         Row("cache.delete(key)", 1, 1, 200, STORED),
         Row("cache.delete_many([key, 'missing'])", 1, 1, 200, STORED),
         Row("cache.get_or_set('item:0', compute)", 1, 0, 100),
-        Row("cache.get_or_set(key, compute)", 3, 1, 400),
+        Row("cache.get_or_set(key, compute)", 2, 1, 300),
+        Row("cache.get_or_set(key, large)", 2, 1, ONCE),
+        Row("run(cache.aget_or_set(key, large))", 2, 1, ONCE),
+        Row("cache.get_or_set(key, lambda: cache.set(key, large))", 4, 2, TWICE),  # a lost race, and the rival's write
+        Row("memoized(key)", 2, 1, ONCE),
         Row("cache.list_keys('item:', count=10)", 1, 0, 300),
         Row("cache.count('item:')", 1, 0, 100),
         Row("with cache.batch() as block: block.set(key, 1); block.get('item:0')", 1, 1, 300),
+        Row("with cache.batch() as block: block.get('item:0'); block.ttl('item:1')", 1, 0, 400),
+        Row("with cache.batch() as block: block.hlen('hash'); block.zrank(key, 1, withscore=True)", 1, 0, 300),
+        Row("run(read_in_a_batch())", 1, 0, 300),
+        Row("cache.zrank(key, 1, withscore=True)", 1, 0, 300),
+        Row("with cache.atomic() as block: block.get('item:0')", 1, 0, 300, logged_reads=1),
         Row("with cache.atomic() as block: block.require_absent(key); block.incr('item:0')", 2, 1, 400),
         Row("cache.rpush('list', 1)", 1, 1, 200),
         Row("cache.lpop('list')", 2, 1, 300),
@@ -77,22 +117,51 @@ COSTS = {
         # Locks
         Row("with cache.lock(key): pass", 2, 2, 1000),
         Row("cache.get_or_set('item:0', compute, lock=True)", 1, 0, 100),
-        Row("cache.get_or_set(key, compute, lock=True)", 5, 3, 1400),
-        Row("cache.get_or_set('item:0', compute, stale_timeout=600)", 2, 0, 200),
-        Row("cache.get_or_set(key, compute, stale_timeout=600)", 2, 0, 400, BEING_RECOMPUTED),
+        Row("cache.get_or_set(key, compute, lock=True)", 3, 2, 1100),
+        Row("cache.get_or_set(key, large, lock=True)", 3, 2, ONCE),
+        Row("run(cache.aget_or_set(key, large, lock=True))", 3, 2, ONCE),
+        Row("cache.get_or_set(key, large, stale_timeout=600)", 3, 2, ONCE),
+        Row("cache.get_or_set(key, large, stale_timeout=600)", 3, 2, TWICE, "cache.set(key, large, 300)"),
+        Row("cache.get_or_set('item:0', compute, stale_timeout=600)", 1, 0, 200),
+        Row("run(cache.aget_or_set('item:0', compute, stale_timeout=600))", 1, 0, 200),
+        Row("cache.get_or_set(key, compute, stale_timeout=600)", 1, 0, 400, BEING_RECOMPUTED),
         # Tags
         Row(TAGGED, 1, 1, 300),
         Row("cache.get(tagged_key)", 2, 0, 400, f"{TAGGED}; tagged_key = key"),
-        Row("cache.get_or_set(key, compute, tags=['prices'])", 5, 1, 900),
         Row("cache.invalidate_tags('prices')", 1, 1, 200, TAGGED),
+        *hit_miss_and_refill("cache.get_or_set(key, large, tags=key)", (3, 1), 2, (4, 1)),
+        *hit_miss_and_refill("run(cache.aget_or_set(key, large, tags=key))", (3, 1), 2, (4, 1)),
+        *hit_miss_and_refill("cache.get_or_set(key, large, tags=key, lock=True)", (4, 2), 2, (5, 2)),
+        *hit_miss_and_refill("run(cache.aget_or_set(key, large, tags=key, lock=True))", (4, 2), 2, (5, 2)),
+        *hit_miss_and_refill("cache.get_or_set(key, large, tags=key, stale_timeout=600)", (4, 2), 2, (5, 2)),
+        Row("cache.get_or_set(key, compute)", 4, 1, 1000 + TAG_LOG, INVALIDATED),
+        Row("cache.get_or_set(key, compute, lock=True)", 5, 2, 1700 + TAG_LOG, INVALIDATED),
+        Row("memoized(key)", 4, 1, ONCE, "cache.set(memoized.cache_key(key), 1, tags=key); cache.invalidate_tags(key)"),
+    ],
+    "recipes": [
+        *hit_miss_and_refill("render_fragment(key)", (3, 1), 2, (4, 1)),
+        # Django stores a page as two keys, one of which has the names of its headers.
+        *hit_miss_and_refill("request_page(key)", (4, 2), 4, (6, 2)),
+        Row("is_allowed(key)", 2, 1, 600),
+        Row("note_view(key)", 1, 1, 400),
+        Row("run_once(key)", 2, 2, ONCE),
+        # A refused add downloads the value to see whether it is readable, and the recipe then gets it.
+        Row("run_once(key)", 3, 1, TWICE, "run_once(key)"),
+        Row("cache.script('buy', [key])", 1, 1, 400, "cache.set(key, 3)"),
+    ],
+    "redis_client": [
+        Row("client.pipeline(transaction=False).hget('cart', 'pear').hlen('cart').execute()", 1, 0, 300),
+        Row("client.pipeline().hget('cart', 'pear').hlen('cart').execute()", 1, 0, 300, logged_reads=1),
+        Row("client.pipeline().hincrby('cart', 'pear', 2).expire('cart', 3600).execute()", 1, 1, 300),
     ],
     "sessions": [
-        Row("SessionStore().create()", 2, 1, 400),
+        Row("SessionStore().create()", 1, 1, 300),
+        Row("run(SessionStore().acreate())", 1, 1, 300),
         Row("session.load()", 1, 0, 300, SESSION),
         Row(
             "session.save()", 1, 1, 300, f"{SESSION}; session = SessionStore(session.session_key); session['user'] = 2"
         ),
-        Row("session.cycle_key()", 3, 2, 600, SESSION),
+        Row("session.cycle_key()", 2, 2, 500, SESSION),
         Row("session.flush()", 1, 1, 200, SESSION),
     ],
     "objects": [
@@ -182,20 +251,96 @@ def proxy(site: Site) -> Iterator[MeteringProxy]:
 
 
 @pytest.fixture(scope="module")
-def values(proxy: MeteringProxy, size: int) -> Names:
+def run(proxy: MeteringProxy) -> Iterator[Callable[..., Any]]:
+    """Runs coroutines on one event loop, so that they share a connection."""
+    with asyncio.Runner() as runner:
+        yield runner.run
+
+
+@pytest.fixture(scope="module")
+def values(proxy: MeteringProxy, size: int, run: Callable[..., Any]) -> Names:
     keys = [f"item:{number}" for number in range(size)]
     cache.set_many(dict.fromkeys(keys, 1), None)
     cache.set_many({f"tagged:{key}": 1 for key in keys}, None, tags=["prices"])
     cache.rpush("list", *keys)
     cache.hset("hash", mapping=dict.fromkeys(keys, 1))
-    return {"cache": cache, "keys": keys[:20], "compute": lambda: 1}
+
+    async def read_in_a_batch() -> None:
+        async with cache.batch() as block:
+            block.get("item:0")
+            block.get("item:1")
+
+    return {
+        "cache": cache,
+        "keys": keys[:20],
+        "compute": lambda: 1,
+        "large": LARGE,
+        "memoized": cache.memoize(prefix="memoized")(lambda key: LARGE),
+        "run": run,
+        "read_in_a_batch": read_in_a_batch,
+    }
 
 
 @pytest.fixture(scope="module")
-def sessions(proxy: MeteringProxy, size: int) -> Names:
+def recipes(values: Names) -> Names:
+    """The recipes of the how-to guides that take more than one statement."""
+    libraries = {"cache": "django.templatetags.cache", "keyspace": "django_keyspace.templatetags.keyspace"}
+    fragment = Engine(libraries=libraries).from_string(
+        "{% load cache keyspace %}{% cache 60 offer key %}{% depends_on key %}{{ large }}{% endcache %}"
+    )
+
+    @cache_page(60)
+    def page(request: HttpRequest) -> HttpResponse:
+        tags.depends_on(request.GET["key"])
+        return HttpResponse(LARGE)
+
+    site = tags.TagMiddleware(page)
+
+    def is_allowed(key: str) -> None:
+        with cache.atomic() as block:
+            block.zremrangebyscore(key, "-inf", 0)
+            block.zadd(key, {uuid.uuid4(): 1})
+            block.zcard(key)
+            block.touch(key, 60)
+
+    def note_view(key: str) -> None:
+        with cache.atomic() as block:
+            block.lrem(key, 0, 1)
+            block.lpush(key, 1)
+            block.ltrim(key, 0, 2)
+
+    def run_once(key: str) -> None:
+        records = caches["jobs"]
+        if records.add(key, "running"):
+            records.set(key, LARGE)
+        else:
+            records.get(key)
+
+    cache.load_script("function buy(key) db:set(key, db:get(key) - 1) end")
+    return {
+        "cache": cache,
+        "render_fragment": lambda key: fragment.render(Context({"key": key, "large": LARGE})),
+        "request_page": lambda key: site(RequestFactory().get("/", {"key": key})),
+        "is_allowed": is_allowed,
+        "note_view": note_view,
+        "run_once": run_once,
+    }
+
+
+@pytest.fixture(scope="module")
+def redis_client(proxy: MeteringProxy) -> Names:
+    pytest.importorskip("redis")
+    alias = jobs_alias(f"keyspace://{proxy.address}/2", timeout_ms=60_000)
+    client = DjangoRedisCache(alias["LOCATION"], alias).client.get_client()
+    client.hset("cart", "pear", 1)
+    return {"client": client}
+
+
+@pytest.fixture(scope="module")
+def sessions(proxy: MeteringProxy, size: int, run: Callable[..., Any]) -> Names:
     for _ in range(size):
         SessionStore().create()
-    return {"SessionStore": SessionStore}
+    return {"SessionStore": SessionStore, "run": run}
 
 
 @pytest.fixture(scope="module")
@@ -215,7 +360,7 @@ def objects(proxy: MeteringProxy, size: int) -> Iterator[Names]:
 @pytest.fixture(scope="module")
 def jobs(proxy: MeteringProxy, size: int, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Names]:
     pytest.importorskip("celery")
-    from celery.app.task import Context
+    from celery.app.task import Context as TaskContext
     from kombu import Exchange, Queue
 
     with make_app(tmp_path_factory.mktemp("jobs")) as app:
@@ -240,7 +385,7 @@ def jobs(proxy: MeteringProxy, size: int, tmp_path_factory: pytest.TempPathFacto
                 "events": app.events.Dispatcher(connection, hostname="worker"),
                 "task": task,
                 "channel": channel,
-                "in_chord": Context(group="group", chord=task.s()),
+                "in_chord": TaskContext(group="group", chord=task.s()),
             }
 
 
@@ -253,18 +398,21 @@ def test_cost(request: pytest.FixtureRequest, site: Site, proxy: MeteringProxy, 
     names, costs = dict(request.getfixturevalue(data)), []
     for _ in range(REPETITIONS):
         names["key"] = uuid.uuid4().hex
-        exec(row.setup, names)
-        costs.append(proxy.measure(lambda: exec(row.statement, names)))
-    trips, writes, traffic_bytes = min(costs)
-    assert (trips, writes) == (row.trips, row.writes), proxy.calls
-    assert traffic_bytes <= row.bytes_max, proxy.calls
+        # Once a process has used tags, each miss reads their log. Only a row's own use of them should count.
+        with mock.patch.object(computations, "_is_in_use", data == "recipes"):
+            exec(row.setup, names)
+            costs.append(proxy.measure(lambda: exec(row.statement, names)))
+    cost = min(costs)
+    sent = [unwrap(call)[0] for call in proxy.calls]
+    assert (cost.trips, cost.writes, cost.entries) == (row.trips, row.writes, row.writes + row.logged_reads), sent
+    assert cost.traffic_bytes <= row.bytes_max, sent
 
 
 def test_the_manual_shows_these_costs() -> None:
-    pinned = {row.statement: (row.trips, row.writes) for rows in COSTS.values() for row in rows}
+    pinned = {(row.statement, row.trips, row.writes) for rows in COSTS.values() for row in rows}
     shown = {
-        statement.replace('"', "'"): (int(trips), int(writes))
+        (statement.replace('"', "'"), int(trips), int(writes))
         for calls, trips, writes in table_rows(read("docs/reference/speed.md"), "Call")
         for statement in codes(calls)
     }
-    assert shown and shown == {statement: pinned[statement] for statement in shown}
+    assert shown and shown <= pinned

@@ -267,6 +267,37 @@ def test_a_claim_with_an_unknown_outcome_leaves_no_lease(store_folder: Path, is_
     await_condition(lambda: cache.keys() == [])
 
 
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_a_value_that_arrives_before_the_claim_is_not_computed_again(
+    cache: KeyspaceCache, location: str, is_stale: bool
+) -> None:
+    rival, send = KeyspaceCache(location, {}), cache._send_operation
+
+    def let_the_rival_finish(name: str, *arguments: Any) -> Any:
+        if name == "atomic":
+            rival.set("k", "theirs", None)
+        return send(name, *arguments)
+
+    if is_stale:
+        cache.set("k", "stale", 300)
+    cache._send_operation = let_the_rival_finish
+    assert cache.get_or_set("k", pytest.fail, stale_timeout=600) == "theirs"
+    assert rival.keys() == ["k"]
+
+
+def test_a_cancelled_clean_up_leaves_no_lease_and_no_placeholder(cache: KeyspaceCache) -> None:
+    async def cancel(*call: Any) -> None:
+        raise asyncio.CancelledError
+
+    def fail() -> None:
+        cache._asend_operation = cancel
+        raise ZeroDivisionError
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(cache.aget_or_set("k", fail, lock=600))
+    await_condition(lambda: cache.count() == 0)
+
+
 @pytest.mark.parametrize("options", [{}, {"lock": True}, {"stale_timeout": 60}], ids=str)
 def test_a_call_counts_once_in_the_stores_hit_ratio(cache: KeyspaceCache, options: dict[str, Any]) -> None:
     def slow() -> str:
@@ -491,7 +522,7 @@ def test_a_stale_hit_during_the_computation_only_reads(cache: KeyspaceCache, loc
     found = cache.get_or_set(
         "report", lambda: visitor.get_or_set("report", "own", stale_timeout=600) + "er", stale_timeout=600
     )
-    assert (found, calls) == ("older", ["at", "ttl"])
+    assert (found, calls) == ("older", ["at"])
 
 
 def test_a_stale_value_is_recomputed_while_another_version_is(local: KeyspaceCache) -> None:

@@ -9,16 +9,17 @@ from typing import NamedTuple
 
 import msgpack
 
-from django_keyspace.operations import Call, changes_data
+from django_keyspace.operations import CHANGES, Call, changes_data
 from django_keyspace.protocol.frames import FRAME_BYTES_CEILING, FrameReader
 from tests.client.forgetful import ForgetfulProxy
 
 
 class Cost(NamedTuple):
-    """The requests to a node, how many of them were writes, and the bytes in both directions."""
+    """The requests to a node, how many of them change data, how many enter a cluster's log, and the bytes in both directions."""
 
     trips: int
     writes: int
+    entries: int
     traffic_bytes: int
 
 
@@ -38,7 +39,9 @@ class MeteringProxy(ForgetfulProxy):
         """Run an action, and return its cost."""
         self.calls, self._sizes = [], []
         action()
-        return Cost(len(self.calls), sum(map(changes_data, self.calls)), sum(self._sizes))
+        writes = sum(map(changes_data, self.calls))
+        entries = sum(call[0] in CHANGES for call in self.calls)
+        return Cost(len(self.calls), writes, entries, sum(self._sizes))
 
     def _pump(self, number: int, source: socket.socket, target: socket.socket) -> None:
         (client, _), frames = self.links[number], FrameReader(FRAME_BYTES_CEILING)

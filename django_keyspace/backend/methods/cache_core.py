@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from django_keyspace.backend.alias_state import AliasState
+    from django_keyspace.backend.writes.planner import Planner
     from django_keyspace.operations import Call, Value
     from django_keyspace.operations.status_codes import Status
-    from django_keyspace.operations.steps import Steps
 
 
 class CacheCore(Protocol):
@@ -51,8 +51,8 @@ class CacheCore(Protocol):
     def _key(self, key: Any, version: Any) -> bytes:
         """Return the stored key."""
 
-    def _plan(self, call: Call) -> Steps[Any]:
-        """Return the steps of an operation, with ``MAX_ENTRIES`` and unreadable records taken into account."""
+    def _planner(self) -> Planner:
+        """Return what expands writes for tags, ``MAX_ENTRIES`` and unreadable records."""
 
     def _execute(self, call: Call) -> Any:
         """Plan and send an operation. With ``on_error="miss"``, an outage is a miss."""

@@ -48,10 +48,10 @@ def adapt(cls: Any) -> None:
         twin = getattr(cls, f"a{name}", None)
         if inspect.iscoroutinefunction(twin) and _is_overridden(cls, name, f"a{name}"):
             setattr(cls, f"a{name}", _in_a_thread(twin, name))
-    # get_or_set ends with a read, whose result an override may change.
+    # An override may change what it reads, so get_or_set has to read its new value back.
     for name, reread in (("get", "_reread"), ("aget", "_areread")):
         if _is_overridden(cls, name, reread):
-            setattr(cls, reread, getattr(cls, name))
+            setattr(cls, reread, _always_reading(getattr(cls, name)))
 
 
 def needs_location(bases: tuple[type, ...]) -> bool:
@@ -122,6 +122,13 @@ def _backwards(method: Callable[..., Any], other: str) -> Callable[..., Any]:
         return getattr(self, other)(key, -delta, version, **more)
 
     return turned
+
+
+def _always_reading(get: Callable[..., Any]) -> Callable[..., Any]:
+    def reread(self: Any, key: Any, default: Any, version: Any, refill: object) -> Any:
+        return get(self, key, default, version)
+
+    return reread
 
 
 def _in_a_thread(twin: Callable[..., Any], name: str) -> Callable[..., Any]:

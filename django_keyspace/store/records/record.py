@@ -136,6 +136,12 @@ revision_of = struct.Struct("<6xQ").unpack_from
 """``revision_of(record) -> (revision,)``."""
 
 
+def record_of(value: tuple[int, int, bytes]) -> bytes:
+    """Return the record of a ``(value_type, flags, payload)`` that is not stored itself, so has no revision or deadline."""
+    value_type, flags, payload = value
+    return pack_header(value_type, flags, crc32(payload), 0, 0, 0) + payload
+
+
 def unchanged(key: bytes, record: bytes | None) -> tuple[Any, ...]:
     """Return the condition that a key still has the record that was read, or is still absent.
 

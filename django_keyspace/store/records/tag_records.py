@@ -33,7 +33,7 @@ from django_keyspace.store.records.record import (
     TYPE_AT,
     Flag,
     ValueType,
-    pack_header,
+    record_of,
     revision_of,
 )
 
@@ -144,10 +144,9 @@ def is_current(record: bytes, tag_records: Sequence[Any]) -> bool:
 
 def tagged_value(value: Value, keys: Sequence[bytes], tag_records: Sequence[bytes]) -> Value:
     """Wrap a value, so that it is current while these keys have these records. Without records, the digest is zero."""
-    value_type, flags, payload = value
     joined = _KEY_SEPARATOR.join(keys)
     head = _HEAD.pack(_FORMAT, _digest(tag_records) if tag_records else b"", len(joined))
-    return TAGGED, _EVICTABLE, head + joined + pack_header(value_type, flags, crc32(payload), 0, 0, 0) + payload
+    return TAGGED, _EVICTABLE, head + joined + record_of(value)
 
 
 def keys_in(value: Value) -> list[bytes]:

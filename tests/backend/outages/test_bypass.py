@@ -105,7 +105,10 @@ def test_reads_continue_while_writes_fail(
     cache.set("menu", "tea")
     network.hangs, network.error_class = lambda call: call[0] in CHANGES, error_class
     assert not cache.set("price", "new")
-    assert cache.get("menu") == "tea"
+    assert cache.get("menu") == "tea" == cache.get_or_set("menu", "computed", stale_timeout=1)
+    with cache.batch() as batch:
+        menu = batch.get("menu")
+    assert menu.result == "tea"
 
 
 def test_one_lost_call_causes_one_miss(node: RunningNode, network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -246,6 +249,7 @@ def test_a_folder_with_a_paused_writer(store_folder: Path) -> None:
             with pytest.raises(LockTimeout, match="is bypassed"), cache.atomic() as block:
                 block.set("k", 1)
             assert (cache.get("price"), cache.get("menu")) == (None, "tea")
+            assert cache.get_or_set("menu", "computed", stale_timeout=1) == "tea"
         finally:
             writer.release()
     assert await_condition(lambda: cache.get_many(["price", "menu"])) == {"menu": "tea"}

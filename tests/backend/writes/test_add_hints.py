@@ -61,7 +61,7 @@ def test_a_page_with_a_counter_and_a_lock_takes_one_call_for_each(cache: Keyspac
 def test_get_or_set_writes_first_and_keeps_the_hint(cache: KeyspaceCache, trips: list[str]) -> None:
     cache.get_or_set("hits:2", trips.clear)
     assert not cache.add("hits:1", 0)
-    assert trips == ["set", "at", "at"]
+    assert trips == ["set", "at"]
 
 
 def test_a_value_that_counts_as_missing_is_replaced(cache: KeyspaceCache) -> None:
