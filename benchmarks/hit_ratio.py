@@ -2,6 +2,8 @@
 
 ``python benchmarks/hit_ratio.py`` gives each cache the same requests for pages. A miss stores the page, as a site does. The
 share of requests that were answered is counted once a quarter of them has filled the caches.
+
+The requests use ``get`` and ``set``. Two further folders get the same requests through ``get_or_set``, without and with a lock.
 """
 
 from __future__ import annotations
@@ -14,8 +16,9 @@ import random
 import string
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +52,10 @@ PATTERNS = {
     "flood": "pages of 8 kB in a flood of codes that are never read; only the pages count",
 }
 CODE_PATTERNS = ("codes", "flood")
-SUBJECTS = ("folder", "node", "redis-lru", "redis-lfu", "memcached")
+SUBJECTS = ("folder", "folder-get-or-set", "folder-lock", "node", "redis-lru", "redis-lfu", "memcached")
+
+Render = Callable[[], str | bytes]
+Fetch = Callable[[Any, str, Render, int | None], None]
 
 
 @dataclass(frozen=True)
@@ -140,24 +146,49 @@ def page_bytes(pattern: str, page: int) -> int:
     return int(BYTES_LEAST * (BYTES_MOST / BYTES_LEAST) ** random.Random(page).random())
 
 
-def measure(cache: Any, pattern: str, number: int, contents: str | bytes, megabytes: int = 16) -> tuple[float, float]:
+def get_and_set(cache: Any, key: str, render: Render, timeout_s: int | None) -> None:
+    if cache.get(key) is not None:
+        return
+    try:
+        cache.set(key, render(), timeout_s)
+    except Exception as error:  # memcached refuses values now and then that it has no room for
+        if "ALLOCATE" not in str(error):
+            raise
+
+
+def get_or_set(cache: Any, key: str, render: Render, timeout_s: int | None) -> None:
+    cache.get_or_set(key, render, timeout_s)
+
+
+def get_or_set_with_lock(cache: Any, key: str, render: Render, timeout_s: int | None) -> None:
+    cache.get_or_set(key, render, timeout_s, lock=True)
+
+
+FOLDERS = {"folder": get_and_set, "folder-get-or-set": get_or_set, "folder-lock": get_or_set_with_lock}
+"""How each folder is asked for a page."""
+
+
+def measure(
+    cache: Any, pattern: str, number: int, contents: str | bytes, megabytes: int = 16, fetch: Fetch = get_and_set
+) -> tuple[float, float]:
     """The share of requests that a cache answers, and this process's time for each in µs."""
     asked = found = 0
     pages, newest = list(requests(pattern, number, megabytes)), 0
     if pattern in CODE_PATTERNS:  # incompressible, so that the same number of pages fits into each cache
         contents = random.Random(7).randbytes(BYTES_MOST)
+    rendered: list[int] = []
+
+    def render(page: int) -> str | bytes:
+        rendered.append(page)
+        size = page_bytes(pattern, page)
+        start = page * 997 % (len(contents) - size)
+        return contents[start : start + size]
+
     began = time.process_time()
     for place, page in enumerate(pages):
-        key = key_of(pattern, page)
-        is_there = cache.get(key) is not None
-        if not is_there:
-            size = page_bytes(pattern, page)
-            start = page * 997 % (len(contents) - size)
-            try:
-                cache.set(key, contents[start : start + size], TIMEOUTS_S[page % len(TIMEOUTS_S)])
-            except Exception as error:  # memcached refuses values now and then that it has no room for
-                if "ALLOCATE" not in str(error):
-                    raise
+        rendered.clear()
+        fetch(cache, key_of(pattern, page), partial(render, page), TIMEOUTS_S[page % len(TIMEOUTS_S)])
+        is_there = not rendered
         newest = max(newest, page)
         if place >= len(pages) // 4 and (PAGES <= page < newest if pattern == "codes" else page < PAGES):
             asked += 1
@@ -177,9 +208,9 @@ def run(subject: str, pattern: str, megabytes: int, number: int, contents: str, 
     alias = f"{subject} {pattern}"
     folder = workspace.path / alias
     options = {"max_bytes": megabytes << 20}
-    if subject == "folder":
+    if subject in FOLDERS:
         add_alias(alias, {"BACKEND": peers.KEYSPACE, "LOCATION": str(folder), "OPTIONS": options})
-        outcome = measure(caches[alias], pattern, number, contents, megabytes)
+        outcome = measure(caches[alias], pattern, number, contents, megabytes, FOLDERS[subject])
         caches[alias].shutdown()
         taken = sum(file.stat().st_blocks * 512 for file in folder.iterdir()) / 1e6
     elif subject == "node":

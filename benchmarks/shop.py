@@ -1,8 +1,9 @@
-"""The records of the shop's page in ``site_app.py``, and the keys that a request uses."""
+"""The records of the shop's pages in ``site_app.py``, and the keys that a request uses."""
 
 from __future__ import annotations
 
 import random
+import secrets
 from itertools import accumulate
 from typing import Any
 
@@ -17,6 +18,7 @@ RECORDS: dict[str, Any] = {
     **{f"fragment:{number}": _TEXT[number : number + 4_000] for number in range(FRAGMENTS)},
     **{f"product:{n}": {"id": n, "title": f"Product {n} " * 5, "price": n / 2} for n in range(LISTS * LIST_LENGTH)},
 }
+_RESULTS = [RECORDS[f"product:{number}"] for number in range(LIST_LENGTH)]
 _POPULARITY = {
     count: list(accumulate(1 / rank for rank in range(1, count + 1))) for count in (SESSIONS, FRAGMENTS, LISTS)
 }
@@ -34,6 +36,17 @@ def draw_request() -> tuple[list[str], list[str], list[str]]:
         writes.append(f"product:{random.randrange(LISTS * LIST_LENGTH)}")
     fragments = [f"fragment:{number}" for number in _popular(FRAGMENTS, 4)]
     return [session, *SETTINGS, *fragments], [f"product:{first + at}" for at in range(LIST_LENGTH)], writes
+
+
+def draw_search() -> tuple[list[str], str]:
+    """Return the keys of a search page's cached fragments, and that of its results. No earlier request had those."""
+    fragments = [f"fragment:{number}" for number in _popular(FRAGMENTS, 2)]
+    return fragments, f"results:{secrets.token_hex(8)}"
+
+
+def find_results() -> list[dict[str, Any]]:
+    """Return the products that a search has found. This takes almost no time, so that the cache's share shows."""
+    return _RESULTS
 
 
 def render(values: list[Any], products: dict[str, Any]) -> str:

@@ -67,6 +67,14 @@ def test_a_whole_site(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("server", ["gunicorn", "uvicorn"])
+def test_the_page_that_misses(tmp_path: Path, server: str) -> None:
+    pytest.importorskip(server)
+    found = run("whole_site.py", tmp_path, "--only=folder", f"--servers={server}", "--page=search", *SHORT)
+    assert found[server]["folder"]["requests"] > 0
+
+
+@pytest.mark.exhaustive
 def test_the_api_view_under_many_connections(tmp_path: Path) -> None:
     flags = ("--only=folder", "--servers=gunicorn", "--page=api", "--concurrency=300")
     found = run("whole_site.py", tmp_path, *flags, *SHORT)
