@@ -16,7 +16,7 @@ import pytest
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.outages import bypass
 from django_keyspace.exceptions import DeadlineExceeded, KeyspaceError, LockTimeout, NoSpace, TooStale
-from django_keyspace.operations import CHANGES, Call
+from django_keyspace.operations import CHANGES, Call, unwrap
 from django_keyspace.store.concurrency.locking import WriterLock
 from django_keyspace.store.files.folder import LOCK_FILE
 from django_keyspace.testing import RunningNode, running_cluster
@@ -122,7 +122,7 @@ def test_one_lost_call_causes_one_miss(node: RunningNode, network: Network, monk
 def test_an_oversized_call_leaves_the_cache_on(node: RunningNode, network: Network) -> None:
     cache, is_done = cache_of(node.location), threading.Event()
     # The probe's first call is still waiting for the busy node.
-    network.hangs = lambda call: call[0] == "batch" or (call[:2] == ("at", "dirty") and not is_done.wait(60))
+    network.hangs = lambda call: unwrap(call)[0] == "batch" or (call[:2] == ("at", "dirty") and not is_done.wait(60))
     with cache.batch() as batch:
         for number in range(1000):
             batch.get(number)

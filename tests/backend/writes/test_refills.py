@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import KeyspaceCache
+from django_keyspace.store.records.tag_records import TAG_PREFIX
 
 GetOrSet = Callable[..., Any]
 WAYS = pytest.mark.parametrize("way", [{}, {"lock": True}, {"stale_timeout": 60}], ids=["plain", "lock", "stale"])
@@ -110,7 +111,8 @@ def test_refills_with_new_tags_stay_within_max_entries(store_folder: Path) -> No
     for number in range(30):
         cache.get_or_set("menu", number, tags=["dishes", f"day:{number}"])
         cache.invalidate_tags("dishes")
-    assert sum(cache.status()["records_by_database"]) <= 12
+    tag_records, _ = cache._send_operation("count", 0, TAG_PREFIX, b"", False, True, 0)
+    assert 0 < tag_records <= 10
 
 
 @WAYS
