@@ -195,6 +195,11 @@ async def compute() -> str:
     return "new"
 
 
+async def fail() -> str:
+    await asyncio.sleep(0)
+    raise LookupError
+
+
 async def in_block(lock: Any) -> None:
     async with lock:
         await asyncio.sleep(0)
@@ -217,6 +222,11 @@ async def write_pair(block: Any) -> None:
 
 async def memoized(site: Site, **options: Any) -> None:
     assert await site.cache.memoize(60, prefix="memoized", **options)(compute)() == "new"
+
+
+async def failed_computation(site: Site) -> None:
+    with pytest.raises(LookupError):
+        await site.cache.aget_or_set("value", fail, lock=FOREVER_S)
 
 
 async def set_in_computation(site: Site) -> None:
@@ -257,7 +267,11 @@ OTHERS: dict[str, View] = {
     "get_or_set": lambda site: site.cache.aget_or_set("value", compute),
     "tagged get_or_set": lambda site: site.cache.aget_or_set("tagged", compute, tags=["prices"]),
     "memoize": memoized,
+    "single flight": lambda site: site.cache.aget_or_set("value", compute, lock=FOREVER_S),
+    "tagged single flight": lambda site: site.cache.aget_or_set("tagged", compute, lock=FOREVER_S, tags=["prices"]),
+    "failed single flight": failed_computation,
     "stale_timeout": lambda site: site.cache.aget_or_set("stale", compute, lock=FOREVER_S, stale_timeout=FOREVER_S),
+    "memoize with a lock": lambda site: memoized(site, lock=FOREVER_S, tags=["prices"]),
     "bulk_create": lambda site: Offer.objects.abulk_create([Offer(code=code, price=2) for code in "cd"], batch_size=1),
     "bulk_update": lambda site: Offer.objects.abulk_update(map(changed, site.offers), ["price"], batch_size=1),
     "update": lambda site: Offer.objects.aupdate(price=2),
