@@ -265,6 +265,23 @@ def test_a_merge_says_what_the_target_already_had(command: str, place: Place, se
     assert "already had" not in succeed(*command.split(), "--yes")
 
 
+def test_a_script_can_read_the_count_of_a_merge() -> None:
+    cache.set_many({"both": 1, "old": 1})
+    caches["new"].set("both", 2)
+    (line,) = succeed("keyspace_copy", "default", "new", "--keep-existing").splitlines()
+    assert line.startswith("1 record copied")
+    assert "already had 1 record" in line
+
+
+def test_a_restore_does_not_take_an_edited_object_for_another_one() -> None:
+    members = member_model().objects
+    members.create(email="a")
+    succeed("keyspace_backup", "--to", "backup")
+    members.update(plan="paid")
+    said = succeed("keyspace_restore", "backup", "--alias", "default", "--keep-existing")
+    assert "(key 1) that the target has with other content. That is expected after an edit." in said
+
+
 # --- Repeated copies of models --------------------------------------------------------------------------------------------
 
 
