@@ -298,6 +298,30 @@ def test_a_cancelled_clean_up_leaves_no_lease_and_no_placeholder(cache: Keyspace
     await_condition(lambda: cache.count() == 0)
 
 
+@pytest.mark.parametrize("error", [asyncio.CancelledError, UnknownOutcome])
+def test_a_waiter_whose_claim_is_cut_short_leaves_the_holders_result_alone(
+    cache: KeyspaceCache, location: str, error: type[BaseException]
+) -> None:
+    waiter = KeyspaceCache(location, {})
+    send, releases = waiter._send_operation, waiter._alias_state.pending._releases
+
+    def lose_the_answer(name: str, *arguments: Any) -> Any:
+        answer = send(name, *arguments)
+        if name == "atomic":
+            raise error("No answer.")
+        return answer
+
+    def compute() -> str:
+        with pytest.raises(error):
+            waiter.get_or_set("k", pytest.fail, lock=600)
+        while releases:  # what the thread would send later
+            send(*releases.popitem()[0])
+        return "made"
+
+    waiter._send_operation = lose_the_answer
+    assert cache.get_or_set("k", compute, lock=600) == "made" == cache.get("k")
+
+
 @pytest.mark.parametrize("options", [{}, {"lock": True}, {"stale_timeout": 60}], ids=str)
 def test_a_call_counts_once_in_the_stores_hit_ratio(cache: KeyspaceCache, options: dict[str, Any]) -> None:
     def slow() -> str:
