@@ -26,6 +26,10 @@ class ModelSignal(Signal):
         """Disconnect a receiver. Returns False if it was not connected."""
         return super().disconnect(receiver, _model_of(sender), *args, **kwargs)
 
+    def _has_async_receivers(self, sender: type) -> bool:
+        _, async_receivers = self._live_receivers(sender)
+        return bool(async_receivers)
+
 
 def _model_of(sender: object) -> object:
     return get_model(sender) if isinstance(sender, str) else sender

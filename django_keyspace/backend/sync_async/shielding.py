@@ -56,9 +56,21 @@ def has_caller_left() -> bool:
 
 async def call_in_thread(function: Callable[[], _Result]) -> _Result:
     """Like ``sync_to_async(function)()``, but it also works once the caller's request has ended, and its thread with it."""
-    if has_caller_left():
-        return await sync_to_async(_outside_request, thread_sensitive=False)(function)
-    return await sync_to_async(function)()
+    has_begun = False
+
+    def in_request() -> _Result:
+        nonlocal has_begun
+        has_begun = True
+        return function()
+
+    if not has_caller_left():
+        try:
+            return await sync_to_async(in_request)()
+        except RuntimeError:
+            # asgiref refuses the call if the caller has outlasted its request, as under asyncio.shield().
+            if has_begun:
+                raise
+    return await sync_to_async(_outside_request, thread_sensitive=False)(function)
 
 
 def _outside_request(function: Callable[[], _Result]) -> _Result:

@@ -6,8 +6,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django.dispatch import Signal
-
 from django_keyspace.backend.sync_async.shielding import call_in_thread, has_caller_left, run_to_completion
 from django_keyspace.exceptions import UnknownOutcome
 from django_keyspace.kv import signals
@@ -27,7 +25,7 @@ class AnnouncedWrite:
 
     storage: Steppable
     write: Steps[bool]
-    signal: Signal
+    signal: signals.ModelSignal
     arguments: dict[str, Any]
 
     def run(self) -> bool:
@@ -53,8 +51,8 @@ class AnnouncedWrite:
         await self._send(self.signal)
         return result
 
-    async def _send(self, signal: Signal) -> None:
-        if has_caller_left():  # asend() would need the thread of a request that may have ended
-            await call_in_thread(partial(signal.send, **self.arguments))
-        else:
+    async def _send(self, signal: signals.ModelSignal) -> None:
+        if signal._has_async_receivers(self.arguments["sender"]) and not has_caller_left():
             await signal.asend(**self.arguments)
+        else:  # asend() would need the thread of a request that may have ended
+            await call_in_thread(partial(signal.send, **self.arguments))

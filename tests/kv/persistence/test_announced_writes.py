@@ -100,6 +100,45 @@ def test_a_slow_write_is_announced_after_its_request_has_ended(
     assert (Ticket.objects.get().price, cache.get("page")) == (2, None)
 
 
+@pytest.mark.parametrize("method", ["asave", "adelete", "ainvalidate"])
+def test_a_task_that_outlasts_its_request_invalidates(ticket: Ticket, method: str) -> None:
+    """A view may protect its work with ``asyncio.shield()``. Behind sync middleware, the request's thread is then gone."""
+
+    async def work(has_request_ended: asyncio.Event) -> None:
+        await has_request_ended.wait()
+        await (tags.ainvalidate(ticket) if method == "ainvalidate" else getattr(ticket, method)())
+
+    async def serve() -> None:
+        has_request_ended = asyncio.Event()
+        tasks = []
+
+        async def view() -> None:
+            tasks.append(asyncio.create_task(work(has_request_ended)))
+
+        await sync_to_async(async_to_sync(view))()
+        has_request_ended.set()
+        await asyncio.gather(*tasks)
+
+    asyncio.run(serve())
+    assert cache.get("page") is None
+
+
+def test_a_receiver_that_raises_a_runtime_error_runs_once(ticket: Ticket) -> None:
+    calls = []
+
+    def receiver(instance: Ticket, **details: object) -> None:
+        calls.append(instance)
+        raise RuntimeError("The receiver has failed.")
+
+    kv.post_save.connect(receiver, Ticket)
+    try:
+        with pytest.raises(RuntimeError, match="The receiver has failed"):
+            asyncio.run(ticket.asave())
+    finally:
+        kv.post_save.disconnect(receiver, Ticket)
+    assert calls == [ticket]
+
+
 def test_an_error_after_the_cancellation_is_logged(
     ticket: Ticket, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
