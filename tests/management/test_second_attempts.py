@@ -510,11 +510,11 @@ def refuse_to_open(monkeypatch: pytest.MonkeyPatch, *, is_readable: bool) -> Non
     """Make existing files look like another user's, even to root."""
     system_open = os.open
 
-    def open_as_stranger(path: str, flags: int, *more: Any) -> int:
+    def open_as_stranger(path: str, flags: int, *more: Any, **options: Any) -> int:
         is_refused = flags & os.O_RDWR or not is_readable
         if path == "lock" and is_refused and not flags & os.O_EXCL:
             raise PermissionError(errno.EACCES, "Permission denied")
-        return system_open(path, flags, *more)
+        return system_open(path, flags, *more, **options)
 
     monkeypatch.setattr(os, "open", open_as_stranger)
 

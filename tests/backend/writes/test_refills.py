@@ -90,9 +90,8 @@ def test_an_unreadable_record_that_is_not_evictable_stays(
 
 
 @pytest.mark.parametrize("way", [{}, {"lock": True}], ids=["plain", "lock"])
+@pytest.mark.parametrize("location", [pytest.param("node", marks=pytest.mark.node)], indirect=True)
 def test_a_dirty_read_that_saw_no_tag_replaces_nothing(location: str, way: dict[str, Any]) -> None:
-    if not location.startswith("keyspace:"):
-        pytest.skip("a folder has no lagging nodes")
     cache = KeyspaceCache(location, {"OPTIONS": {"consistency": "dirty"}})
     cache.set("menu", "current", tags="dishes")
     send = cache._send_operation
