@@ -16,6 +16,12 @@ BACKLOG_MS: Final = 500
 """A node has a backlog if it has not applied an entry this long after it learned of it."""
 REPORT_INTERVAL_MS: Final = 1_000
 """The least time between two announcements that a node is not ready. Each is a write that etcd sends to every node."""
+RAMP_S_MAX: Final = 6.0
+"""How long a job may take to regain its speed after a backlog.
+
+The leader learns of a new backlog about a second after it began. If the speed doubled several times in that second, the job would
+leave a larger backlog than the one before.
+"""
 
 
 class _Sighting(NamedTuple):

@@ -54,9 +54,17 @@ class WriteThrottle:
         loop: the node's event loop.
         lacks_successor: returns whether this node leads, and only a backlog keeps the other members from taking over.
         metrics: where the delays are counted.
+        ramp_s_max: replaces :data:`RAMP_S_MAX`, for a log whose followers take longer to report a backlog.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, lacks_successor: Callable[[], bool], metrics: Metrics) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        lacks_successor: Callable[[], bool],
+        metrics: Metrics,
+        ramp_s_max: float | None = None,
+    ) -> None:
+        self._ramp_s_max = ramp_s_max or RAMP_S_MAX
         self._loop = loop
         self._lacks_successor = lacks_successor
         self._metrics = metrics
@@ -122,7 +130,7 @@ class WriteThrottle:
             self._backlog_since_s = now_s - self._carried_over_s(now_s)
         self._backlog_seen_s = now_s
         lasted_s = now_s - self._backlog_since_s
-        self._ramp_s = min(lasted_s, RAMP_S_MAX)
+        self._ramp_s = min(lasted_s, self._ramp_s_max)
         return True
 
     def _carried_over_s(self, now_s: float) -> float:

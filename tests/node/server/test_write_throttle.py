@@ -199,10 +199,10 @@ async def test_the_delay_is_bounded(waited_s: float, timeout_ms: int | None, del
 class TimedBacklogs:
     """A throttle on a clock that the test sets."""
 
-    def __init__(self) -> None:
+    def __init__(self, ramp_s_max: float | None = None) -> None:
         self._loop = mock.Mock()
         self._lacks_successor = mock.Mock()
-        self._throttle = WriteThrottle(self._loop, self._lacks_successor, Metrics())
+        self._throttle = WriteThrottle(self._loop, self._lacks_successor, Metrics(), ramp_s_max)
 
     def delay_s(self, now_s: float, *, has_backlog: bool, size_bytes: int = 100_000) -> float:
         self._loop.time.return_value = now_s
@@ -210,9 +210,9 @@ class TimedBacklogs:
         return self._throttle.delay_s(1, size_bytes, 0, timeout_ms=5_000)
 
 
-@pytest.mark.parametrize(("lasted_s", "ramp_s"), [(0.5, 0.5), (60, 2)])
-def test_the_speed_rises_gradually_after_a_backlog(lasted_s: float, ramp_s: float) -> None:
-    backlogs = TimedBacklogs()
+@pytest.mark.parametrize(("lasted_s", "ramp_s_max", "ramp_s"), [(0.5, None, 0.5), (60, None, 2), (60, 6, 6)])
+def test_the_speed_rises_gradually_after_a_backlog(lasted_s: float, ramp_s_max: float | None, ramp_s: float) -> None:
+    backlogs = TimedBacklogs(ramp_s_max)
     ended_s = 100 + lasted_s
     assert backlogs.delay_s(100, has_backlog=True) == pytest.approx(0.1)
     assert backlogs.delay_s(ended_s, has_backlog=True) == pytest.approx(0.1)
