@@ -83,5 +83,8 @@ def _outside_request(function: Callable[[], _Result]) -> _Result:
 
 
 def _log_error(task: asyncio.Task[Any]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
+    if task.cancelled():
+        return
+    error = task.exception()
+    if error is not None:
         logger.warning("A call has failed after its caller was cancelled: %r", error, exc_info=error)
