@@ -120,6 +120,9 @@ def test_the_manual_leads_through_every_kind_of_loss(site: Site, monkeypatch: py
     del site.prices["price:tea"]
     site.check()
 
+    description = json.loads(site.follow(BACKUPS, "Bring back deleted records"))
+    assert description["aliases"] == {"default": 0, "records": 1, "sessions": 2}
+
     bring_back_one_record_and_one_object(site)
     site.check()
 
