@@ -18,6 +18,7 @@ from django_keyspace.backend.outages import pending_deletes
 from django_keyspace.backend.sync_async import shielding
 from django_keyspace.client.embedded import EmbeddedEngine
 from django_keyspace.client.remote import RemoteEngine
+from django_keyspace.client.replica_engine import LocalReplicaEngine, LocalReplicaLeveledEngine
 from django_keyspace.operations import MODELS_BASE
 from tests.cleanup import drop_pending_deletes
 from tests.contract.engines import Place
@@ -166,7 +167,7 @@ def site(place: Place, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterat
         if asyncio.current_task() is not made.visitor.view:
             made.visitor.note_await()
 
-    for engine_class in (EmbeddedEngine, RemoteEngine):
+    for engine_class in (EmbeddedEngine, RemoteEngine, LocalReplicaEngine, LocalReplicaLeveledEngine):
         monkeypatch.setattr(engine_class, "aexecute", with_awaits(engine_class.aexecute))
     monkeypatch.setattr(alias_state, "_states", {})  # an alias keeps the methods that it has found
     monkeypatch.setattr(alias_state, "_by_identity", {})
