@@ -31,6 +31,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.node]
 BACKUPS = read("docs/operate/backups.md")
 CLUSTER = read("docs/deploy/cluster.md")
 BACKENDS = {"default": "KeyspaceCache", "records": "DurableCache", "sessions": "DurableCache"}
+RECORDS_DATABASE = 1
+"""The number that the manual's examples call N."""
 PATIENT = {"timeout_ms": 30_000}
 """An election can take long on a busy machine."""
 
@@ -89,6 +91,7 @@ class Site:
     def localize(self, text: str) -> str:
         text = text.replace("/var/lib/keyspace", str(self.cluster.nodes["n1"].data))
         text = text.replace("/var/lib/shop", str(self.root)).replace("/backup/shop", str(self.root))
+        text = re.sub(r"\bN\b", str(RECORDS_DATABASE), text)
         return text.replace("10.0.0.1:7080", self.cluster.addresses["n1"])
 
     def commands(self, page: str, heading: str) -> list[list[str]]:
@@ -121,7 +124,7 @@ def test_the_manual_leads_through_every_kind_of_loss(site: Site, monkeypatch: py
     site.check()
 
     description = json.loads(site.follow(BACKUPS, "Bring back deleted records"))
-    assert description["aliases"] == {"default": 0, "records": 1, "sessions": 2}
+    assert description["aliases"] == {"default": 0, "records": RECORDS_DATABASE, "sessions": 2}
 
     bring_back_one_record_and_one_object(site)
     site.check()
