@@ -80,7 +80,8 @@ REMEDIES = {
     "KeyTooLong": "Shorten or hash it.",
     "ValueTooLarge": "Compress the value, split the call, or raise [the limit](limits.md#sizes).",
     "UnknownOperation": "Upgrade the node.",
-    "MissingKey": "`incr`, `incr_float` and `incr_version` raise it. Give the first two a `default`.",
+    "MissingKey": "`incr`, `incr_float` and `incr_version` raise it. Give the first two a `default`. "
+    'With [`"on_error": "miss"`](../deploy/outages.md), they also raise it during an outage, even with a default.',
     "CannotSerialize": "With `pickle`, this is also a `pickle.PickleError`.",
     "ConditionFailed": "Read the values again.",
     "ChangeRefused": "Wait for the previous change, or until the node has caught up.",
