@@ -6,6 +6,8 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
+import weakref
 from pathlib import Path
 
 from tests.support.doc_pages import blocks, read
@@ -17,8 +19,11 @@ SEED = "from django.core.cache import caches; caches['default'].set('page', 1, N
 class Site:
     def __init__(self, root: Path, *, has_model: bool, settings: str = "") -> None:
         self.root, self.has_model = root, has_model
-        self.temporary = root / "temporary"
-        self.temporary.mkdir(parents=True)
+        root.mkdir(parents=True, exist_ok=True)
+        # Not inside the site, whose path is long. From Python 3.14, "test --parallel" puts a socket in this folder,
+        # and a socket's path is limited to about 100 bytes.
+        self.temporary = Path(tempfile.mkdtemp(prefix="site-"))
+        weakref.finalize(self, shutil.rmtree, self.temporary, ignore_errors=True)
         inherited = {
             name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "DJANGO_SETTINGS"))
         }
