@@ -75,9 +75,10 @@ def tickets(define: Define, number: int) -> Any:
 
 @pytest.mark.slow
 def test_round_trips_and_bytes_received(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The first write starts this period. At its end, a query would make one more call, to read the model's schema.
+    monkeypatch.setattr("django_keyspace.kv.persistence.index_status.TRUSTED_S", 3600)
     model = tickets(define, 5000)
     names = globals() | {"T": model.objects, "Q": Q}
-    monkeypatch.setattr("django_keyspace.kv.persistence.index_status.TRUSTED_S", 3600)
     quiet = {query: eval(query, names) for query in QUERIES}
     for adds in (False, True):
         with monkeypatch.context() as patch:
