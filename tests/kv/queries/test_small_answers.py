@@ -75,7 +75,8 @@ def tickets(define: Define, number: int) -> Any:
 
 @pytest.mark.slow
 def test_round_trips_and_bytes_received(define: Define, monkeypatch: pytest.MonkeyPatch) -> None:
-    # The first write starts this period. At its end, a query would make one more call, to read the model's schema.
+    # Once the model's schema is no longer trusted, a query makes one more call to read it again.
+    # The first write starts that timer, so lengthen it before creating the tickets.
     monkeypatch.setattr("django_keyspace.kv.persistence.index_status.TRUSTED_S", 3600)
     model = tickets(define, 5000)
     names = globals() | {"T": model.objects, "Q": Q}
