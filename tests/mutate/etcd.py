@@ -76,7 +76,7 @@ TABLE = [
     RuntimeMutation(
         "read-what-is-here",
         "answers safe reads before it has applied the last entry",
-        "node.etcd.reads.EtcdReads._answered",
+        "node.etcd.reads.EtcdReads._on_confirmation",
         do_not_wait,
         Search("slow appliers", log="etcd"),
     ),

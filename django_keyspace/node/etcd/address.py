@@ -69,5 +69,6 @@ def parse_etcd_address(text: str) -> EtcdAddress:
 
 
 def _parse_endpoint(text: str) -> Endpoint:
+    """Parse ``HOST`` or ``HOST:PORT``. The colons inside the brackets of an IPv6 address do not count as a port."""
     has_port = ":" in text.rpartition("]")[2]
     return parse_address(text if has_port or not text else f"{text}:{PORT_DEFAULT}")

@@ -1,8 +1,12 @@
 """Writes the leader's entries to etcd, one fenced transaction at a time.
 
-A transaction carries all waiting small entries. It compares ``lead``, so a deposed leader cannot write however long it was
-paused. It also compares ``head``, so it is applied once however often it is sent. A transaction with an unknown outcome is
-retried unchanged; if the retry's comparison fails, ``head`` shows whether an earlier attempt was applied.
+A transaction carries all waiting small entries. It compares the key ``lead``, which names the leader, so a deposed
+leader cannot write however long it was paused. It also compares the key ``head``, which names the last entry, so it is
+applied once however often it is sent. A transaction with an unknown outcome is retried unchanged; if the retry's
+comparison fails, ``head`` shows whether an earlier attempt was applied.
+
+An entry that is too large for one request is written as *pieces*, one in each transaction. A last transaction commits
+it.
 
 Ten times a second, with or without entries, a transaction publishes the log time by which all nodes expire records.
 """
@@ -85,7 +89,7 @@ class _Request(NamedTuple):
         puts: its writes.
         entries: the entries that it commits.
         head: the end of the log afterwards.
-        pieces: the number of pieces of the next entry that exist afterwards.
+        pieces: if its first write is a piece, how many pieces of that entry exist afterwards; otherwise 0.
         has_time: whether it publishes the log time.
     """
 
@@ -97,7 +101,14 @@ class _Request(NamedTuple):
 
 
 class Appender:
-    """Appends entries for one term. The node must already have every entry up to ``won.head``."""
+    """Appends entries for one term, with at most one request in flight.
+
+    Arguments:
+        leader: receives the outcome of the entries.
+        won: the election that began the term. The node must already have every entry up to ``won.head``.
+        limits: the size limits of a request, which outlive the term.
+        entry_bytes_max: the largest entry that is accepted.
+    """
 
     def __init__(
         self,
@@ -114,9 +125,9 @@ class Appender:
         self._leader = leader
         self._etcd = etcd
         self._keys = keys
-        self._head_and_lead = [Read(keys.head), Read(keys.lead)]
+        self._read_head_and_lead = [Read(keys.head), Read(keys.lead)]
         self.term = won.term
-        self._lead = won.lead
+        self._lead_value = won.lead
         self._head = won.head
         self._last_index = won.head.index
         self._limits = limits
@@ -124,14 +135,16 @@ class Appender:
         self._log_clock = log_clock
         self._scheduler = scheduler
         self._entry_bytes_max = entry_bytes_max
-        self._waiting: deque[Entry] = deque()
-        self._pieces = self._piece_offset = 0
-        self._last_piece: list[Compare] = []
+        self._uncommitted: deque[Entry] = deque()
+        # How many pieces, and how many bytes, of the first uncommitted entry are in etcd.
+        self._pieces_written = self._piece_offset = 0
+        self._last_piece_compares: list[Compare] = []
         self._unanswered_since_ms: int | None = None
+        # Whether an earlier attempt of the request in flight may have been applied.
         self._may_be_applied = False
-        self._request: _Request | None = None
+        self._in_flight: _Request | None = None
         self._publish_at_ms = 0
-        self._is_over = self._was_full = False
+        self._is_stopped = self._quota_was_full = False
 
     @property
     def is_idle(self) -> bool:
@@ -147,131 +160,160 @@ class Appender:
             )
         self._last_index += 1
         entry = Entry(self._last_index, self.term, COMMANDS, data)
-        self._waiting.append(entry)
+        self._uncommitted.append(entry)
         return entry
 
     def flush(self) -> None:
         """Send waiting entries, and the log time if it is due, unless a transaction is in flight."""
-        if self._request is None and not self._is_over:
-            is_due = self._clock.monotonic_ms() >= self._publish_at_ms
-            if self._waiting or is_due:
-                request = self._next()
-                if is_due:  # every node watches this key, so it is not written with each entry
-                    time = Put(self._keys.time, pack_published(Published(self._log_clock.now_ms(), request.head.index)))
-                    request = request._replace(puts=[*request.puts, time], has_time=True)
-                self._request = request
+        if self._in_flight is None and not self._is_stopped:
+            is_time_due = self._clock.monotonic_ms() >= self._publish_at_ms
+            if self._uncommitted or is_time_due:
+                request = self._build_request()
+                if is_time_due:  # every node watches this key, so it is not written with each entry
+                    time_put = Put(
+                        self._keys.time, pack_published(Published(self._log_clock.now_ms(), request.head.index))
+                    )
+                    request = request._replace(puts=[*request.puts, time_put], has_time=True)
+                self._in_flight = request
                 self._may_be_applied = False
                 self._unanswered_since_ms = None
                 self._send(request)
 
     def end(self) -> None:
         """Stop sending, and ignore outstanding responses."""
-        self._is_over = True
+        self._is_stopped = True
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
-    def _next(self) -> _Request:
-        if self._waiting and len(self._waiting[0].data) > self._limits.size_bytes:
-            return self._next_of_large(self._waiting[0])
+    def _build_request(self) -> _Request:
+        """Return a request for as many waiting entries as the limits allow. It has no writes if none are waiting."""
+        if self._uncommitted and len(self._uncommitted[0].data) > self._limits.size_bytes:
+            return self._build_large_entry_request(self._uncommitted[0])
         entries: list[Entry] = []
         size_bytes = 0
-        for entry in self._waiting:
+        for entry in self._uncommitted:
             size_bytes += len(entry.data)
             if len(entries) == self._limits.entries or (entries and size_bytes > self._limits.size_bytes):
                 break
             entries.append(entry)
         puts = [Put(self._keys.entry(entry.index), pack_entry(entry)) for entry in entries]
-        return self._committing(entries, puts) if entries else _Request((), (), self._head)
+        return self._build_commit_request(entries, puts) if entries else _Request((), (), self._head)
 
-    def _next_of_large(self, entry: Entry) -> _Request:
+    def _build_large_entry_request(self, entry: Entry) -> _Request:
         """Return the request for an entry's next piece, or for the entry itself after the last piece."""
         begin = self._piece_offset
         if begin >= len(entry.data):
-            return self._committing([entry], [Put(self._keys.entry(entry.index), pack_entry(entry, self._pieces))])
-        key = self._keys.part(entry.index, self.term, self._pieces)
+            return self._build_commit_request(
+                [entry], [Put(self._keys.entry(entry.index), pack_entry(entry, self._pieces_written))]
+            )
+        key = self._keys.part(entry.index, self.term, self._pieces_written)
         put = Put(key, entry.data[begin : begin + self._limits.size_bytes])
-        return _Request([put], (), self._head, self._pieces + 1)
+        return _Request([put], (), self._head, self._pieces_written + 1)
 
-    def _committing(self, entries: Sequence[Entry], puts: Sequence[Put]) -> _Request:
+    def _build_commit_request(self, entries: Sequence[Entry], puts: Sequence[Put]) -> _Request:
+        """Return the request that makes these entries part of the log: their ``puts``, and a new value of ``head``."""
         head = Head(entries[-1].index, self.term)
         puts = [*puts, Put(self._keys.head, pack_head(head))]
         if self._head.term != self.term:  # these are the term's first entries: record its index and time
-            first = entries[0]
-            term_key = self._keys.term(first.index)
-            puts.append(Put(term_key, b"%d" % log_time_of(first)))
+            first_entry = entries[0]
+            term_key = self._keys.term(first_entry.index)
+            puts.append(Put(term_key, b"%d" % log_time_of(first_entry)))
         return _Request(puts, entries, head)
 
     def _send(self, request: _Request) -> None:
-        if self._is_over:
+        """Send one attempt of a request, on the condition that this node still leads and the log has not moved on.
+
+        If a condition fails, the transaction reads ``head`` and ``lead`` instead, which show why. An empty log has no
+        ``head``.
+        """
+        if self._is_stopped:
             return
         keys = self._keys
         compares = [
             Compare(keys.lead, create_revision=self.term),
-            Compare(keys.lead, value=self._lead),  # after a restore, another leader can have the same revision
+            Compare(keys.lead, value=self._lead_value),  # after a restore, another leader can have the same revision
             Compare(keys.head, value=pack_head(self._head))
             if self._head.index
             else Compare(keys.head, create_revision=0),
-            *self._last_piece,  # a restore may have lost it, and kept both lead and head
+            # The piece that was written last must still exist. A restore may have lost it, and kept both lead and head.
+            *self._last_piece_compares,  # a restore may have lost it, and kept both lead and head
         ]
+        # Read a new piece back for its create revision, which the next request compares.
         reads = [Read(request.puts[0].key, is_keys_only=True)] if request.pieces else []
-        self._etcd.transact(compares, [*request.puts, *reads], self._head_and_lead, partial(self._answered, request))
+        self._etcd.transact(
+            compares, [*request.puts, *reads], self._read_head_and_lead, partial(self._on_response, request)
+        )
 
-    def _answered(self, request: _Request, answer: Done | EtcdError) -> None:
-        if self._is_over:
+    def _on_response(self, request: _Request, response: Done | EtcdError) -> None:
+        """Handle etcd's response to an attempt: continue with the next request, retry, or step down."""
+        if self._is_stopped:
             return
-        if isinstance(answer, EtcdError):
-            self._failed(request, answer)
+        if isinstance(response, EtcdError):
+            self._handle_error(request, response)
             return
         self._set_quota_full(is_full=False)
         # A retry fails its comparison if an earlier attempt was applied.
-        if answer.succeeded or self._was_applied(request, answer):
-            self._advance(request, answer)
+        if response.succeeded or self._was_applied(request, response):
+            self._advance(request, response)
         else:
+            # This node has lost the lead, or the log is not as this node left it.
             self._leader.overtaken()
 
-    def _outcome_read(self, request: _Request, answer: Done | EtcdError) -> None:
-        if self._is_over:
+    def _on_outcome_read(self, request: _Request, response: Done | EtcdError) -> None:
+        """Continue if a read shows that the full etcd has applied the request after all.
+
+        Otherwise send it again later.
+        """
+        if self._is_stopped:
             return
-        if not isinstance(answer, EtcdError) and self._was_applied(request, answer):
-            self._advance(request, answer)
+        if not isinstance(response, EtcdError) and self._was_applied(request, response):
+            self._advance(request, response)
         else:
             self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
 
-    def _was_applied(self, request: _Request, answer: Done) -> bool:
+    def _was_applied(self, request: _Request, response: Done) -> bool:
         """Return whether ``head`` and ``lead`` show that an earlier attempt has committed the request's entries."""
-        return bool(request.entries) and list(map(value_of, answer.found)) == [pack_head(request.head), self._lead]
+        return bool(request.entries) and list(map(value_of, response.found)) == [
+            pack_head(request.head),
+            self._lead_value,
+        ]
 
-    def _advance(self, request: _Request, answer: Done) -> None:
-        """Record that a request was applied, and send the next one."""
-        pieces = answer.found[0] if request.pieces else ()
-        self._last_piece = [Compare(piece.key, create_revision=piece.create_revision) for piece in pieces]
+    def _advance(self, request: _Request, response: Done) -> None:
+        """Record that a request was applied, report the entries that it committed, and send the next request.
+
+        If the request wrote a piece, that is its first put, and ``response`` has the piece's key as read back.
+        """
+        written_pieces = response.found[0] if request.pieces else ()
+        self._last_piece_compares = [
+            Compare(piece.key, create_revision=piece.create_revision) for piece in written_pieces
+        ]
         if request.has_time:
             self._publish_at_ms = self._clock.monotonic_ms() + PUBLISH_MS
-        self._request = None
-        self._pieces = request.pieces
+        self._in_flight = None
+        self._pieces_written = request.pieces
         self._piece_offset = self._piece_offset + len(request.puts[0].value) if request.pieces else 0
         if request.entries:
             self._head = request.head
             for _ in request.entries:
-                self._waiting.popleft()
+                self._uncommitted.popleft()
             self._leader.committed(request.entries)
         self.flush()
 
     # --- Errors -------------------------------------------------------------------------------------------------------
 
-    def _failed(self, request: _Request, error: EtcdError) -> None:
+    def _handle_error(self, request: _Request, error: EtcdError) -> None:
         """Retry the request, split it, or give up."""
         if isinstance(error, EtcdFull):
             self._wait_for_quota(request)
         elif isinstance(error, EtcdUnknown):
             self._retry_unanswered(request, error)
         elif isinstance(error, EtcdTooLarge):
-            self._split(request, error)
+            self._retry_smaller(request, error)
         else:
             self._give_up(request, error)
 
     def _wait_for_quota(self, request: _Request) -> None:
-        """Retry for as long as etcd is full."""
+        """Schedule another attempt after etcd has reported a full quota. This goes on for as long as etcd is full."""
         is_retry = self._may_be_applied
         # etcd applies the transaction that crosses its quota, and still reports this error.
         self._may_be_applied = True
@@ -279,7 +321,7 @@ class Appender:
         self._set_quota_full(is_full=True)
         if is_retry and request.entries:
             # A full etcd refuses a retry without comparing. If the entries are in the log, safe reads wait for them.
-            self._etcd.transact([], self._head_and_lead, [], partial(self._outcome_read, request))
+            self._etcd.transact([], self._read_head_and_lead, [], partial(self._on_outcome_read, request))
         else:
             self._scheduler.call_later(FULL_RETRY_MS, self._send, request)
 
@@ -294,8 +336,11 @@ class Appender:
         else:
             self._give_up(request, error)
 
-    def _split(self, request: _Request, error: EtcdTooLarge) -> None:
-        """Send the same entries in smaller requests, if that is possible and safe."""
+    def _retry_smaller(self, request: _Request, error: EtcdTooLarge) -> None:
+        """Send the same entries in smaller requests after etcd found one too large.
+
+        Steps down if that is impossible or unsafe.
+        """
         is_lowered = self._lower_limits(request, error)
         if not is_lowered:
             self._give_up(request, error)
@@ -303,26 +348,33 @@ class Appender:
             # A member with higher limits may still apply the earlier attempt. Only a new term fences it off.
             self._leader.overtaken()
         else:
-            self._request = None
+            self._in_flight = None
             self.flush()
 
     def _give_up(self, request: _Request, error: EtcdError) -> None:
-        """Step down, and name the entries that are certainly not in the log."""
-        not_logged: Sequence[Entry]
+        """Step down, and report the entries that are certainly not in the log.
+
+        Their writes then get a definite error.
+        """
+        unwritten_entries: Sequence[Entry]
         if self._may_be_applied:
-            not_logged = ()
+            unwritten_entries = ()
         elif request.pieces:  # a piece commits no entry, but belongs to the first one that waits
-            not_logged = [self._waiting[0]]
+            unwritten_entries = [self._uncommitted[0]]
         else:
-            not_logged = request.entries
-        self._leader.refused(not_logged, error)
+            unwritten_entries = request.entries
+        self._leader.refused(unwritten_entries, error)
 
     def _lower_limits(self, request: _Request, error: EtcdTooLarge) -> bool:
-        """Halve the limit that the request exceeded. Returns False if it cannot be split any further."""
+        """Halve a limit after etcd has refused a request as too large. Returns False if it cannot be made smaller.
+
+        The size in bytes is halved, down to :data:`REQUEST_BYTES_MIN`. After that, or if etcd objected to the number of
+        operations, the number of entries is halved.
+        """
         limits = self._limits
-        size_bytes = min(sum(len(put.value) for put in request.puts), limits.size_bytes) // 2
-        if not isinstance(error, EtcdTooManyOperations) and size_bytes >= REQUEST_BYTES_MIN:
-            limits.size_bytes = size_bytes
+        halved_bytes = min(sum(len(put.value) for put in request.puts), limits.size_bytes) // 2
+        if not isinstance(error, EtcdTooManyOperations) and halved_bytes >= REQUEST_BYTES_MIN:
+            limits.size_bytes = halved_bytes
         elif len(request.entries) > 1:
             limits.entries = len(request.entries) // 2
         else:
@@ -333,6 +385,6 @@ class Appender:
         return True
 
     def _set_quota_full(self, *, is_full: bool) -> None:
-        if is_full != self._was_full:
-            self._was_full = is_full
+        if is_full != self._quota_was_full:
+            self._quota_was_full = is_full
             self._leader.quota_is_full(is_full)

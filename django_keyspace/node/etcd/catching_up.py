@@ -1,7 +1,8 @@
 """Replaces a node's store when an entry that it needs was pruned from etcd, or lacks a piece.
 
-The node copies another node's store with the requests that backups use, and tells the leader which entries to keep meanwhile.
-If no node can help, it tries the shared snapshot folder.
+The node copies another node's store with the requests that backups use. Meanwhile it announces the copy's index as
+``needs`` in its registration, so that the leader keeps the entries after it. If no node can help, it tries the shared
+snapshot folder. The driver's ``waits_for`` describes the current step in the node's status.
 """
 
 from __future__ import annotations
@@ -69,77 +70,98 @@ class CatchUp:
         self._log = RateLimitedLog(logger)
 
     def begin(self, index: int) -> None:
-        """Start catching up, because the entry at ``index`` is missing from etcd."""
+        """Start catching up, because the entry at ``index`` is missing from etcd.
+
+        A local snapshot that includes the entry is installed if it proves intact. Otherwise one is fetched.
+        """
         driver = self._driver
         snapshots = self._parts.snapshots
-        addresses = [facts.address for facts in driver.directory.nodes.values() if facts.id != driver.node]
+        addresses = [node.address for node in driver.directory.nodes.values() if node.id != driver.node]
         self._parts.random.shuffle(addresses)  # spread the load of several new nodes
 
-        def verified(result: Snapshot | Exception | None) -> None:
+        def on_verified(result: Snapshot | Exception | None) -> None:
             if isinstance(result, Exception):
+                # A shutdown cancels the verification, which is no failure.
                 if not snapshots.cancelled.is_set():
                     driver.fail(result)
             elif result is not None and result.last_index >= index:
                 self._install(result)
             else:
-                self._fetch(index, addresses)
+                self._fetch_from_next_node(index, addresses)
 
         latest = snapshots.latest
         if latest is not None and latest.last_index >= index:  # the node was stopped before it had installed this one
             driver.waits_for = f"The log in etcd lacks entry {index}: verifying a snapshot that was copied earlier."
-            self._parts.scheduler.in_thread(THREAD, snapshots.newest_sound, verified)
+            self._parts.scheduler.in_thread(THREAD, snapshots.newest_sound, on_verified)
         else:
-            self._fetch(index, addresses)
+            self._fetch_from_next_node(index, addresses)
 
-    def _fetch(self, index: int, addresses: list[str]) -> None:
+    def _fetch_from_next_node(self, index: int, addresses: list[str]) -> None:
+        """Copy the store of the next node in ``addresses``.
+
+        A failure leads to the one after it, and at last to the shared folder.
+        """
         driver = self._driver
         parts = self._parts
         if driver.is_over or driver.is_stopping:
             return
         if not addresses:
-            self._fetch_shared(index)
+            self._fetch_from_shared_folder(index)
             return
         address = addresses.pop()
         driver.waits_for = f"The log in etcd lacks entry {index}: copying the store of the node at {address}."
         logger.info("%s", driver.waits_for)
 
         def done(result: Snapshot | Exception) -> None:
-            self._copied(result, f"The store of the node at {address}", partial(self._fetch, index, addresses))
+            self._on_fetched(
+                result, f"The store of the node at {address}", partial(self._fetch_from_next_node, index, addresses)
+            )
 
+        # The constructor starts the copy.
         StoreFetch(self._ask, address, driver, parts.snapshots, parts.scheduler, done)
 
-    def _fetch_shared(self, index: int) -> None:
+    def _fetch_from_shared_folder(self, index: int) -> None:
+        """Fetch a snapshot that includes the entry at ``index`` from the shared folder.
+
+        If there is none, start over later.
+        """
         shared = self._shared
         snapshots = self._parts.snapshots
         if shared is None:
-            self._wait(index)
+            self._retry_later(index)
             return
 
         def done(result: Snapshot | Exception | None) -> None:
             if result is None:
-                self._wait(index, " No snapshot in the folder of --shared-snapshots is recent enough.")
+                self._retry_later(index, " No snapshot in the folder of --shared-snapshots is recent enough.")
             else:
-                self._copied(result, "A snapshot in the folder of --shared-snapshots", partial(self._wait, index))
+                self._on_fetched(
+                    result, "A snapshot in the folder of --shared-snapshots", partial(self._retry_later, index)
+                )
 
         self._driver.waits_for = (
             f"The log in etcd lacks entry {index}: fetching a snapshot from the folder of --shared-snapshots."
         )
         self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, index - 1), done)
 
-    def _copied(self, result: Snapshot | Exception, what: str, otherwise: Callable[[], None]) -> None:
-        """Install a fetched snapshot, or call ``otherwise`` if fetching failed."""
+    def _on_fetched(self, result: Snapshot | Exception, source: str, fallback: Callable[[], None]) -> None:
+        """Install a fetched snapshot. If fetching failed, log a warning that names ``source``, and call ``fallback``.
+
+        A failure of this node's own disk, or an unexpected error, stops the node.
+        """
         if isinstance(result, Snapshot):
             self._install(result)
         elif isinstance(result, KeyspaceError) and not isinstance(result, DiskFailed):
-            self._log.log(logging.WARNING, (what,), f"{what} was not copied: {result}")
+            self._log.log(logging.WARNING, (source,), f"{source} was not copied: {result}")
             self._driver.announce(needs=0)  # a failed copy must not keep the log from being pruned
-            otherwise()
+            fallback()
         else:
             self._driver.fail(result)
 
-    def _wait(self, index: int, why: str = "") -> None:
+    def _retry_later(self, index: int, explanation: str = "") -> None:
+        """Follow the log again after :data:`RETRY_MS`. If the entry is still missing, that starts a new attempt."""
         self._driver.waits_for = (
-            f"The log in etcd lacks entry {index}: waiting for another node to copy the store from.{why}"
+            f"The log in etcd lacks entry {index}: waiting for another node to copy the store from.{explanation}"
         )
         self._parts.scheduler.call_later(RETRY_MS, self._retry)
 
@@ -156,10 +178,14 @@ class CatchUp:
         machine = self._parts.machine
         snapshots = self._parts.snapshots
         self._parts.scheduler.in_thread(
-            APPLIER, lambda: machine.install(snapshots, snapshot), lambda error: self._installed(snapshot, error)
+            APPLIER, lambda: machine.install(snapshots, snapshot), lambda error: self._on_installed(snapshot, error)
         )
 
-    def _installed(self, snapshot: Snapshot, error: Exception | None) -> None:
+    def _on_installed(self, snapshot: Snapshot, error: Exception | None) -> None:
+        """Follow the log from the installed snapshot.
+
+        If the disk was full, try again; any other error stops the node.
+        """
         if isinstance(error, NoSpace):
             logger.error("%s Retrying.", error)
             self._parts.scheduler.call_later(RETRY_MS, self._install, snapshot)
@@ -173,7 +199,11 @@ class CatchUp:
 
 
 class StoreFetch:
-    """One attempt to copy the store of the node at ``address`` into a local snapshot. ``done`` gets it, or the error."""
+    """One attempt to copy the store of the node at ``address`` into a local snapshot. ``done`` gets it, or the error.
+
+    The attempt starts at once. It asks for ``node_status`` to check the cluster, then for ``copy_begin``, and then for
+    one piece after another with ``copy_read``. The pieces are written in the snapshot thread.
+    """
 
     def __init__(
         self,
@@ -190,19 +220,24 @@ class StoreFetch:
         self._snapshots = snapshots
         self._scheduler = scheduler
         self._done = done
-        self._copy = self._number = 0
+        self._copy_id = self._piece_number = 0
         self._snapshot: Snapshot | None = None
         self._writer: SnapshotWriter | None = None
-        self._request(("node_status",), self._met)
+        self._request(("node_status",), self._on_status)
 
-    def _request(self, call: Call, take: Callable[[Any], None]) -> None:
-        def answered(results: list[Any]) -> None:
+    def _request(self, call: Call, on_result: Callable[[Any], None]) -> None:
+        """Send one call to the other node, and pass its result to ``on_result``.
+
+        An error ends the attempt. So does a result of an unexpected shape, which makes ``on_result`` raise.
+        """
+
+        def on_response(results: list[Any]) -> None:
             (result,) = results
             if isinstance(result, KeyspaceError):
                 self._fail(result)
                 return
             try:
-                take(result)
+                on_result(result)
             except (LookupError, TypeError, ValueError) as error:
                 self._fail(
                     ProtocolError(
@@ -210,68 +245,76 @@ class StoreFetch:
                     )
                 )
 
-        self._ask(self._address, call, answered)
+        self._ask(self._address, call, on_response)
 
-    def _met(self, status: Any) -> None:
+    def _on_status(self, status: Any) -> None:
         if status["cluster"] != self._driver.cluster:  # the address may have been reused
             self._fail(NoConnection(f"The node at {self._address} belongs to another cluster."))
         else:
-            self._request(("copy_begin",), self._begun)
+            self._request(("copy_begin",), self._on_copy_begun)
 
-    def _begun(self, facts: Any) -> None:
-        last_index = int(facts["revision"])
+    def _on_copy_begun(self, copy_info: Any) -> None:
+        """Open a local snapshot file for the copy that the other node has begun, unless that node is not ahead.
+
+        ``copy_info`` has the copy's id (``copy``), its last index (``revision``) and its log time.
+        """
+        last_index = int(copy_info["revision"])
         if last_index <= self._driver.history.last.index:  # this includes entries that wait to be applied
             self._fail(
                 NoConnection(f"The node at {self._address} is at entry {last_index}, which is not ahead of this node.")
             )
             return
-        self._copy = facts["copy"]
+        self._copy_id = copy_info["copy"]
+        # Keep the leader from pruning the entries that follow the copy.
         self._driver.announce(needs=last_index)
+        # With etcd, a snapshot records no term and no members.
         snapshot = self._snapshot = Snapshot(
-            last_index, 0, make_membership(()), int(facts["log_ms"]), self._driver.cluster
+            last_index, 0, make_membership(()), int(copy_info["log_ms"]), self._driver.cluster
         )
-        self._scheduler.in_thread(THREAD, lambda: self._snapshots.writer(snapshot), self._opened)
+        self._scheduler.in_thread(THREAD, lambda: self._snapshots.writer(snapshot), self._on_writer_opened)
 
-    def _opened(self, writer: SnapshotWriter | Exception) -> None:
+    def _on_writer_opened(self, writer: SnapshotWriter | Exception) -> None:
         if isinstance(writer, Exception):
             self._fail(writer)
         else:
             self._writer = writer
-            self._next(None)
+            self._request_next_piece(None)
 
-    def _next(self, error: Exception | None) -> None:
+    def _request_next_piece(self, error: Exception | None) -> None:
         """Ask for the next piece, after the last one was written."""
         if error is not None:
             self._fail(error)
             return
-        self._number += 1
-        self._request(("copy_read", self._copy, self._number), self._take)
+        self._piece_number += 1
+        self._request(("copy_read", self._copy_id, self._piece_number), self._on_piece)
 
-    def _take(self, piece: bytes) -> None:
+    def _on_piece(self, piece: bytes) -> None:
+        """Verify the checksum at the start of a piece, and write its data. An empty piece ends the copy."""
         writer = self._writer
         snapshot = self._snapshot
         if writer is None or snapshot is None:
             return
         if not piece:
-            self._scheduler.in_thread(THREAD, lambda: self._finish(writer, snapshot), self._finished)
+            self._scheduler.in_thread(THREAD, lambda: self._finish_snapshot(writer, snapshot), self._on_finished)
             return
         data = piece[CRC_BYTES:]
         if crc32(data).to_bytes(CRC_BYTES, "big") != piece[:CRC_BYTES]:
-            self._fail(ProtocolError(f"Piece {self._number} of the copy has a wrong checksum."))
+            self._fail(ProtocolError(f"Piece {self._piece_number} of the copy has a wrong checksum."))
             return
-        self._scheduler.in_thread(THREAD, lambda: writer.write(data), self._next)
+        self._scheduler.in_thread(THREAD, lambda: writer.write(data), self._request_next_piece)
 
-    def _finish(self, writer: SnapshotWriter, snapshot: Snapshot) -> Snapshot:
+    def _finish_snapshot(self, writer: SnapshotWriter, snapshot: Snapshot) -> Snapshot:
         self._snapshots.adopt(writer.finish(), snapshot)
         return snapshot
 
-    def _finished(self, result: Snapshot | Exception) -> None:
+    def _on_finished(self, result: Snapshot | Exception) -> None:
         if isinstance(result, Exception):
             self._fail(result)
         else:
             self._done(result)
 
     def _fail(self, error: Exception) -> None:
+        """End the attempt with an error, and discard the partial snapshot."""
         writer, self._writer = self._writer, None
         if writer is not None:
             self._scheduler.in_thread(THREAD, writer.abort, lambda _: None)

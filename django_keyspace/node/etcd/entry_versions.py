@@ -32,17 +32,19 @@ async def highest_version(keys: Keys, read: Callable[[Read], Awaitable[Sequence[
     """
     version = 0
     index = read_head(value_of(await read(Read(keys.head)))).index
-    while found := await read(Read(keys.entry(index))):
-        entry, pieces = read_entry(found[0].key, found[0].value)
-        if pieces:
+    while entry_keys := await read(Read(keys.entry(index))):
+        entry, piece_count = read_entry(entry_keys[0].key, entry_keys[0].value)
+        if piece_count:
+            # A large entry is stored in pieces, and the first one has its version.
             first_piece = await read(Read(keys.part(index, entry.term, 0)))
             entry = entry._replace(data=value_of(first_piece) or b"")
         version = max(version, version_of_entry(entry))
         # The keys of terms count down, so the first one from here names the start of this entry's term.
-        terms = await read(Read(keys.term(index), keys.terms_end, limit=1))
-        if not terms:
+        term_keys = await read(Read(keys.term(index), keys.terms_end, limit=1))
+        # Release 0.1.0 wrote no keys for terms.
+        if not term_keys:
             break
-        index = keys.term_start(terms[0].key) - 1
+        index = keys.term_start(term_keys[0].key) - 1
     return version
 
 
@@ -54,28 +56,33 @@ class NodeVersions:
         self._etcd = etcd
         self._keys = keys
         self._clock = clock
-        self._next_ms = 0
-        self._away_since_ms: dict[str, int] = {}
+        self._next_check_ms = 0
+        self._absent_since_ms: dict[str, int] = {}
 
     def readers(self) -> Readers:
         """See :meth:`LogDriver.readers`."""
         versions = self._driver.directory.versions
-        behind = sorted(name for name, version in versions.items() if version < ENTRY_VERSION)
-        return Readers(min(versions[name] for name in behind), behind) if behind else Readers(ENTRY_VERSION)
+        outdated_nodes = sorted(name for name, version in versions.items() if version < ENTRY_VERSION)
+        return (
+            Readers(min(versions[name] for name in outdated_nodes), outdated_nodes)
+            if outdated_nodes
+            else Readers(ENTRY_VERSION)
+        )
 
     def prune_departed(self) -> None:
-        """On the leader, delete the version keys of nodes that are long gone."""
+        """On the leader, delete the version keys of nodes that have not been registered for :data:`AWAY_MS`."""
         now_ms = self._clock.monotonic_ms()
-        if now_ms < self._next_ms:
+        if now_ms < self._next_check_ms:
             return
-        self._next_ms = now_ms + EVERY_MS
+        self._next_check_ms = now_ms + EVERY_MS
         directory = self._driver.directory
-        away = (
+        absent_nodes = (
             directory.versions.keys() - directory.nodes.keys() if self._driver.leads and directory.is_known else set()
         )
-        self._away_since_ms = {name: self._away_since_ms.get(name, now_ms) for name in away}
-        gone = [name for name, since_ms in self._away_since_ms.items() if now_ms - since_ms > AWAY_MS]
-        if gone:
+        # The time starts again for a node that returns, and for all of them if this node stops leading.
+        self._absent_since_ms = {name: self._absent_since_ms.get(name, now_ms) for name in absent_nodes}
+        departed_nodes = [name for name, since_ms in self._absent_since_ms.items() if now_ms - since_ms > AWAY_MS]
+        if departed_nodes:
             self._etcd.transact(
-                [], [Delete(self._keys.version(name)) for name in gone[:DELETES_MAX]], [], lambda _: None
+                [], [Delete(self._keys.version(name)) for name in departed_nodes[:DELETES_MAX]], [], lambda _: None
             )

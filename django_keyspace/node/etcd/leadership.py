@@ -1,6 +1,7 @@
 """Leader election: the node that creates the key ``lead`` leads until its lease ends.
 
-The lease only decides when others may campaign. Safety comes from comparing the key in every transaction.
+The key's value names the node and its lease, and its create revision is the term. The lease only decides when others
+may campaign. Safety comes from comparing the key in every transaction.
 """
 
 from __future__ import annotations
@@ -66,6 +67,9 @@ def leader_in(value: bytes) -> str:
 class Leadership:
     """Campaigns for one node and renews its lease. Calls ``won`` and ``lost`` as leadership changes.
 
+    A lease is an id from etcd; 0 means none. While the main loop is too busy to renew it, the node's standby thread
+    does.
+
     Attributes:
         term: the node's term, or 0 if it does not lead.
     """
@@ -87,13 +91,13 @@ class Leadership:
         self._clock = clock
         self._scheduler = scheduler
         self._random = random
-        self._won = won
-        self._lost = lost
+        self._on_won = won
+        self._on_lost = lost
         self._lease = 0
-        self._ends_ms = self._renew_at_ms = self._try_at_ms = 0
-        self._is_trying = False
-        # Written only by the standby thread: a lease, with the time of its next renewal there, and with its end.
-        self._standby_due = self._standby_ends = (0, 0)
+        self._lease_ends_ms = self._renew_at_ms = self._next_attempt_ms = 0
+        self._is_campaigning = False
+        # Written only by the standby thread: (lease, when that thread renews it next) and (lease, when it ends).
+        self._standby_next_renewal = self._standby_lease_end = (0, 0)
         self.term = 0
 
     # --- Campaigning --------------------------------------------------------------------------------------------------
@@ -101,67 +105,82 @@ class Leadership:
     def campaign(self) -> None:
         """Try to become the leader, after a short random delay."""
         now_ms = self._clock.monotonic_ms()
-        if self.term or self._is_trying or now_ms < self._try_at_ms:
+        if self.term or self._is_campaigning or now_ms < self._next_attempt_ms:
             return
-        self._is_trying = True
-        self._scheduler.call_later(self._random.randint(0, SPREAD_MS), self._begin)
+        self._is_campaigning = True
+        self._scheduler.call_later(self._random.randint(0, SPREAD_MS), self._request_lease)
 
-    def _begin(self) -> None:
-        self._ends_ms = self._clock.monotonic_ms() + LEASE_S * 1_000
-        self._etcd.grant(LEASE_S, self._granted)
+    def _request_lease(self) -> None:
+        self._lease_ends_ms = self._clock.monotonic_ms() + LEASE_S * 1_000
+        self._etcd.grant(LEASE_S, self._on_lease_granted)
 
-    def _granted(self, lease: int | EtcdError) -> None:
+    def _on_lease_granted(self, lease: int | EtcdError) -> None:
         if isinstance(lease, EtcdError):
-            self._give_up(0)
+            self._abandon_campaign(0)
         else:
-            self._ask(lease)
+            self._create_lead_key(lease)
 
-    def _ask(self, lease: int) -> None:
+    def _create_lead_key(self, lease: int) -> None:
+        """Create ``lead`` if it does not exist, or else read it. Either way, also read ``head`` and the log time."""
         reads = [Read(self._keys.lead), Read(self._keys.head), Read(self._keys.time)]
         write = Put(self._keys.lead, lead_value(self._node, lease), lease)
         self._etcd.transact(
-            [Compare(self._keys.lead, create_revision=0)], [write, *reads[1:]], reads, partial(self._answered, lease)
+            [Compare(self._keys.lead, create_revision=0)],
+            [write, *reads[1:]],
+            reads,
+            partial(self._on_campaign_response, lease),
         )
 
-    def _answered(self, lease: int, answer: Done | EtcdError) -> None:
-        if isinstance(answer, EtcdError):
-            # If the outcome is unknown, a retry shows whether this node has won.
-            if not isinstance(answer, EtcdUnknown) or self._clock.monotonic_ms() >= self._ends_ms:
-                self._give_up(lease)
-            else:
-                self._ask(lease)
-            return
-        if answer.succeeded:
-            self._begin_to_lead(lease, answer.revision, answer.found)
-            return
-        leads = answer.found[0]
-        lead = leads[0] if leads else None
-        if lead is not None and lead.value == lead_value(self._node, lease):
-            self._begin_to_lead(lease, lead.create_revision, answer.found[1:])
-        else:
-            self._give_up(lease)
+    def _on_campaign_response(self, lease: int, response: Done | EtcdError) -> None:
+        """Lead if this node has created ``lead``. Otherwise retry or abandon the campaign.
 
-    def _begin_to_lead(self, lease: int, term: int, found: Sequence[Sequence[KeyValue]]) -> None:
-        self._is_trying = False
+        A response that did not succeed has the results of reading ``lead``, ``head`` and the log time. One that
+        succeeded has only the last two.
+        """
+        if isinstance(response, EtcdError):
+            # If the outcome is unknown, a retry shows whether this node has won, as long as the lease lasts.
+            if not isinstance(response, EtcdUnknown) or self._clock.monotonic_ms() >= self._lease_ends_ms:
+                self._abandon_campaign(lease)
+            else:
+                self._create_lead_key(lease)
+            return
+        if response.succeeded:
+            self._begin_to_lead(lease, response.revision, response.found)
+            return
+        lead_keys = response.found[0]
+        lead = lead_keys[0] if lead_keys else None
+        if lead is not None and lead.value == lead_value(self._node, lease):
+            # The key is this node's own: an earlier attempt succeeded, but its response was lost.
+            self._begin_to_lead(lease, lead.create_revision, response.found[1:])
+        else:
+            self._abandon_campaign(lease)
+
+    def _begin_to_lead(self, lease: int, term: int, head_and_time: Sequence[Sequence[KeyValue]]) -> None:
+        """Report the won election. ``head_and_time`` has the results of reading those two keys."""
+        self._is_campaigning = False
         self._lease = lease
         self.term = term
         self._renew_at_ms = self._clock.monotonic_ms()
-        head, published = map(value_of, found)
-        self._won(Election(term, read_head(head), read_published(published), lead_value(self._node, lease)))
+        head, published = map(value_of, head_and_time)
+        self._on_won(Election(term, read_head(head), read_published(published), lead_value(self._node, lease)))
 
-    def _give_up(self, lease: int) -> None:
-        self._is_trying = False
-        self._try_at_ms = self._clock.monotonic_ms() + RETRY_MS
+    def _abandon_campaign(self, lease: int) -> None:
+        """End the campaign, revoke its lease if it has one, and allow the next one after :data:`RETRY_MS`."""
+        self._is_campaigning = False
+        self._next_attempt_ms = self._clock.monotonic_ms() + RETRY_MS
         if lease:
             self._etcd.revoke(lease, lambda error: None)
 
     def revoke_stale_lease(self, value: bytes) -> None:
-        """Revoke a lease that an earlier run or term of this node left behind, instead of waiting for it to expire."""
-        if self.term or self._is_trying:
+        """Revoke a lease that an earlier run or term of this node left behind, instead of waiting for it to expire.
+
+        ``value`` is the value of ``lead``, which ends with the lease's id.
+        """
+        if self.term or self._is_campaigning:
             return  # the lease may be the one that this node holds or is acquiring
         _, _, lease = value.rpartition(b"/")
-        if self._clock.monotonic_ms() >= self._try_at_ms and lease.isdigit():
-            self._try_at_ms = self._clock.monotonic_ms() + RETRY_MS
+        if self._clock.monotonic_ms() >= self._next_attempt_ms and lease.isdigit():
+            self._next_attempt_ms = self._clock.monotonic_ms() + RETRY_MS
             self._etcd.revoke(int(lease), lambda error: None)
 
     # --- Leading ------------------------------------------------------------------------------------------------------
@@ -171,23 +190,25 @@ class Leadership:
         if not self.term:
             return
         now_ms = self._clock.monotonic_ms()
-        lease, ends_ms = self._standby_ends
-        if lease == self._lease:
-            self._ends_ms = max(self._ends_ms, ends_ms)
-        if now_ms >= self._ends_ms:
+        # The standby thread may have renewed the lease while this loop was busy.
+        standby_lease, standby_ends_ms = self._standby_lease_end
+        if standby_lease == self._lease:
+            self._lease_ends_ms = max(self._lease_ends_ms, standby_ends_ms)
+        if now_ms >= self._lease_ends_ms:
             logger.warning("This node's leader lease in etcd was not renewed in time")
             self.release("its lease has expired")
         elif now_ms >= self._renew_at_ms:
             self._renew_at_ms = now_ms + LEASE_S * 1_000 // RENEWALS
-            self._etcd.keep_alive(self._lease, partial(self._renewed, self._lease, now_ms))
+            self._etcd.keep_alive(self._lease, partial(self._on_renewed, self._lease, now_ms))
 
-    def _renewed(self, lease: int, asked_ms: int, answer: int | EtcdError) -> None:
+    def _on_renewed(self, lease: int, sent_ms: int, ttl_s: int | EtcdError) -> None:
+        """Extend the lease's end, counting from when the renewal was sent. Steps down if etcd has ended the lease."""
         if lease != self._lease:
             return
-        if isinstance(answer, EtcdLeaseLost):
+        if isinstance(ttl_s, EtcdLeaseLost):
             self.release("etcd has ended its lease")
-        elif not isinstance(answer, EtcdError):
-            self._ends_ms = max(self._ends_ms, asked_ms + answer * 1_000)
+        elif not isinstance(ttl_s, EtcdError):
+            self._lease_ends_ms = max(self._lease_ends_ms, sent_ms + ttl_s * 1_000)
 
     def renew_from_standby(self, etcd: Etcd, *, is_busy: bool) -> None:
         """Renew the lease while the main loop is busy. The standby thread calls this each tick, with its own client.
@@ -196,24 +217,27 @@ class Leadership:
         """
         lease = self._lease
         now_ms = self._clock.monotonic_ms()
-        known, due_ms = self._standby_due
-        if lease and (lease != known or (is_busy and now_ms >= due_ms)):
-            self._standby_due = lease, now_ms + LEASE_S * 1_000 // RENEWALS
-            etcd.keep_alive(lease, partial(self._renewed_from_standby, lease, now_ms))
+        last_renewed_lease, due_ms = self._standby_next_renewal
+        if lease and (lease != last_renewed_lease or (is_busy and now_ms >= due_ms)):
+            self._standby_next_renewal = lease, now_ms + LEASE_S * 1_000 // RENEWALS
+            etcd.keep_alive(lease, partial(self._on_renewed_from_standby, lease, now_ms))
 
-    def _renewed_from_standby(self, lease: int, asked_ms: int, answer: int | EtcdError) -> None:
-        if lease == self._lease and not isinstance(answer, EtcdError):  # the main loop deals with errors
-            self._standby_ends = lease, asked_ms + answer * 1_000
+    def _on_renewed_from_standby(self, lease: int, sent_ms: int, ttl_s: int | EtcdError) -> None:
+        if lease == self._lease and not isinstance(ttl_s, EtcdError):  # the main loop deals with errors
+            self._standby_lease_end = lease, sent_ms + ttl_s * 1_000
 
     def release(
         self, reason: str, done: Callable[[EtcdError | None], None] = lambda error: None, pause_ms: int = RETRY_MS
     ) -> None:
-        """Step down, and do not campaign for ``pause_ms``. Calls ``done`` once the lease is revoked."""
+        """Step down, and do not campaign for ``pause_ms``. A node that does not lead may call this too.
+
+        ``done`` is called once the lease is revoked, or in the next loop iteration if there is none.
+        """
         lease, self._lease = self._lease, 0
-        self._try_at_ms = self._clock.monotonic_ms() + pause_ms
+        self._next_attempt_ms = self._clock.monotonic_ms() + pause_ms
         if self.term:
             self.term = 0
-            self._lost(reason)
+            self._on_lost(reason)
         if lease:
             self._etcd.revoke(lease, done)
         else:

@@ -19,7 +19,7 @@ DELAY_MS_MAX: Final = 2_000
 
 
 @dataclass(slots=True)
-class _Delayed:
+class _DelayedReplies:
     """The delayed replies of one connection, and the time at which the last one is due."""
 
     until_ms: float
@@ -32,30 +32,34 @@ class Pacer:
     def __init__(self, clock: NodeClock, scheduler: Scheduler, delivered: Callable[[int], None]) -> None:
         self._clock = clock
         self._scheduler = scheduler
-        self._delivered = delivered
-        self._writers: dict[int, _Delayed] = {}
+        self._on_delivered = delivered
+        self._delayed_by_writer: dict[int, _DelayedReplies] = {}
 
     def reply(self, writer: int, delay_ms: float, done: Done, results: list[Any]) -> None:
-        """Call ``done`` after a delay. The delays of a pipeline add up, to at most :data:`DELAY_MS_MAX`."""
-        if delay_ms < 1 and writer not in self._writers:
+        """Call ``done(results)`` after a delay, and after the earlier replies to the connection ``writer``.
+
+        The delays of a pipeline add up, to at most :data:`DELAY_MS_MAX`.
+        """
+        if delay_ms < 1 and writer not in self._delayed_by_writer:
             done(results)
             return
         now_ms = self._clock.monotonic_ms()
-        delayed = self._writers.setdefault(writer, _Delayed(now_ms))
+        delayed = self._delayed_by_writer.setdefault(writer, _DelayedReplies(now_ms))
         delayed.until_ms = min(max(delayed.until_ms, now_ms) + delay_ms, now_ms + DELAY_MS_MAX)
         delayed.replies.append((done, results))
         self._scheduler.call_later(int(delayed.until_ms - now_ms), self._deliver_oldest, writer, delayed)
 
     def flush(self) -> None:
         """Deliver all delayed replies now."""
-        for writer, delayed in list(self._writers.items()):
+        for writer, delayed in list(self._delayed_by_writer.items()):
             while delayed.replies:
                 self._deliver_oldest(writer, delayed)
 
-    def _deliver_oldest(self, writer: int, delayed: _Delayed) -> None:
+    def _deliver_oldest(self, writer: int, delayed: _DelayedReplies) -> None:
+        """Deliver a connection's oldest delayed reply, unless :meth:`flush` has delivered them all already."""
         if delayed.replies:
             done, results = delayed.replies.popleft()
             if not delayed.replies:
-                del self._writers[writer]
+                del self._delayed_by_writer[writer]
             done(results)
-            self._delivered(len(results))
+            self._on_delivered(len(results))

@@ -33,22 +33,23 @@ class ReadSizes:
         self._failed_entries = 0  # those of the last failed batch that are still unread
 
     def batch_arrived(self, entries: int, size_bytes: int) -> None:
-        """Size the next batch after one that had as many entries as were asked for."""
+        """Size the next batch after a full one. It aims at the target size, with at most twice as many entries."""
         self._failed_entries = max(self._failed_entries - entries, 0)
         if not self._failed_entries:
             self._entries_max = ENTRIES_MAX
-        fitting = entries * self._target_bytes // max(size_bytes, 1)
-        wanted = min(fitting, 2 * entries, self._entries_max)
-        self.entries = max(wanted, 1)
+        entries_within_target = entries * self._target_bytes // max(size_bytes, 1)
+        next_entries = min(entries_within_target, 2 * entries, self._entries_max)
+        self.entries = max(next_entries, 1)
 
     def batch_failed(self) -> None:
-        """Start again with a single entry."""
+        """Start again with a single entry after a failed read, and limit how far the following batches grow."""
         if self.entries == 1:
             return  # its size was not the cause, or cannot be helped
-        # The batch may begin with small entries. They must not let the next ones grow into the same large ones again.
+        # The failed batch may begin with small entries, which would let the batches grow and fail on the same large
+        # ones again. So the number of entries stays low until all of that batch is read.
         self._failed_entries = self.entries
         self._entries_max = max(self.entries // RETRY_PARTS, 1)
-        # Or the link is too slow even for a batch of the intended size.
+        # The link may also be too slow for a batch of the target size.
         self._target_bytes = max(self._target_bytes // 2, TARGET_BYTES_MIN)
         self.entries = 1
 

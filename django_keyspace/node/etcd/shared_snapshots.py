@@ -55,29 +55,34 @@ class SharedSnapshots:
         Raises:
             StorageError: it was not copied.
         """
-        own = snapshots.latest
+        own_snapshot = snapshots.latest
         with _shared_disk_errors():
-            indexes = [_index_of(name) for name in self._whole()]
-            newest = indexes[-1] if indexes else 0
-            if own is None or own.last_index <= newest:
-                return newest
+            indexes = [_index_of(name) for name in self._list_snapshots()]
+            newest_shared_index = indexes[-1] if indexes else 0
+            if own_snapshot is None or own_snapshot.last_index <= newest_shared_index:
+                return newest_shared_index
             self._disk.make_folder(self._folder)
-            path = self._path(own.file_name)
-            with snapshots.reader(own) as reader:
+            path = self._path(own_snapshot.file_name)
+            with snapshots.reader(own_snapshot) as reader:
                 try:
-                    temporary = write_snapshot(
-                        self._disk, f"{path}.{self._node}", own, _until(is_over, reader), snapshots.cancelled
+                    # With the node's name in it, the temporary file cannot collide with that of another node.
+                    temporary_path = write_snapshot(
+                        self._disk,
+                        f"{path}.{self._node}",
+                        own_snapshot,
+                        _read_until_stopped(is_over, reader),
+                        snapshots.cancelled,
                     )
                 except NoSpace:
-                    self._keep(1)  # that may make room for the next attempt
+                    self._remove_old_files(1)  # that may make room for the next attempt
                     raise
-            self._disk.rename(temporary, path)
+            self._disk.rename(temporary_path, path)
             self._disk.sync_folder(self._folder)
-            self._keep(KEPT)
-        return own.last_index
+            self._remove_old_files(KEPT)
+        return own_snapshot.last_index
 
     def fetch(self, snapshots: SnapshotStore, index: int) -> Snapshot | None:
-        """Copy the newest intact snapshot to a node.
+        """Copy the newest intact snapshot from the folder to a node. Damaged ones are logged and skipped.
 
         Arguments:
             snapshots: the node's own snapshots.
@@ -89,7 +94,7 @@ class SharedSnapshots:
             DiskFailed: the node's own disk failed.
         """
         with _shared_disk_errors():
-            names = [name for name in self._whole() if _index_of(name) > index]
+            names = [name for name in self._list_snapshots() if _index_of(name) > index]
         for name in reversed(names):
             try:
                 with _shared_disk_errors():
@@ -100,25 +105,26 @@ class SharedSnapshots:
                         raise DamagedSnapshot(
                             f"The snapshot {name} has a header that does not match its name or cluster."
                         )
-                    snapshots.build(snapshot, _read(reader))
+                    # Only the reading is guarded by _shared_disk_errors(), since this writes to the node's own disk.
+                    snapshots.build(snapshot, _read_shared_pieces(reader))
                 return snapshot
             except DamagedSnapshot as error:
                 self._log.log(logging.WARNING, (name,), f"Skipping a damaged snapshot: {error}")
         return None
 
-    def _whole(self) -> list[str]:
+    def _list_snapshots(self) -> list[str]:
         """Return the names of the complete snapshots, oldest first."""
         return [name for name in self._disk.list(self._folder) if FILE_NAME.fullmatch(name)]
 
-    def _keep(self, count: int) -> None:
+    def _remove_old_files(self, count: int) -> None:
         """Remove all but the newest ``count`` snapshots, and abandoned temporary files."""
-        whole = self._whole()
-        kept = whole[-count:]
-        newest = whole[-1] if whole else ""
+        snapshot_names = self._list_snapshots()
+        names_to_keep = snapshot_names[-count:]
+        newest_name = snapshot_names[-1] if snapshot_names else ""
         for name in self._disk.list(self._folder):
             # A temporary file's name begins with its snapshot's. One that sorts after the newest may still be in use.
-            is_older = FILE_NAME.match(name) and name < newest
-            if is_older and name not in kept:
+            is_older = FILE_NAME.match(name) and name < newest_name
+            if is_older and name not in names_to_keep:
                 self._disk.remove(self._path(name))
 
     def _path(self, name: str) -> str:
@@ -129,14 +135,14 @@ def _index_of(name: str) -> int:
     return int(name[:INDEX_DIGITS])
 
 
-def _until(is_over: Callable[[], bool], reader: SnapshotReader) -> Iterator[bytes]:
+def _read_until_stopped(is_over: Callable[[], bool], reader: SnapshotReader) -> Iterator[bytes]:
     for piece in reader:
         if is_over():
             raise StorageError("The node stopped before its snapshot was copied.")
         yield piece
 
 
-def _read(reader: SnapshotReader) -> Iterator[bytes]:
+def _read_shared_pieces(reader: SnapshotReader) -> Iterator[bytes]:
     """Yield the pieces of a snapshot in the shared folder."""
     with _shared_disk_errors():
         yield from reader

@@ -1,6 +1,8 @@
 """Tells the leader whether another node could succeed it, so that it can slow a job down (rule 64).
 
-Nodes have no links to each other, and acknowledge no entries. So each one announces its *standing* in its registration.
+Nodes have no links to each other, and acknowledge no entries. So each one announces its *standing* in its registration:
+``READY`` if it could soon take over, ``BACKLOG`` if it does not keep up with the log, or ``UNFIT`` for another
+obstacle.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ leave a larger backlog than the one before.
 """
 
 
-class _Sighting(NamedTuple):
+class _Observation(NamedTuple):
     """The end of the log, and when this node learned of it."""
 
     last_index: int
@@ -42,9 +44,9 @@ class StandingReporter:
     def __init__(self, clock: NodeClock, announce: Callable[[str], None]) -> None:
         self._clock = clock
         self._announce = announce
-        self._recent: deque[_Sighting] = deque()
-        self._due_index = 0
-        self._announced = READY
+        self._recent_observations: deque[_Observation] = deque()
+        self._overdue_index = 0
+        self._announced_standing = READY
         self._next_report_ms = clock.monotonic_ms()
 
     def observe(self, last_index: int, applied_index: int, *, is_unfit: bool) -> None:
@@ -56,29 +58,31 @@ class StandingReporter:
             is_unfit: whether something other than a backlog keeps it from taking over.
         """
         now_ms = self._clock.monotonic_ms()
-        self._recent.append(_Sighting(last_index, now_ms))
-        while now_ms - self._recent[0].seen_ms >= BACKLOG_MS:
-            self._due_index = max(self._due_index, self._recent.popleft().last_index)
+        self._recent_observations.append(_Observation(last_index, now_ms))
+        # An entry is overdue once this node has known of it for BACKLOG_MS.
+        while now_ms - self._recent_observations[0].seen_ms >= BACKLOG_MS:
+            self._overdue_index = max(self._overdue_index, self._recent_observations.popleft().last_index)
         if is_unfit:
-            self._report(UNFIT, now_ms)
-        elif applied_index < self._due_index:
-            self._report(BACKLOG, now_ms)
+            self._announce_if_changed(UNFIT, now_ms)
+        elif applied_index < self._overdue_index:
+            self._announce_if_changed(BACKLOG, now_ms)
         else:
-            self._report(READY, now_ms)
+            self._announce_if_changed(READY, now_ms)
 
-    def _report(self, standing: str, now_ms: int) -> None:
-        if standing == self._announced:
+    def _announce_if_changed(self, standing: str, now_ms: int) -> None:
+        """Announce a new standing. One other than READY is dropped if the last such announcement was too recent."""
+        if standing == self._announced_standing:
             return
         # A return to READY never waits, since a job may be waiting for it. It can at most double the number of writes.
         if standing != READY:
             if now_ms < self._next_report_ms:
                 return
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
-        self._announced = standing
+        self._announced_standing = standing
         self._announce(standing)
 
 
 def lacks_successor(leader: str, nodes: Iterable[NodeFacts]) -> bool:
     """Return whether there are nodes that might succeed the leader, but all of them have a backlog."""
-    standings = {facts.standing for facts in nodes if facts.id != leader}
+    standings = {node.standing for node in nodes if node.id != leader}
     return standings - {UNFIT} == {BACKLOG}

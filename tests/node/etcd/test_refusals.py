@@ -30,7 +30,7 @@ def test_requests_are_split_to_fit_lower_limits(fleet: Fleet, caplog: pytest.Log
     leader, model = fleet.leader(), fleet.etcd.model
     model.request_bytes_max, model.operations_max = 200_000, 4
     results = leader.propose(put(b"k", LARGE), size_bytes=len(LARGE))
-    fleet.until(lambda: leader.runtime._appender._pieces == 1)
+    fleet.until(lambda: leader.runtime._appender._pieces_written == 1)
     model.request_bytes_max = 50_000  # pieces of one entry then differ in size
     for _ in range(6):
         leader.runtime.propose_held([incr()], 10, results.extend)

@@ -28,37 +28,47 @@ class FrameSplitter:
     """Tracks the frame boundaries of one connection."""
 
     def __init__(self) -> None:
-        self._begun_header = b""
+        self._partial_header = b""
         self._stream = OTHER_FRAMES
-        self._left_bytes = 0
+        self._remaining_bytes = 0
         self.has_seen_goaway = False
 
     def split(self, data: bytes) -> Iterator[tuple[int, list[memoryview]]]:
-        """Yield, in order, a stream id with pieces of its data, or :data:`OTHER_FRAMES` with bytes for h2."""
-        view = memoryview(self._begun_header + data)
-        stream = self._stream
-        at = self._left_bytes
+        """Split received bytes into runs of frames, and yield each run in order as ``(stream id, slices of data)``.
+
+        A run of plain DATA frames has the id of their stream, and only their payload. A run of other frames has the id
+        :data:`OTHER_FRAMES`, and includes their headers, for h2. A frame or its header may continue in the next call.
+        """
+        view = memoryview(self._partial_header + data)
+        current_stream = self._stream
+        # The data begins with the rest of the frame that the last call ended in, if there is one.
+        offset = self._remaining_bytes
         size = len(view)
         header_bytes = _HEADER.size
-        pieces = [view[:at]] if at else []
-        while at + header_bytes <= size:
-            high, low, kind, number = _HEADER.unpack_from(view, at)
-            if kind == _GOAWAY:
+        pieces = [view[:offset]] if offset else []
+        while offset + header_bytes <= size:
+            length_high, length_low, type_and_flags, frame_stream = _HEADER.unpack_from(view, offset)
+            if type_and_flags == _GOAWAY:
                 self.has_seen_goaway = True
-            length = high << 16 | low
-            number = number & _STREAM_MASK if kind == _PLAIN_DATA and length <= _FRAME_BYTES_MAX else OTHER_FRAMES
-            if number != stream and pieces:
-                yield stream, pieces
+            length = length_high << 16 | length_low
+            frame_stream = (
+                frame_stream & _STREAM_MASK
+                if type_and_flags == _PLAIN_DATA and length <= _FRAME_BYTES_MAX
+                else OTHER_FRAMES
+            )
+            if frame_stream != current_stream and pieces:
+                yield current_stream, pieces
                 pieces = []
-            stream = number
-            end = at + header_bytes + length
-            pieces.append(view[at if number == OTHER_FRAMES else at + header_bytes : end])
-            at = end
-        self._begun_header = bytes(view[at:])
-        self._stream = stream
-        self._left_bytes = max(at - size, 0)
+            current_stream = frame_stream
+            end = offset + header_bytes + length
+            pieces.append(view[offset if frame_stream == OTHER_FRAMES else offset + header_bytes : end])
+            offset = end
+        # The data may end inside a header (offset < size) or inside a payload (offset > size).
+        self._partial_header = bytes(view[offset:])
+        self._stream = current_stream
+        self._remaining_bytes = max(offset - size, 0)
         if pieces:
-            yield stream, pieces
+            yield current_stream, pieces
 
 
 class Window:

@@ -90,7 +90,7 @@ _REFUSALS: Final[tuple[tuple[str, type[EtcdError], str], ...]] = (
         "etcd has raised its CORRUPT alarm. Replace the member that 'etcdctl alarm list' names, then run 'etcdctl alarm disarm'.",
     ),
 )
-_NOT_DONE: Final = (
+_NOT_APPLIED_PHRASES: Final = (
     "not capable",  # a member that is starting; FAILED_PRECONDITION since 3.6
     "no leader",
     "too many requests",
@@ -99,43 +99,50 @@ _NOT_DONE: Final = (
     "failed to connect",
     "errors resolving",
 )
-_TOKEN: Final = ("user name is empty", "invalid auth token", "revision of auth store is old")
-_WANTS_CERTIFICATE: Final = ("CERTIFICATE_REQUIRED", "ALERT_BAD_CERTIFICATE", "ALERT_UNKNOWN_CA")
-_TEMPORARY: Final = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL", "ABORTED"})
+_TOKEN_PHRASES: Final = ("user name is empty", "invalid auth token", "revision of auth store is old")
+_CLIENT_CERTIFICATE_PHRASES: Final = ("CERTIFICATE_REQUIRED", "ALERT_BAD_CERTIFICATE", "ALERT_UNKNOWN_CA")
+_TEMPORARY_CODES: Final = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL", "ABORTED"})
 
 
 def explain(failed: CallFailed) -> Failure:
-    """Classify a failed call, mostly by its text: status codes differ between releases of etcd."""
+    """Return whether a failed call may have been applied or can be retried, together with the error to report.
+
+    The call is classified mostly by phrases in its text, because status codes differ between releases of etcd.
+    """
     details = failed.details
-    for part, kind, sentence in _REFUSALS:
-        if part in details:
-            return Failure(Kind.REFUSED, kind(sentence))
-    if any(part in details for part in _TOKEN):
+    for phrase, error_class, message in _REFUSALS:
+        if phrase in details:
+            return Failure(Kind.REFUSED, error_class(message))
+    if any(phrase in details for phrase in _TOKEN_PHRASES):
         return Failure(
             Kind.TOKEN,
             EtcdError(
                 "etcd requires authentication. Set --etcd-user and its password, or an --etcd-cert whose common name is a user."
             ),
         )
-    if words := _certificate_problem(details):
-        return Failure(Kind.REFUSED, EtcdError(words))
-    words = "no answer in time" if failed.code == "DEADLINE_EXCEEDED" else _connection_problem(details)
-    words = words or printable(details, 300)
-    if any(part in details for part in _NOT_DONE):
-        return Failure(Kind.NOT_DONE, EtcdError(words))
-    if failed.code in _TEMPORARY:
-        return Failure(Kind.UNKNOWN, EtcdError(words))
-    return Failure(Kind.REFUSED, EtcdError(f"etcd refused the request: {words}."))
+    if description := _certificate_problem(details):
+        return Failure(Kind.REFUSED, EtcdError(description))
+    description = "no answer in time" if failed.code == "DEADLINE_EXCEEDED" else _connection_problem(details)
+    description = description or printable(details, 300)
+    # These phrases come first: they prove that nothing was applied, which a temporary status code leaves open.
+    if any(phrase in details for phrase in _NOT_APPLIED_PHRASES):
+        return Failure(Kind.NOT_DONE, EtcdError(description))
+    if failed.code in _TEMPORARY_CODES:
+        return Failure(Kind.UNKNOWN, EtcdError(description))
+    return Failure(Kind.REFUSED, EtcdError(f"etcd refused the request: {description}."))
 
 
 def _certificate_problem(details: str) -> str:
-    """Return what is wrong with one of the certificates, or "" if nothing is."""
+    """Return what is wrong with TLS, judging by OpenSSL's text, or "" if nothing is.
+
+    "It" in the result is the member.
+    """
     if "certificate is not valid for" in details:
         return "its certificate is for another host"
     if "CERTIFICATE_VERIFY_FAILED" in details:
-        why = details.partition("CERTIFICATE_VERIFY_FAILED: ")[2].partition(":")[0]
-        return f"its certificate is not accepted ({why or 'unknown authority'}): check --etcd-ca"
-    if any(part in details for part in _WANTS_CERTIFICATE):
+        reason = details.partition("CERTIFICATE_VERIFY_FAILED: ")[2].partition(":")[0]
+        return f"its certificate is not accepted ({reason or 'unknown authority'}): check --etcd-ca"
+    if any(phrase in details for phrase in _CLIENT_CERTIFICATE_PHRASES):
         return "it requires a client certificate from an authority that it trusts: check --etcd-cert"
     if "WRONG_VERSION_NUMBER" in details or "RECORD_LAYER_FAILURE" in details:
         return "it does not speak TLS: use etcd://, not etcds://"
@@ -143,7 +150,7 @@ def _certificate_problem(details: str) -> str:
 
 
 def _connection_problem(details: str) -> str:
-    """Return why there is no connection, or "" if there is one."""
+    """Return why there is no connection, judging by a failure's text, or "" if that names another problem."""
     if "Connection refused" in details:
         return "connection refused"
     if "Failed parsing HTTP/2" in details:

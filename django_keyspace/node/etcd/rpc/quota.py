@@ -39,20 +39,22 @@ class _Download(asyncio.Protocol):
 
 
 async def read_quota(endpoint: Endpoint, options: EtcdOptions, uses_tls: bool) -> int | None:
-    """Return a member's quota in bytes, or None if it has none or does not report it."""
+    """Return a member's quota in bytes from its ``/metrics``, or None if it has none or does not report it."""
     with contextlib.suppress(OSError, ConfigurationError):
         tls = options.read_tls() if uses_tls else None
         if tls is not None:
+            # The options are set up for gRPC, which uses HTTP/2.
             tls.set_alpn_protocols(["http/1.1"])
         async with asyncio.timeout(options.timeout_ms / 1000):
-            page = await connect_protocol(_Download, endpoint.host, endpoint.port, tls)
+            download = await connect_protocol(_Download, endpoint.host, endpoint.port, tls)
             try:
-                if not page.transport.is_closing():
+                if not download.transport.is_closing():
                     # With HTTP/1.0, the response is not split into chunks.
-                    page.transport.write(f"GET /metrics HTTP/1.0\r\nHost: {endpoint}\r\n\r\n".encode())
-                await page.ended.wait()
+                    download.transport.write(f"GET /metrics HTTP/1.0\r\nHost: {endpoint}\r\n\r\n".encode())
+                await download.ended.wait()
             finally:
-                page.transport.abort()
-        if found := _QUOTA.search(page.data):
-            return int(float(found[1])) or None
+                download.transport.abort()
+        if match := _QUOTA.search(download.data):
+            # The number may have an exponent, as in 2.147483648e+09.
+            return int(float(match[1])) or None
     return None

@@ -40,33 +40,37 @@ class Request(Generic[T]):
 
 
 async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
-    """Send a request and return its decoded response.
+    """Send a request and return its decoded response. Failed attempts are retried within ``timeout_s``, if safe.
 
     Raises:
         EtcdUnknown: it timed out, or the connection was lost and the request is a batch or not repeatable.
         EtcdError: etcd refused it.
     """
     # Limit each attempt, so that an unresponsive member leaves time to try another.
-    attempt_s = timeout_s / 3 if request.is_repeatable else timeout_s
-    cause = "no answer"
+    attempt_timeout_s = timeout_s / 3 if request.is_repeatable else timeout_s
+    last_error = "no answer"
     try:
         async with asyncio.timeout(timeout_s):
             while True:
                 member = await members.current()
+                # Noted now, since another request may replace the token before this attempt fails.
                 token = member.token
                 member.waiting += 1
+                # Only writes are not repeatable. They bring the next check of etcd's free space forward.
                 if not request.is_repeatable:
                     member.note_write(len(request.data), members.quota_bytes)
                 try:
-                    return request.read(await _send(member, request, attempt_s))
+                    return request.read(await _send(member, request, attempt_timeout_s))
                 except CallFailed as failed:
                     failure = explain(failed)
                 finally:
                     member.waiting -= 1
                 if request.ignored is not None and isinstance(failure.error, request.ignored):
+                    # This error counts as success, such as revoking a lease that has expired.
                     return request.read(b"")
-                cause = str(failure.error)
-                await _recover(members, member, token, failure)
+                last_error = str(failure.error)
+                # Raises after a refusal. Otherwise it logs in again, or moves on to the next member.
+                await _prepare_retry(members, member, token, failure)
                 if failure.kind is Kind.UNKNOWN and request.is_batch:
                     raise EtcdUnknown(f"etcd's member {member.endpoint} did not deliver a batch: {failure.error}.")
                 if failure.kind is Kind.UNKNOWN and not request.is_repeatable:
@@ -75,12 +79,12 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
                         "The request may have been carried out."
                     )
     except TimeoutError:
-        trouble = (members.trouble or cause).rstrip(".")
-        raise EtcdUnknown(f"etcd did not answer within {timeout_s:g} s: {trouble}.") from None
+        reason = (members.trouble or last_error).rstrip(".")
+        raise EtcdUnknown(f"etcd did not answer within {timeout_s:g} s: {reason}.") from None
 
 
-async def _recover(members: Members, member: Member, token: str, failure: Failure) -> None:
-    """Prepare for a retry, or raise the error if a retry cannot help."""
+async def _prepare_retry(members: Members, member: Member, token: str, failure: Failure) -> None:
+    """Prepare for a retry by logging in again or leaving the member. Raises the error if a retry cannot help."""
     if failure.kind is Kind.REFUSED:
         raise failure.error
     if failure.kind is Kind.TOKEN:
@@ -92,9 +96,10 @@ async def _recover(members: Members, member: Member, token: str, failure: Failur
 
 
 async def _send(member: Member, request: Request[T], timeout_s: float) -> bytes:
+    """Make one attempt, and return the encoded response: the first one, if the method is a stream."""
     if not request.is_stream:
         return await member.channel.call(request.method, request.data, member.metadata, timeout_s)
-    async with aclosing(member.channel.stream(request.method, request.data, member.metadata, timeout_s)) as answers:
-        async for answer in answers:
-            return answer
+    async with aclosing(member.channel.stream(request.method, request.data, member.metadata, timeout_s)) as responses:
+        async for response in responses:
+            return response
     raise CallFailed("UNAVAILABLE", "the connection was closed")
