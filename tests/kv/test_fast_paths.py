@@ -329,5 +329,5 @@ def test_conditions_on_periods_find_what_the_periods_would(monkeypatch: pytest.M
 
     fast = found()
     monkeypatch.setattr(query, "_simplified", lambda condition: condition)
-    monkeypatch.setattr(periods, "_comparison", lambda term: None)
+    monkeypatch.setattr(periods, "_parse_comparison", lambda term: None)
     assert fast == found()

@@ -28,33 +28,33 @@ class Batch:
 
     def __init__(self, storage: Storage, datas: list[Data]) -> None:
         self._storage = storage
-        self._datas = datas
+        self._objects_data = datas
         self._columns: dict[str, list[Any]] = {}
 
     @classmethod
-    def of(cls, storage: Storage, found: list[Found]) -> Batch:
+    def of(cls, storage: Storage, records: list[Found]) -> Batch:
         """Decode records."""
-        datas = storage.data_of_many(list(map(itemgetter(1), found)))
+        datas = storage.data_of_many(list(map(itemgetter(1), records)))
         is_plain = storage.meta.version == 1 and not storage.schema.fields.has_renames
         return cls(storage, datas if is_plain else list(map(storage.completed, datas)))
 
     def __len__(self) -> int:
-        return len(self._datas)
+        return len(self._objects_data)
 
     def column(self, name: str) -> list[Any]:
         """Return the column values of a field."""
         if name not in self._columns:
             try:
-                stored = list(map(itemgetter(name), self._datas))
+                stored = list(map(itemgetter(name), self._objects_data))
             except KeyError:  # some objects are older than the field
-                self._datas = list(map(self._storage.completed, self._datas))
-                stored = list(map(itemgetter(name), self._datas))
+                self._objects_data = list(map(self._storage.completed, self._objects_data))
+                stored = list(map(itemgetter(name), self._objects_data))
             self._columns[name] = self._storage.meta.plans[name].columns(stored)
         return self._columns[name]
 
     def rows(self, names: Iterable[str]) -> list[Row]:
         """Return a row with some fields for each object."""
-        rows: list[Row] = [{} for _ in self._datas]
+        rows: list[Row] = [{} for _ in self._objects_data]
         for name in names:
             for row, value in zip(rows, self.column(name), strict=True):
                 row[name] = value
@@ -62,14 +62,14 @@ class Batch:
 
     def where(self, mask: Iterable[object]) -> Batch:
         """Return the objects for which the mask is true."""
-        return Batch(self._storage, list(compress(self._datas, mask)))
+        return Batch(self._storage, list(compress(self._objects_data, mask)))
 
 
-def matching(storage: Storage, condition: Term, found: list[Found]) -> list[Found]:
+def matching(storage: Storage, condition: Term, records: list[Found]) -> list[Found]:
     """Return the records that meet a condition."""
-    if len(found) >= _PREFILTER_MIN:
-        found = candidates(storage, condition, found)
-    if len(found) < _BATCH_MIN:
+    if len(records) >= _PREFILTER_MIN:
+        records = candidates(storage, condition, records)
+    if len(records) < _BATCH_MIN:
         passes = storage.evaluator(condition)
-        return [each for each in found if passes(storage.current_data(each[1]))]
-    return list(compress(found, condition.evaluate_many(Batch.of(storage, found))))
+        return [key_and_record for key_and_record in records if passes(storage.current_data(key_and_record[1]))]
+    return list(compress(records, condition.evaluate_many(Batch.of(storage, records))))

@@ -2,6 +2,9 @@
 
 The key of a record never moves, so a :class:`KeyWalk` can read records page by page. An index entry can move, so a
 :class:`Listing` takes all its keys from one scan. Either finds an object exactly once if it matches throughout.
+
+A ``Found`` is a pair of an object's key and its record. A *row* is a key in the store, which includes the prefix of the
+records or of an index. Methods that return ``Steps`` yield operations to the store, and receive their results.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from typing import Final
 from django_keyspace.kv.persistence.storage import Storage
 from django_keyspace.kv.queries.batches import matching
 from django_keyspace.kv.queries.lookups import joined
-from django_keyspace.kv.queries.paged_reader import Answer
+from django_keyspace.kv.queries.paged_reader import ScanReply
 from django_keyspace.kv.queries.planner import QueryPlan
 from django_keyspace.kv.queries.scan_warning import note_examined
 from django_keyspace.kv.queries.scans import scan
@@ -37,9 +40,10 @@ class Matches:
 
     Attributes:
         page_rows, page_rows_max: the size of the next page, and of the largest one.
-        examined: how many objects were loaded.
-        warns: whether loading many objects may cause a ``ScanWarning``.
-        newer: the keys of the objects that were written after their entries were read, and may be out of order.
+        loaded_count: how many objects were loaded.
+        may_warn: whether loading many objects may cause a ``ScanWarning``.
+        changed_since_scan: the keys of the objects that were written after their entries were read, and may be out of
+            order.
     """
 
     def __init__(self, storage: Storage, plan: QueryPlan, page_rows: int) -> None:
@@ -47,80 +51,90 @@ class Matches:
         self._plan = plan
         self.page_rows = page_rows
         self.page_rows_max = PAGE_ROWS_MAX
-        self.examined = 0
-        self.warns = True
-        self.newer: set[bytes] = set()
+        self.loaded_count = 0
+        self.may_warn = True
+        self.changed_since_scan: set[bytes] = set()
 
-    def _load(self, rows: int) -> Steps[list[Found] | None]:
+    def _load_page(self, page_size: int) -> Steps[list[Found] | None]:
         """Return about so many further records, whether they match or not; None at the end."""
         raise NotImplementedError
 
-    def _matching(self, found: list[Found]) -> list[Found]:
+    def _matching(self, records: list[Found]) -> list[Found]:
         """Return the records that meet the query's condition."""
         raise NotImplementedError
 
     def next_page(self) -> Steps[list[Found] | None]:
-        """Return the next records that match, which may be none; None at the end."""
-        storage = self._storage
-        rows = min(self.page_rows, self.page_rows_max)
-        found = yield from self._load(rows)
-        if found is None:
-            return None
-        if self.warns:
-            note_examined(storage, self._plan, self.examined, self.examined + len(found))
-        self.examined += len(found)
-        self.page_rows = 2 * rows
-        if storage.schema.known.unfilled:  # objects that are older than a field get its default before they are tested
-            found = yield from storage.filled(found)
-        return self._matching(found)
+        """Return the next records that match, which may be none; None at the end.
 
-    def between(self, low: int, high: int, examined_max: int = UNLIMITED) -> Steps[list[Found] | None]:
-        """Return a slice in the source's order; None if the matches so far put it beyond ``examined_max`` objects."""
-        found: list[Found] = []
-        matches = 0
-        while matches < high:
+        Pages double in size up to the maximum, so a short query reads little, and a long one needs few calls.
+        """
+        storage = self._storage
+        page_size = min(self.page_rows, self.page_rows_max)
+        records = yield from self._load_page(page_size)
+        if records is None:
+            return None
+        if self.may_warn:
+            note_examined(storage, self._plan, self.loaded_count, self.loaded_count + len(records))
+        self.loaded_count += len(records)
+        self.page_rows = 2 * page_size
+        if storage.schema.known.unfilled:  # objects that are older than a field get its default before they are tested
+            records = yield from storage.filled(records)
+        return self._matching(records)
+
+    def read_slice(self, low: int, high: int, loaded_max: int = UNLIMITED) -> Steps[list[Found] | None]:
+        """Return the matches from position ``low`` up to ``high``, in the source's order.
+
+        Returns None if the rate of matches so far suggests that ``loaded_max`` objects or more would have to be loaded.
+        """
+        records: list[Found] = []
+        match_count = 0
+        while match_count < high:
             page = yield from self.next_page()
             if page is None:
                 break
-            start = max(low - matches, 0)
-            found += page[start : high - matches]
-            matches += len(page)
-            if matches < high and examined_max != UNLIMITED:
+            start = max(low - match_count, 0)
+            records += page[start : high - match_count]
+            match_count += len(page)
+            if match_count < high and loaded_max != UNLIMITED:
                 # Assume that matches stay as rare as so far. The added 1 stands in for a rate of zero.
-                expected_rows = self.examined * high // (matches + 1)
-                if expected_rows >= examined_max:
+                expected_rows = self.loaded_count * high // (match_count + 1)
+                if expected_rows >= loaded_max:
                     return None
                 self.page_rows = max(self.page_rows, expected_rows)
-        return found
+        return records
 
-    def in_order(self, most: int = UNLIMITED) -> Steps[list[Found]]:
-        """Load all matches, and return the first ``most`` in the plan's order."""
+    def read_sorted(self, limit: int = UNLIMITED) -> Steps[list[Found]]:
+        """Load all matches, and return the first ``limit`` in the query's order.
+
+        The source provides the leading part of that order, ``plan.presorted``. Records are sorted if a further part
+        remains, ``plan.sort``, or if an object was written after the scan and may have moved.
+        """
         order = self._plan.presorted + self._plan.sort
         # Records stay in the source's order until there is a reason to sort. From then on, all of them are in `sortable`.
-        as_listed: list[Found] = []
+        in_source_order: list[Found] = []
         sortable: list[_Sortable] = []
         while (page := (yield from self.next_page())) is not None:
-            as_listed += page
-            has_moved_objects = bool(order) and bool(self.newer)
+            in_source_order += page
+            has_moved_objects = bool(order) and bool(self.changed_since_scan)
             if self._plan.sort or has_moved_objects:
-                sortable += self._with_sort_keys(as_listed, order)
-                as_listed = []
-            if len(sortable) > 2 * most + PAGE_ROWS_MAX:  # keep the memory in proportion to the result
+                sortable += self._with_sort_keys(in_source_order, order)
+                in_source_order = []
+            if len(sortable) > 2 * limit + PAGE_ROWS_MAX:  # keep the memory in proportion to the result
                 sortable.sort(key=itemgetter(0))
-                del sortable[most:]
-        if as_listed:
-            return as_listed[:most]
+                del sortable[limit:]
+        if in_source_order:
+            return in_source_order[:limit]
         sortable.sort(key=itemgetter(0))
-        return [found for _, found in sortable[:most]]
+        return [key_and_record for _, key_and_record in sortable[:limit]]
 
     def _with_sort_keys(self, records: list[Found], order: Order) -> list[_Sortable]:
         read_row = self._storage.row_reader(sort.term for sort in order)
         sortable = []
-        for found in records:
-            _, record = found
+        for key_and_record in records:
+            _, record = key_and_record
             row = read_row(self._storage.current_data(record))
             sort_keys = [sort.key(row) for sort in order]
-            sortable.append((sort_keys, found))
+            sortable.append((sort_keys, key_and_record))
         return sortable
 
 
@@ -130,45 +144,47 @@ class KeyWalk(Matches):
     def __init__(self, storage: Storage, plan: QueryPlan, page_rows: int = 0) -> None:
         super().__init__(storage, plan, page_rows or FIRST_ROWS)
         self._prefix_bytes = len(plan.source.prefix)
-        self._rows_left = plan.keys or ()
+        self._lookups_left = plan.keys or ()
         self._ranges_left = list(reversed(plan.ranges))  # a stack, with the next range on top
 
-    def _load(self, rows: int) -> Steps[list[Found] | None]:
-        if self._rows_left:
+    def _load_page(self, page_size: int) -> Steps[list[Found] | None]:
+        if self._lookups_left:
             return (yield from self._look_up_next())
         if self._ranges_left:
-            return (yield from self._list_next(rows))
+            return (yield from self._list_next(page_size))
         return None
 
     def _look_up_next(self) -> Steps[list[Found]]:
-        rows = self._rows_left[:PAGE_ROWS_MAX]
-        self._rows_left = self._rows_left[PAGE_ROWS_MAX:]
+        rows = self._lookups_left[:PAGE_ROWS_MAX]
+        self._lookups_left = self._lookups_left[PAGE_ROWS_MAX:]
         records = yield from self._storage.read_keys(rows)
         start = self._prefix_bytes
         return [(row[start:], record) for row, record in zip(rows, records, strict=True) if record]
 
-    def _list_next(self, rows: int) -> Steps[list[Found]]:
+    def _list_next(self, page_size: int) -> Steps[list[Found]]:
+        """Return a page of the next range's records. If the range goes on, its remainder is put back on the stack."""
         forward = self._plan.forward
-        wanted = self._ranges_left.pop()
-        prefix, start_key, skip, _ = wanted.walk(forward)
+        key_range = self._ranges_left.pop()
+        prefix, start_key, skip, _ = key_range.walk(forward)
         with_values = True
-        listed, has_more = yield "list", self._storage.database, prefix, start_key, skip, forward, rows, with_values
-        if not listed:
+        page, has_more = yield "list", self._storage.database, prefix, start_key, skip, forward, page_size, with_values
+        if not page:
             return []
-        last_row, _ = listed[-1]
-        if not wanted.covers(last_row):  # "list" knows no end, so it has passed that of the range
-            listed = [(row, record) for row, record in listed if wanted.covers(row)]
+        last_row, _ = page[-1]
+        if not key_range.covers(last_row):  # "list" knows no end, so it has passed that of the range
+            page = [(row, record) for row, record in page if key_range.covers(row)]
         elif has_more and forward:
-            self._ranges_left.append(wanted._replace(low=last_row + b"\0"))
+            # The lower bound is inclusive, and this is the smallest key after the last row.
+            self._ranges_left.append(key_range._replace(low=last_row + b"\0"))
         elif has_more:
-            self._ranges_left.append(wanted._replace(high=last_row))
-        start = self._prefix_bytes
-        return [(row[start:], record) for row, record in listed]
+            self._ranges_left.append(key_range._replace(high=last_row))
+        prefix_bytes = self._prefix_bytes
+        return [(row[prefix_bytes:], record) for row, record in page]
 
-    def _matching(self, found: list[Found]) -> list[Found]:
-        if not self._plan.rest.children:
-            return found
-        return matching(self._storage, self._plan.rest, found)
+    def _matching(self, records: list[Found]) -> list[Found]:
+        if not self._plan.residual.children:
+            return records
+        return matching(self._storage, self._plan.residual, records)
 
 
 class Listing(Matches):
@@ -190,36 +206,39 @@ class Listing(Matches):
         storage: Storage,
         plan: QueryPlan,
         where: Term,
-        answer: Answer,
+        reply: ScanReply,
         keys: Sequence[bytes],
         records: Iterable[bytes | None] = (),
     ) -> None:
         super().__init__(storage, plan, PAGE_ROWS_MAX)
         self.keys = list(dict.fromkeys(keys))  # several branches of a union may have listed an object
-        self.is_snapshot = answer.is_snapshot
+        self.is_snapshot = reply.is_snapshot
         self._where = where
-        self._revision = answer.revision
+        self._scan_revision = reply.revision
         self._position = 0
         self._scanned_records = dict(zip(keys, records, strict=False))
         self._branch_tests: dict[bytes, list[Callable[[Data], object]]] = {}
 
     @classmethod
     def of_all(cls, storage: Storage, plan: QueryPlan, where: Term, records_max: int = SMALL) -> Steps[Listing]:
-        """List all objects of a plan. Up to ``records_max`` records come with the scan."""
+        """List all objects of a plan with one scan. Up to ``records_max`` records may come with it."""
         leaves = plan.leaves()
         parts = [Part(leaf.bounds(), leaf.probes, leaf.keys or ()) for leaf in leaves]
         ranges = [bounds for part in parts for bounds in part.ranges]
-        answer = yield from scan(storage, ranges, ("keys", parts, plan.forward, records_max))
-        result = KeysResult._make(answer.result)
+        reply = yield from scan(storage, ranges, ("keys", parts, plan.forward, records_max))
+        result = KeysResult._make(reply.result)
         keys = list(chain.from_iterable(result.keys_by_part))
-        listing = cls(storage, plan, where, answer, keys, result.records)
+        listing = cls(storage, plan, where, reply, keys, result.records)
         if plan.branches:
             listing._note_branches(leaves, result.keys_by_part)
-        yield from listing.complete()
+        yield from listing.add_missed_keys()
         return listing
 
-    def complete(self) -> Steps[None]:
-        """If the keys are no snapshot, add those of all objects that were written since, and so may have been missed."""
+    def add_missed_keys(self) -> Steps[None]:
+        """If the scan was no snapshot, add the keys of the objects that were written since, which it may have missed.
+
+        This reads all records of the model. Added objects that do not match are dropped when they are tested.
+        """
         if self.is_snapshot or not self._plan.uses_index:  # only index entries move
             return
         prefix = self._storage.meta.record_prefix
@@ -228,25 +247,25 @@ class Listing(Matches):
         while last_row is not None:
             page, last_row = yield from self._storage.page(prefix, last_row)
             for row, record in page:
-                if self._is_newer(record):
+                if self._is_newer_than_scan(record):
                     keys[row[len(prefix) :]] = None
         self.keys = list(keys)
 
     def _note_branches(self, leaves: list[QueryPlan], keys_by_leaf: list[list[bytes]]) -> None:
         """Remember the conditions of the branches that have listed each object."""
         for leaf, keys in zip(leaves, keys_by_leaf, strict=True):
-            passes = self._storage.evaluator(joined(*leaf.used, leaf.rest))
+            passes = self._storage.evaluator(joined(*leaf.enforced, leaf.residual))
             for key in keys:
                 self._branch_tests.setdefault(key, []).append(passes)
 
-    def _is_newer(self, record: bytes) -> bool:
+    def _is_newer_than_scan(self, record: bytes) -> bool:
         """Return whether a record may have been written after the scan."""
         revision: int = revision_of(record)[0]
-        return revision > self._revision
+        return revision > self._scan_revision
 
-    def _load(self, rows: int) -> Steps[list[Found] | None]:
-        keys = self.keys[self._position : self._position + rows]
-        self._position += rows
+    def _load_page(self, page_size: int) -> Steps[list[Found] | None]:
+        keys = self.keys[self._position : self._position + page_size]
+        self._position += page_size
         if not keys:
             return None
         records = self._scanned_records  # a scan returns the records of all its keys, or none
@@ -259,22 +278,23 @@ class Listing(Matches):
         """Load some records, and note those that are newer than the scan."""
         loaded = yield from self._storage.read_many(keys)
         records = dict(zip(keys, loaded, strict=True))
-        scanned = (self._revision,)  # Fast path: _is_newer() without the call, since revision_of() returns a tuple
-        newer = [key for key, record in records.items() if record and revision_of(record) > scanned]
-        self.newer.update(newer)
+        # Fast path: _is_newer_than_scan() without the call. revision_of() returns a tuple, so this is one too.
+        scan_revision = (self._scan_revision,)
+        changed_keys = [key for key, record in records.items() if record and revision_of(record) > scan_revision]
+        self.changed_since_scan.update(changed_keys)
         return records
 
-    def _matching(self, found: list[Found]) -> list[Found]:
+    def _matching(self, records: list[Found]) -> list[Found]:
         if self._plan.branches:
-            return list(filter(self._meets_its_branch, found))
+            return list(filter(self._meets_its_branch, records))
         if not self._where.children:
-            return found
-        return matching(self._storage, self._where, found)
+            return records
+        return matching(self._storage, self._where, records)
 
-    def _meets_its_branch(self, found: Found) -> bool:
+    def _meets_its_branch(self, key_and_record: Found) -> bool:
         """Test an object against the branches that have listed it, since a union may have thousands."""
-        key, record = found
-        if self._is_newer(record):  # it may meet another branch now
+        key, record = key_and_record
+        if self._is_newer_than_scan(record):  # it may meet another branch now
             tests = [self._storage.evaluator(self._where)]
         else:
             tests = self._branch_tests[key]

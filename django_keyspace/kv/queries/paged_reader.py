@@ -2,7 +2,11 @@
 
 This serves nodes that lack the operation, and scans beyond the store's limits. Pages are no snapshot, so the reader keeps a
 copy of what it reads, and notes the store's revision at each read. If the revisions differ, one batch reads everything again,
-and the scan is repeated on that copy. If there is too much to copy, the answer says that it is no snapshot.
+and the scan is repeated on that copy. If there is too much to copy, the reply says that it is no snapshot.
+
+A *row* is the key of a record or an index entry in the store, and a *key* is that of its object. *Bounds* are an
+inclusive lower and an exclusive upper row. A *probe* tests a condition by looking for an object's entry in another
+index. A *rival* is another plan for the query, to which the scan *gives way* if it turns out to be cheaper.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ _SKIP_GROWTH: Final = 4
 """While rows are skipped, a page has this many times the rows of all earlier ones."""
 
 
-class Answer(NamedTuple):
+class ScanReply(NamedTuple):
     """The outcome of a scan.
 
     Attributes:
@@ -57,44 +61,57 @@ class _Copy(NamedTuple):
 
 
 class PagedReader:
-    """A :class:`~django_keyspace.operations.scan_walker.Reader` that blocks in ``execute``."""
+    """A :class:`~django_keyspace.operations.scan_walker.Reader` that blocks in ``execute``.
+
+    ``_copy_budget`` is the number of rows that may still be copied. Once it is used up or set to 0, the reader no
+    longer attempts a snapshot.
+    """
 
     def __init__(self, execute: Callable[[Call], Any], database: int, record_prefix: bytes) -> None:
         self._execute = execute
         self._database = database
         self._record_prefix = record_prefix
         self._copies: list[_Copy] = []  # in ascending order; they never overlap
-        self._values: dict[bytes, bytes | None] = {}  # the copies of single rows
+        self._copied_values: dict[bytes, bytes | None] = {}  # the copies of single rows
         self._revisions: set[int] = set()
-        self._room = _COPIED_MAX  # how many more rows may be copied. Without room, no snapshot is attempted.
+        self._copy_budget = _COPIED_MAX
         self._probes_may_lag = False
 
-    def scan(self, question: Sequence[Any], rivals: Sequence[Ranges], ranges: Ranges) -> Answer:
-        """Answer a question about some ranges."""
+    def scan(self, question: Sequence[Any], rivals: Sequence[Ranges], ranges: Ranges) -> ScanReply:
+        """Run a scan, and repeat it on fresh copies until all its reads come from one revision, if that is feasible.
+
+        Arguments:
+            question: the name of a method of the scanner, followed by its arguments.
+            rivals: the ranges of each rival.
+            ranges: those that the question is about. One batch reads the beginning of each.
+        """
         name, *arguments = question
         if name in ("cheapest", "spans"):  # these only prepare another question, so they need no snapshot
-            self._room = 0
+            self._copy_budget = 0
         if len(ranges) > 1:
             self._plan_first_batch(ranges)
         for _ in range(_ATTEMPTS):
-            if self._copies or self._values:
+            if self._copies or self._copied_values:
                 self._read_again()
             result = Scanner(self, rivals)(name, arguments)
             has_given_way = result is None
-            if self._is_snapshot or self._room <= 0 or has_given_way:
+            if self._is_snapshot or self._copy_budget <= 0 or has_given_way:
                 break
             # An object that matches throughout passes a filter's probe at any revision. Reading such probes late therefore
             # does not spoil the snapshot. A probe that places an object in an order does.
             self._probes_may_lag = not _orders_by_probes(question)
         oldest_revision = min(self._revisions, default=0)
-        return Answer(result, oldest_revision, self._is_snapshot)
+        return ScanReply(result, oldest_revision, self._is_snapshot)
 
-    def page(self, bounds: Bounds, forward: bool, most: int) -> Page:
-        """Return rows from a copy, which is made if there is none."""
+    def page(self, bounds: Bounds, forward: bool, limit: int) -> Page:
+        """Return up to ``limit`` rows from one end of a range, their objects' keys, and the bounds of what remains.
+
+        The rows come from a copy, which is made if there is none. The page is short if the copy ends before the range.
+        """
         low, high = bounds
         if low >= high:
             return Page([], [], None)
-        copy = self._copy_at(bounds, forward, most)
+        copy = self._copy_at(bounds, forward, limit)
         start = bisect_left(copy.rows, low)
         stop = bisect_left(copy.rows, high)
         rows = copy.rows[start:stop]
@@ -102,49 +119,52 @@ class PagedReader:
         if not forward:
             rows.reverse()
             keys.reverse()
-        if len(rows) > most:
-            rest = beyond(bounds, rows[most - 1], forward)
-            return Page(rows[:most], keys[:most], rest)
+        if len(rows) > limit:
+            rest = beyond(bounds, rows[limit - 1], forward)
+            return Page(rows[:limit], keys[:limit], rest)
         beyond_the_copy = (copy.high, high) if forward else (low, copy.low)
         return Page(rows, keys, beyond_the_copy)
 
-    def skip(self, bounds: Bounds, forward: bool, most: int) -> tuple[int, Bounds | None]:
-        """Pass over ``most`` rows, or all. Returns their number, and the rest of the range.
+    def skip(self, bounds: Bounds, forward: bool, limit: int) -> tuple[int, Bounds | None]:
+        """Pass over ``limit`` rows, or all. Returns their number, and the rest of the range.
 
-        Rows are listed for as long as a snapshot is attempted. After that the store counts them, which is cheaper.
+        Rows are listed for as long as a snapshot is attempted, which ends after ``EXACT_MAX`` of them. After that the
+        store counts them, which is cheaper.
         """
         rest: Bounds | None = bounds
-        number = 0
+        skipped = 0
         may_count = True
-        while rest and number < most:
-            if number > EXACT_MAX:
-                self._room = 0
-            lacking = most - number
-            is_long = number > _SPARE_ROWS  # a short range ends within the first page, which saves the count
-            if may_count and is_long and self._room <= 0:
-                counted = self._count_some(rest, forward, lacking)
-                if counted is None:
+        while rest and skipped < limit:
+            if skipped > EXACT_MAX:
+                self._copy_budget = 0
+            remaining = limit - skipped
+            is_long = skipped > _SPARE_ROWS  # a short range ends within the first page, which saves the count
+            if may_count and is_long and self._copy_budget <= 0:
+                count_result = self._count_some(rest, forward, remaining)
+                if count_result is None:
+                    # The count has gone too far, so the remaining rows are listed.
                     may_count = False
                     continue
-                passed, rest = counted
+                passed, rest = count_result
             else:
-                size = min(lacking, _SKIP_GROWTH * (number + _SPARE_ROWS))
+                # Pages grow with the number of rows that were skipped already.
+                size = min(remaining, _SKIP_GROWTH * (skipped + _SPARE_ROWS))
                 rows, _, rest = self.page(rest, forward, size)
                 passed = len(rows)
-            number += passed
-        return number, rest
+            skipped += passed
+        return skipped, rest
 
     def contains(self, rows: list[bytes]) -> Sequence[object]:
         """Return a true value for each of these rows that exists."""
         read = self._execute if self._probes_may_lag else self._read
-        return self._get(rows, read)
+        return self._get_values(rows, read)
 
     def look_up(self, rows: Iterable[bytes]) -> list[bytes]:
         """Return the objects' keys for those of some rows that exist."""
         rows = list(rows)
-        if len(rows) > self._room:  # too many to read again in one batch
-            self._room = 0
-        values = self._get(rows, self._read)
+        if len(rows) > self._copy_budget:  # too many to read again in one batch
+            self._copy_budget = 0
+        values = self._get_values(rows, self._read)
         keys = []
         for row, value in zip(rows, values, strict=True):
             if value is not None:
@@ -152,11 +172,11 @@ class PagedReader:
         return keys
 
     def records(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return none, so that the query loads them."""
+        """Return no records, so that the query loads them."""
         return []
 
     def reserve(self, items: Sequence[bytes]) -> None:
-        """No-op: this answer is not sent anywhere."""
+        """No-op: the result is not sent anywhere, so its size has no limit."""
 
     @property
     def _is_snapshot(self) -> bool:
@@ -169,37 +189,41 @@ class PagedReader:
             if not overlaps:
                 self._copies.append(_Copy(low, high, [], []))
 
-    def _count_some(self, bounds: Bounds, forward: bool, most: int) -> tuple[int, Bounds | None] | None:
+    def _count_some(self, bounds: Bounds, forward: bool, limit: int) -> tuple[int, Bounds | None] | None:
         """Let the store count the next few thousand rows. Returns their number and the rest of the range.
 
-        ``count`` knows only a prefix and a start. Returns None if it has therefore passed the range's end, or ``most`` rows.
+        ``count`` takes only a prefix and a start, so it may pass the end of the range, or count more than ``limit``
+        rows. If it may have done either, the result is None, and the caller has to list the rows instead.
         """
-        wanted = Range.of(bounds)
-        if not wanted.covers(wanted.low):  # the range is empty
+        key_range = Range.of(bounds)
+        if not key_range.covers(key_range.low):  # the range is empty
             return None
-        counted, last_row = self._read(("count", self._database, *wanted.walk(forward), 0))
-        if counted > most:
+        count, last_row = self._read(("count", self._database, *key_range.walk(forward), 0))
+        if count > limit:
             return None
         if last_row is None:  # the count has reached the end of the prefix
-            ends_with_its_prefix = forward and wanted.high is None
-            return (counted, None) if ends_with_its_prefix else None
-        if not wanted.covers(last_row):
+            ends_with_its_prefix = forward and key_range.high is None
+            return (count, None) if ends_with_its_prefix else None
+        if not key_range.covers(last_row):
             return None
-        return counted, beyond(bounds, last_row, forward)
+        return count, beyond(bounds, last_row, forward)
 
-    def _get(self, rows: Sequence[bytes], read: Callable[[Call], Any]) -> list[bytes | None]:
+    def _get_values(self, rows: Sequence[bytes], read: Callable[[Call], Any]) -> list[bytes | None]:
         """Return the values of some rows, from their copies if they have any."""
-        known = self._values if self._room > 0 else {}
-        unknown = [row for row in rows if row not in known]
+        values_by_row = self._copied_values if self._copy_budget > 0 else {}
+        uncopied_rows = [row for row in rows if row not in values_by_row]
         # A node answers get_many on its event loop, so other clients would wait for a long one.
-        for start in range(0, len(unknown), PAGE_ROWS_MAX):
-            part = unknown[start : start + PAGE_ROWS_MAX]
-            values = read(("get_many", self._database, part))
-            known.update(zip(part, values, strict=True))
-        return [known[row] for row in rows]
+        for start in range(0, len(uncopied_rows), PAGE_ROWS_MAX):
+            chunk = uncopied_rows[start : start + PAGE_ROWS_MAX]
+            values = read(("get_many", self._database, chunk))
+            values_by_row.update(zip(chunk, values, strict=True))
+        return [values_by_row[row] for row in rows]
 
-    def _copy_at(self, bounds: Bounds, forward: bool, most: int) -> _Copy:
-        """Return the copy that covers the end of a range at which a walk starts. Makes one if there is none."""
+    def _copy_at(self, bounds: Bounds, forward: bool, limit: int) -> _Copy:
+        """Return the copy that covers the end of a range at which a walk starts. Makes one if there is none.
+
+        The copies are sorted and never overlap. A new one has about ``limit`` rows, and is kept while the budget lasts.
+        """
         low, high = bounds
         # The copies from `first` up to `end` overlap the range.
         first = bisect_right(self._copies, low, key=attrgetter("high"))
@@ -213,43 +237,47 @@ class PagedReader:
                 gap = nearest.high, high
             gap_low, gap_high = gap
             if gap_low >= gap_high:
+                # There is no gap between the start of the walk and this copy.
                 return nearest
             bounds = gap  # the new copy must not overlap the nearest one
 
-        size = min(most + _SPARE_ROWS, _ROWS_MAX)
-        listed, has_more = self._read(self._listing(bounds, forward, size))
-        copy = self._copy_of(bounds, forward, listed, has_more)
-        if self._room > 0:
+        size = min(limit + _SPARE_ROWS, _ROWS_MAX)
+        listed, has_more = self._read(self._list_call(bounds, forward, size))
+        copy = self._make_copy(bounds, forward, listed, has_more)
+        if self._copy_budget > 0:
             self._copies.insert(first if forward else end, copy)
-            self._room -= len(copy.rows)
+            self._copy_budget -= len(copy.rows)
         return copy
 
     def _read_again(self) -> None:
-        """Replace all copies with what one batch reads."""
+        """Replace the copies of ranges and of single rows with what one batch reads, and forget earlier revisions."""
         calls = []
         for copy in self._copies:
             grown_rows = len(copy.rows) * 5 // 4 + _SPARE_ROWS  # rows may have arrived
             size = min(grown_rows, PAGE_ROWS_MAX)
-            calls.append(self._listing((copy.low, copy.high), True, size))
-        calls.append(("get_many", self._database, list(self._values)))
+            calls.append(self._list_call((copy.low, copy.high), True, size))
+        calls.append(("get_many", self._database, list(self._copied_values)))
 
         self._revisions.clear()
         *listings, values = self._read_batch(calls)
 
         copies = []
         for old, (listed, has_more) in zip(self._copies, listings, strict=True):
-            copies.append(self._copy_of((old.low, old.high), True, listed, has_more))
+            copies.append(self._make_copy((old.low, old.high), True, listed, has_more))
         self._copies = copies
-        self._values = dict(zip(self._values, values, strict=True))
+        self._copied_values = dict(zip(self._copied_values, values, strict=True))
 
-    def _listing(self, bounds: Bounds, forward: bool, rows: int) -> Call:
+    def _list_call(self, bounds: Bounds, forward: bool, limit: int) -> Call:
         """Return the call that lists the first rows of a range. It may list further ones of the same prefix."""
-        wanted = Range.of(bounds)
-        needs_values = not wanted.low.startswith(self._record_prefix)  # an index entry has its object's key there
-        return "list", self._database, *wanted.walk(forward), rows, needs_values
+        key_range = Range.of(bounds)
+        needs_values = not key_range.low.startswith(self._record_prefix)  # an index entry has its object's key there
+        return "list", self._database, *key_range.walk(forward), limit, needs_values
 
-    def _copy_of(self, bounds: Bounds, forward: bool, listed: list[Any], has_more: bool) -> _Copy:
-        """Return the copy that the answer to a :meth:`_listing` makes."""
+    def _make_copy(self, bounds: Bounds, forward: bool, listed: list[Any], has_more: bool) -> _Copy:
+        """Turn the result of a ``list`` call into a copy, in ascending order and without the rows outside the bounds.
+
+        ``listed`` has plain rows for a range of records, and pairs of a row and its value for a range of an index.
+        """
         low, high = bounds
         if not forward:
             listed = listed[::-1]
@@ -259,6 +287,7 @@ class PagedReader:
         else:
             entries = [(row, value) for row, value in listed if low <= row < high]
             rows = [row for row, _ in entries]
+            # The payload of an index entry is its object's key.
             keys = [value[HEADER_BYTES:] for _, value in entries]
 
         has_stopped_inside = has_more and len(rows) == len(listed)
@@ -271,17 +300,17 @@ class PagedReader:
 
     def _read_batch(self, calls: list[Call]) -> list[Any]:
         outcomes = self._read(("batch", calls))
-        answers = []
-        for call, (status, answer) in zip(calls, outcomes, strict=True):
+        results = []
+        for call, (status, result) in zip(calls, outcomes, strict=True):
             # A read that failed in the batch raises its error when it is sent alone.
-            answers.append(answer if status == "ok" else self._read(call))
-        return answers
+            results.append(result if status == "ok" else self._read(call))
+        return results
 
     def _read(self, call: Call) -> Any:
-        """Send a read, and note the revision of its answer."""
-        answer, revision, *_ = self._execute(safe_read(call))
+        """Send a read, and note the revision of the store at which it was answered."""
+        result, revision, *_ = self._execute(safe_read(call))
         self._revisions.add(revision)
-        return answer
+        return result
 
 
 def _orders_by_probes(question: Sequence[Any]) -> bool:

@@ -31,19 +31,20 @@ _NOT_TEXT: Final = rb"(?![\xa0-\xc0\xd9-\xdb])"
 """Matches before a msgpack value that is neither text nor None."""
 
 
-def candidates(storage: Storage, condition: Term, found: list[Found]) -> list[Found]:
+def candidates(storage: Storage, condition: Term, records: list[Found]) -> list[Found]:
     """Return the records that may meet a condition."""
+    # Upgrades and renames change the data after it is decoded, so the stored bytes may not show a field's value.
     if storage.meta.version != 1 or storage.schema.fields.has_renames:
-        return found
+        return records
     for required in operands(condition):
         alternatives = operands(required, any_of=True)
-        searches = [each for each in alternatives if isinstance(each, Condition) and _is_search(storage, each)]
+        searches = [term for term in alternatives if isinstance(term, Condition) and _is_text_search(storage, term)]
         if len(searches) == len(alternatives):
-            found = _containing(searches, found)
-    return found
+            records = _records_containing(searches, records)
+    return records
 
 
-def _is_search(storage: Storage, condition: Condition) -> bool:
+def _is_text_search(storage: Storage, condition: Condition) -> bool:
     """Return True if a condition needs certain text in a field, and an object that lacks the field does not meet it."""
     plan = storage.meta.plans[condition.field]
     if plan.plain is not str or plan.is_volatile or condition.lookup not in TEXT_LOOKUPS or "regex" in condition.lookup:
@@ -51,25 +52,26 @@ def _is_search(storage: Storage, condition: Condition) -> bool:
     return isinstance(condition.value, str) and not condition.evaluate({plan.name: storage.default(plan)})
 
 
-def _containing(searches: list[Condition], found: list[Found]) -> list[Found]:
-    """Return the records whose bytes may contain a wanted text; all of them after more hits than half their number."""
-    records = list(map(itemgetter(1), found))
-    page = b"".join(records)
-    most = len(found) // 2
-    positions = list(islice(_positions(searches, page), most + 1))
-    if len(positions) > most:
-        return found
-    ends = list(accumulate(map(len, records)))
-    return [found[number] for number in sorted({bisect_right(ends, position) for position in positions})]
+def _records_containing(searches: list[Condition], records: list[Found]) -> list[Found]:
+    """Return the records whose bytes may contain a searched text; all if the hits exceed half their number."""
+    record_bytes = list(map(itemgetter(1), records))
+    page = b"".join(record_bytes)
+    hits_max = len(records) // 2
+    offsets = list(islice(_possible_match_offsets(searches, page), hits_max + 1))
+    if len(offsets) > hits_max:
+        return records
+    record_ends = list(accumulate(map(len, record_bytes)))
+    return [records[index] for index in sorted({bisect_right(record_ends, offset) for offset in offsets})]
 
 
-def _positions(searches: list[Condition], page: bytes) -> Iterator[int]:
-    """Yield a position in each record that may match."""
+def _possible_match_offsets(searches: list[Condition], page: bytes) -> Iterator[int]:
+    """Yield at least one offset within each record that may match. ``page`` is the records' bytes, joined."""
     lowered = page.lower()
     for text in {search.value.casefold() for search in searches}:
-        part = max(re.split(r"[^\x00-\x7f]", text), key=len)
-        yield from _occurrences(lowered, part.encode())
-        for character in _folding_into(part):
+        # bytes.lower() changes only ASCII letters, so look for the longest ASCII stretch of the text.
+        ascii_part = max(re.split(r"[^\x00-\x7f]", text), key=len)
+        yield from _occurrences(lowered, ascii_part.encode())
+        for character in _folding_into(ascii_part):
             yield from _occurrences(page, character)
     for name in {search.field for search in searches}:  # values that were stored when the field had another type
         yield from (match.start() for match in re.finditer(re.escape(msgpack.packb(name)) + _NOT_TEXT, page))

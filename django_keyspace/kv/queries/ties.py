@@ -1,7 +1,11 @@
 """Tells a scan how to order the objects that tie in a plan's index, so that a slice need not load them all.
 
-For ``order_by("status", "-created")`` with an index on each field, the first level walks the index on ``status``. Objects with
-the same status tie there, so the second level walks the index on ``created`` backwards.
+For ``order_by("status", "-created")`` with an index on each field, the first *level* walks the index on ``status``.
+Objects with the same status tie there, and form a *run*. The second level orders them by walking the index on
+``created`` backwards. It keeps the objects of the run with a *probe*: it looks for each one's entry under that status.
+
+A *source* is an index, or the records in the order of their keys. A plan's source provides the first part of the
+query's order, ``presorted``, and leaves the rest, ``sort``.
 """
 
 from __future__ import annotations
@@ -18,46 +22,47 @@ if TYPE_CHECKING:
 
 
 def levels_of(storage: Storage, plan: QueryPlan) -> list[Level]:
-    """Return the levels of a plan's order, as far as its own source or other indexes provide it."""
+    """Return the levels of a plan's order, as far as its source or other indexes provide it."""
     if not plan.sort:  # the source has the whole order
         return [Level(plan.bounds(), plan.forward, prefix_bytes=0, columns=0, can_probe=False)]
 
     levels: list[Level] = []
-    # At the start of each pass, walking `ranges` of `source` gives the first `provided` terms of `remaining`. The objects
-    # that are left to order agree in the `known` fields.
+    # At the start of each pass, walking `ranges` of `source` gives the first `provided_count` terms of
+    # `remaining_order`. The objects that are left to order agree in `tied_fields`.
     source = plan.source
     ranges: Ranges = plan.bounds()
-    remaining = plan.presorted + plan.sort
-    provided = len(plan.presorted)
-    known = fixed_fields([*plan.used, *plan.rest.children])
-    while provided and len(levels) < LEVELS_MAX:
-        terms = remaining[:provided]
-        remaining = remaining[provided:]
-        fields = {sort.field or "" for sort in terms}
-        known |= fields
+    remaining_order = plan.presorted + plan.sort
+    provided_count = len(plan.presorted)
+    tied_fields = fixed_fields([*plan.enforced, *plan.residual.children])
+    while provided_count and len(levels) < LEVELS_MAX:
+        level_order = remaining_order[:provided_count]
+        remaining_order = remaining_order[provided_count:]
+        fields = {sort.field or "" for sort in level_order}
+        tied_fields |= fields
         columns = source.names_through(fields)
+        # `columns=0` tells the scan that this level completes the order.
         level = Level(
             ranges,
-            forward=not terms[0].descends,
+            forward=not level_order[0].descends,
             prefix_bytes=len(source.prefix),
-            columns=len(columns) if remaining else 0,
-            can_probe=_is_run_a_probe(plan, source, columns, known),
+            columns=len(columns) if remaining_order else 0,
+            can_probe=_is_run_a_probe(plan, source, columns, tied_fields),
         )
         levels.append(level)
 
         # The same source may order the ties, in the other direction. The next level then walks each run itself.
         ranges = []
-        provided = presorted(source, remaining, known)
-        if remaining and not provided:
-            other = _source_for(storage, remaining)
-            if other is not None:
-                source = other
-                ranges = [Range(other.prefix, other.prefix, None).bounds]
-                provided = presorted(other, remaining, known)
+        provided_count = presorted(source, remaining_order, tied_fields)
+        if remaining_order and not provided_count:
+            next_source = _source_for(storage, remaining_order)
+            if next_source is not None:
+                source = next_source
+                ranges = [Range(next_source.prefix, next_source.prefix, None).bounds]
+                provided_count = presorted(next_source, remaining_order, tied_fields)
     return levels
 
 
-def _is_run_a_probe(plan: QueryPlan, source: Source, columns: list[str], known: set[str]) -> bool:
+def _is_run_a_probe(plan: QueryPlan, source: Source, columns: list[str], tied_fields: set[str]) -> bool:
     """Return whether an object belongs to a run exactly if the run's prefix, followed by its key, is an entry."""
     index = source.index
     if index is None or index.unique:  # the rows of these do not consist of values and a key
@@ -65,7 +70,7 @@ def _is_run_a_probe(plan: QueryPlan, source: Source, columns: list[str], known: 
     if tuple(columns) != index.field_names:  # further values stand between the prefix and the key
         return False
     # The probe replaces the plan's ranges, so it must imply the conditions that those enforce.
-    return all(condition.field in known for condition in plan.used)
+    return all(condition.field in tied_fields for condition in plan.enforced)
 
 
 def _source_for(storage: Storage, order: Order) -> Source | None:
