@@ -36,20 +36,22 @@ def administer(runtime: RaftDriver, call: Call, done: ChangeDone) -> None:
 def _change(runtime: RaftDriver, kind: str, member: str, done: ChangeDone) -> None:
     core = runtime.status().core
     if core.role == "leader":
-        among = core.membership.learners if kind == PROMOTE else core.membership.members
-        member = find_member(core.membership, member, among)
+        candidates = core.membership.learners if kind == PROMOTE else core.membership.members
+        member = find_member(core.membership, member, candidates)
     runtime.change(Change(kind, member), done)  # a node that does not lead answers NotLeader
 
 
 def _move(runtime: RaftDriver, member: str, address: str, done: ChangeDone) -> None:
+    """Check a member's new address, and propose the change. Only the leader looks the member up: others redirect."""
     core = runtime.status().core
     host, port = parse_listen(address)
+    # Port 0 and the wildcard hosts are only good for listening.
     if not port or host in ("0.0.0.0", "::"):
         raise ChangeRefused(f"Other nodes cannot connect to {address:.80}. Nothing was changed.")
     address = format_address(host, port)
     if core.role == "leader":
         member = find_member(core.membership, member, core.membership.members)
-        holder = next((one for one in core.membership.members if runtime.address_of(one) == address), member)
+        holder = next((other for other in core.membership.members if runtime.address_of(other) == address), member)
         if holder != member:
             raise ChangeRefused(f"{address} is the address of node {name_of(holder)}. Nothing was changed.")
     runtime.change(Change(MOVE, member, member_info(name_of(member), address)), done)
@@ -77,29 +79,36 @@ def find_member(membership: Membership, member: str, among: tuple[str, ...]) -> 
     """
     if member in membership.members:
         return member
-    namesakes = [one for one in membership.members if name_of(one) == member]
-    wanted = [one for one in namesakes if one in among] or namesakes
-    if len(wanted) > 1:
+    namesakes = [node for node in membership.members if name_of(node) == member]
+    matches = [node for node in namesakes if node in among] or namesakes
+    if len(matches) > 1:
         raise ChangeRefused(
-            f"{len(wanted)} members have the name {member!r:.80}: {', '.join(wanted)}. Nothing was changed. Name one by its id."
+            f"{len(matches)} members have the name {member!r:.80}: {', '.join(matches)}. Nothing was changed. Name one by its id."
         )
-    if not wanted:
-        names = ", ".join(sorted({name_of(one) for one in membership.members})) or "none"
+    if not matches:
+        names = ", ".join(sorted({name_of(node) for node in membership.members})) or "none"
         raise ChangeRefused(
             f"There is no member {member!r:.80}; the members are {names}. Nothing was changed. To add a node, start it "
             "with an empty folder and --join."
         )
-    return wanted[0]
+    return matches[0]
 
 
 def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Mapping[str, int]) -> dict[str, Any]:
-    """See :meth:`LogDriver.describe`."""
+    """Return a node's status as plain data, for ``keyspace_status``: see :meth:`LogDriver.describe`.
+
+    Arguments:
+        runtime: the node's driver.
+        connected: the ids of the members that it has links to.
+        entry_versions: the newest version of log entries that each of them can read.
+    """
     status = runtime.status()
     core = status.core
     tick_ms = runtime.settings.tick_ms
     leader = core.leader
     members = []
     for member in core.membership.members:
+        # Only a leader tracks the progress of its peers. On other nodes, the fields that come from it are None.
         peer = core.peers.get(member)
         is_self = member == core.node
         members.append(
@@ -110,6 +119,7 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
                 "address": runtime.address_of(member),
                 "is_connected": is_self or member in connected,
                 "entry_version": ENTRY_VERSION if is_self else entry_versions.get(member),
+                # The last entry that is known to be on the member's disk, and how many entries it lacks.
                 "match": core.stable if is_self else peer.match if peer else None,
                 "lag": 0 if is_self else core.last_index - peer.match if peer else None,
                 "flow": peer.flow if peer else None,
@@ -161,11 +171,11 @@ def why_no_leader(status: RuntimeStatus, connected: Collection[str]) -> str:
     if core.node in core.membership.retired:
         return "It was removed from the cluster."
     unreachable = [name_of(voter) for voter in voters if voter != core.node and voter not in connected]
-    needed = len(voters) // 2 + 1
-    if len(voters) - len(unreachable) < needed:
+    majority_size = len(voters) // 2 + 1
+    if len(voters) - len(unreachable) < majority_size:
         return (
             f"It has no link to {', '.join(unreachable)}: {len(voters) - len(unreachable)} of {len(voters)} voters are not "
-            f"a majority of {needed}."
+            f"a majority of {majority_size}."
         )
     if core.node not in voters:
         return "It is a learner and has not heard from a leader."

@@ -45,7 +45,7 @@ class CommitNotifier:
             self._is_due = True
             self._flush()
 
-    def take(self) -> bool:
-        """Return True if followers should get the commit index now."""
+    def pop_due(self) -> bool:
+        """Return True, once, when the followers are due to get the commit index."""
         is_due, self._is_due = self._is_due, False
         return is_due

@@ -26,14 +26,14 @@ def fail_stop(method: Callable[Concatenate[T, P], None]) -> Callable[Concatenate
     """Make an unexpected exception in a method stop its node. Once the node has stopped, the method does nothing."""
 
     @functools.wraps(method)
-    def call(self: T, /, *arguments: P.args, **named: P.kwargs) -> None:
+    def guarded(self: T, /, *arguments: P.args, **keywords: P.kwargs) -> None:
         if self.is_over:
             return
         try:
-            method(self, *arguments, **named)
+            method(self, *arguments, **keywords)
         except BadMessage:
             raise  # the peer's fault
         except Exception as error:
             self.fail(error)
 
-    return call
+    return guarded

@@ -40,21 +40,25 @@ class FullDisk:
         self.is_store_stuck = False
 
     @property
-    def _full_ms(self) -> int:
+    def _full_for_ms(self) -> int:
         return self._parts.clock.monotonic_ms() - self._directory.full_since_ms
 
     def tick(self) -> None:
-        """Leave the leadership to the other voters if they can store writes, and otherwise stand for it."""
+        """Leave the leadership to the other voters if they can store writes, and otherwise stand for it.
+
+        The driver calls this with each tick while this member is full.
+        """
         raft = self._driver.raft
         if raft.hears_leader:
             self._heard_leader_ms = self._parts.clock.monotonic_ms()
-        is_needed = self._is_needed()
+        must_lead = self._others_lack_majority()
         if raft.role is not Role.LEADER:
-            raft.set_may_lead(is_needed and not self.is_store_stuck)
-        elif not is_needed and not raft.is_handing_over and self._full_ms >= self._handover_wait_ms:
-            full = self._room.reported_full()
-            successor = raft.successor(avoid=full)
-            if successor is not None and successor not in full:
+            raft.set_may_lead(must_lead and not self.is_store_stuck)
+        elif not must_lead and not raft.is_handing_over and self._full_for_ms >= self._handover_wait_ms:
+            # A full leader has waited for the other members to report their space. It hands over only to one with room.
+            full_voters = self._room.reported_full()
+            successor = raft.successor(avoid=full_voters)
+            if successor is not None and successor not in full_voters:
                 raft.transfer(successor)
 
     def acceptable_part(self, request: AppendRequest) -> AppendRequest | None:
@@ -67,16 +71,21 @@ class FullDisk:
         return None
 
     def write_refusal(self) -> KeyspaceError:
-        """Return the error for a write. :class:`NotLeader` makes the client try again, and :class:`NoSpace` ends its call."""
+        """Return the error for a write to this full member.
+
+        :class:`NotLeader` makes the client try again, so it is returned while the write may soon succeed here or on
+        another node. :class:`NoSpace` ends the client's call.
+        """
         driver = self._driver
         if not driver.holds_leadership:
             leaderless_ms = self._parts.clock.monotonic_ms() - self._heard_leader_ms
-            if leaderless_ms < self._directory.patience_ms and not self._is_needed():
+            if leaderless_ms < self._directory.patience_ms and not self._others_lack_majority():
                 return self._directory.redirect_from_full_disk()  # the others have room, and may still be electing
             return self.read_refusal() or self._directory.no_room(self._room.reported_full())
-        may_recover = self._full_ms < RECOVERY_CHECKS * driver.settings.upkeep_ms
-        if self._is_needed() and not may_recover:
-            return self._no_space()
+        # For a short while after the disk has filled up, a snapshot may still free space.
+        may_recover = self._full_for_ms < RECOVERY_CHECKS * driver.settings.upkeep_ms
+        if self._others_lack_majority() and not may_recover:
+            return self._no_space_error()
         return NotLeader(f"Node {driver.name} takes no writes now. Nothing was done. Its disk is full.", None, None)
 
     def read_refusal(self) -> NoSpace | None:
@@ -89,20 +98,20 @@ class FullDisk:
         reachable = len(self._linked_voters()) + (driver.node in voters)
         if reachable < majority(len(voters)):
             return None  # the other side of a partition may well have a leader
-        return self._no_space() if self._is_needed() else None
+        return self._no_space_error() if self._others_lack_majority() else None
 
     def _linked_voters(self) -> set[str]:
         others = set(self._driver.raft.membership.voters) - {self._driver.node}
         return {voter for voter in others if self._parts.links.connected_ms(voter)}
 
-    def _is_needed(self) -> bool:
+    def _others_lack_majority(self) -> bool:
         """Return whether too few other voters have room to form a majority."""
         with_room = self._linked_voters() - self._room.reported_full()
         return len(with_room) < majority(len(self._driver.raft.membership.voters))
 
-    def _no_space(self) -> NoSpace:
-        full = {self._driver.node, *self._room.reported_full()}
+    def _no_space_error(self) -> NoSpace:
+        full_members = {self._driver.node, *self._room.reported_full()}
         # A follower does not count as full for an entry that it has not seen, and a full leader sends none.
-        crowded = sorted(map(name_of, self._room.crowded() - full))
-        also = f", and space is short on {', '.join(crowded)}" if crowded else ""
-        return NoSpace(f"{full_disks(full)}{also}. Free some disk space there.")
+        crowded = sorted(map(name_of, self._room.crowded() - full_members))
+        crowded_note = f", and space is short on {', '.join(crowded)}" if crowded else ""
+        return NoSpace(f"{full_disks(full_members)}{crowded_note}. Free some disk space there.")

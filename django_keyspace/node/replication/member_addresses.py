@@ -99,10 +99,10 @@ class MemberDirectory:
             also_full: the other voters whose disks are full.
         """
         raft = self._driver.raft
-        is_new = self._clock.monotonic_ms() - self.full_since_ms < self.patience_ms
-        is_led = raft.leader not in (None, self._driver.node)
-        others = len(raft.membership.voters) > 1 and (is_new or is_led)
-        if not others:
+        became_full_recently = self._clock.monotonic_ms() - self.full_since_ms < self.patience_ms
+        has_other_leader = raft.leader not in (None, self._driver.node)
+        may_redirect = len(raft.membership.voters) > 1 and (became_full_recently or has_other_leader)
+        if not may_redirect:
             return NoSpace(f"{full_disks([self._driver.node, *also_full])}. Nothing was done. Free some space there.")
         return self.redirect_from_full_disk()
 
@@ -117,13 +117,13 @@ class MemberDirectory:
             return error
         if isinstance(error, consensus.NotLeader):
             return self.not_leader()
-        for kind, public in _PUBLIC:
-            if isinstance(error, kind):
-                return public(str(error))
+        for core_class, public_class in _PUBLIC_ERRORS:
+            if isinstance(error, core_class):
+                return public_class(str(error))
         raise error
 
 
-_PUBLIC: Final[tuple[tuple[type[Exception], type[KeyspaceError]], ...]] = (
+_PUBLIC_ERRORS: Final[tuple[tuple[type[Exception], type[KeyspaceError]], ...]] = (
     (consensus.Overloaded, Overloaded),
     (consensus.EntryTooLarge, ValueTooLarge),
     (consensus.ChangeRefused, ChangeRefused),

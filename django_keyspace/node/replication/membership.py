@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
 
 
-AGAIN_MS: Final = 50
+RECHECK_MS: Final = 50
 """The interval between checks whether a newly started node can take over."""
 
 
@@ -35,7 +35,7 @@ class Changes:
         self._links = links
         self._election_timeout_ms = election_timeout_ms
         self._in_flight: dict[int, tuple[int, ChangeDone]] = {}
-        self._handing_over: list[ChangeDone] = []
+        self._transfer_callbacks: list[ChangeDone] = []
 
     def change(self, change: consensus.Change, done: ChangeDone) -> None:
         """Begin to add, promote or remove a member; ``done`` is called once that is committed."""
@@ -54,54 +54,64 @@ class Changes:
         """
         self._transfer(target, done, self._election_timeout_ms)
 
-    def _transfer(self, target: str | None, done: ChangeDone, patience_ms: int) -> None:
+    def _transfer(self, target: str | None, done: ChangeDone, wait_left_ms: int) -> None:
+        """Start a leadership transfer, or try again shortly if the successor has only just started.
+
+        Arguments:
+            target: the successor's id, or None to choose the best one.
+            done: receives None once this node no longer leads, or an error.
+            wait_left_ms: how much longer to wait for such a successor. After that, the transfer starts anyway.
+        """
         raft = self._driver.raft
         try:
             if not self._driver.holds_leadership:  # a handover needs no room on the disk
                 self._driver.require_leader()
-            new = {voter for voter in raft.membership.voters if self._is_new(voter)} - {raft.status().node}
-            successor = raft.successor(new) if target is None else target
-            begins = successor not in new or patience_ms <= 0
-            if begins:
+            recently_started = {voter for voter in raft.membership.voters if self._started_recently(voter)} - {
+                raft.status().node
+            }
+            successor = raft.successor(recently_started) if target is None else target
+            may_begin = successor not in recently_started or wait_left_ms <= 0
+            if may_begin:
                 raft.transfer(successor)
         except (consensus.Refused, KeyspaceError) as error:
             done(self._driver.public(error))
             return
-        if begins:
-            self._handing_over.append(done)
-            self._scheduler.call_later(2 * self._election_timeout_ms, self._not_handed_over, done)
+        if may_begin:
+            self._transfer_callbacks.append(done)
+            self._scheduler.call_later(2 * self._election_timeout_ms, self._check_handover_deadline, done)
         else:
-            self._scheduler.call_later(AGAIN_MS, self._transfer, target, done, patience_ms - AGAIN_MS)
+            self._scheduler.call_later(RECHECK_MS, self._transfer, target, done, wait_left_ms - RECHECK_MS)
 
-    def _is_new(self, member: str) -> bool:
+    def _started_recently(self, member: str) -> bool:
+        """Return whether a member may have started within an election timeout, judging by the age of its link."""
         return self._links.connected_ms(member) < self._election_timeout_ms
 
     def applied(self, entry: consensus.Entry) -> None:
         """Report the outcome of a change whose entry has been applied."""
         if entry.index in self._in_flight:
             term, done = self._in_flight.pop(entry.index)
-            done(None if term == entry.term else _overtaken())
+            done(None if term == entry.term else _leadership_lost_error())
 
     def leadership_ended(self) -> None:
         """Complete the pending transfers and fail the pending changes, because this node no longer leads."""
         in_flight, self._in_flight = self._in_flight, {}
-        handing_over, self._handing_over = self._handing_over, []
+        handing_over, self._transfer_callbacks = self._transfer_callbacks, []
         for _, done in in_flight.values():
-            done(_overtaken())
+            done(_leadership_lost_error())
         for done in handing_over:
             done(None)
 
-    def _not_handed_over(self, done: ChangeDone) -> None:
-        if done not in self._handing_over:
+    def _check_handover_deadline(self, done: ChangeDone) -> None:
+        if done not in self._transfer_callbacks:
             return
         if self._driver.is_running and self._driver.raft.is_handing_over:  # a large entry is still being applied
-            self._scheduler.call_later(2 * self._election_timeout_ms, self._not_handed_over, done)
+            self._scheduler.call_later(2 * self._election_timeout_ms, self._check_handover_deadline, done)
         else:
-            self._handing_over.remove(done)
+            self._transfer_callbacks.remove(done)
             done(DeadlineExceeded("No other node took over in time. This node remains the leader."))
 
 
-def _overtaken() -> ChangeRefused:
+def _leadership_lost_error() -> ChangeRefused:
     return ChangeRefused(
         "The node lost its leadership before the change was confirmed. Check the members, and retry if necessary."
     )

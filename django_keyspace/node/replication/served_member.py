@@ -124,7 +124,10 @@ class ServedMember(ABC):
         return StorePosition(self.machine.generation, self.machine.applied_index, self.log_time_ms(), self.age_ms)
 
     def store_facts(self) -> dict[str, Any]:
-        """Return the store's location and owner, for local replicas."""
+        """Return the store's location, owner and settings, which are published for local replicas.
+
+        A local replica is a client on the same host that reads the store's files directly.
+        """
         options = self.config.store_options()
         return {
             "alone": False,  # even a cluster of one may gain members, and then another leader

@@ -32,11 +32,11 @@ class StallDetector:
 
     def pause_ms(self) -> int:
         """Return how long the standby thread may sleep. While the loop is on time, that is until it could be late."""
-        quiet_ms = self._clock.monotonic_ms() - self._ticked_ms
-        if quiet_ms >= self._late_ms:
+        since_tick_ms = self._clock.monotonic_ms() - self._ticked_ms
+        if since_tick_ms >= self._late_ms:
             return self._tick_ms
         # The extra half tick puts the next check between two ticks, where it finds the second one done.
-        return self._late_ms + self._tick_ms // 2 - quiet_ms
+        return self._late_ms + self._tick_ms // 2 - since_tick_ms
 
     def is_busy(self, work_ms: float) -> bool:
         """Return whether the loop is late, but not for too long, and the process has worked since the last check.

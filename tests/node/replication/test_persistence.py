@@ -83,7 +83,7 @@ class Bench:
         ready: Any = SimpleNamespace(
             number=number, snapshot=meta, entries=entries, hard_state=HardState(1, "", number), must_sync=must_sync
         )
-        self.persistence.take(ready)
+        self.persistence.persist(ready)
 
     def finish(self, kind: str, error: Any = None) -> None:
         """The oldest job has been done, and is of that kind."""
@@ -115,7 +115,7 @@ def test_completion_during_a_callback_is_reported_afterwards() -> None:
     for number in (1, 2, 3):
         bench.take(number)
     bench.raft.awaits_disk = False
-    bench.persistence.settle()
+    bench.persistence.decide_wake_up()
     bench.meanwhile = [lambda: bench.finish("batch"), bench.persistence.report_written, lambda: bench.finish("batch")]
     bench.finish("batch")
     assert bench.told == []
@@ -194,7 +194,7 @@ def test_unawaited_writes_are_reported_when_polled() -> None:
     bench = Bench()
     bench.take(1)
     bench.raft.awaits_disk = False
-    bench.persistence.settle()
+    bench.persistence.decide_wake_up()
     bench.take(2)
     bench.finish("batch")
     bench.finish("batch")
@@ -211,18 +211,18 @@ def test_unawaited_writes_are_noted_with_the_next_event() -> None:
     bench.take(1)
     bench.take(2)
     bench.raft.awaits_disk = False
-    bench.persistence.settle()
-    bench.persistence.note()
+    bench.persistence.decide_wake_up()
+    bench.persistence.collect_written()
     bench.finish("batch")
     bench.finish("batch")
-    bench.persistence.note()
-    bench.persistence.note()
+    bench.persistence.collect_written()
+    bench.persistence.collect_written()
     bench.persistence.report_written()
     assert noted == [2] and bench.told == []
     bench.take(3)
     bench.persistence.abandon()
     bench.finish("batch")
-    bench.persistence.note()
+    bench.persistence.collect_written()
     assert noted == [2], "that core is gone"
 
 
@@ -232,7 +232,7 @@ def test_completion_during_a_callback_is_not_noted_early() -> None:
     bench.raft.persisted = noted.append
     bench.take(1)
     bench.take(2)
-    bench.meanwhile = [lambda: bench.finish("batch"), bench.persistence.note]
+    bench.meanwhile = [lambda: bench.finish("batch"), bench.persistence.collect_written]
     bench.finish("batch")
     assert bench.told == [1, 2] and noted == []
 
@@ -241,10 +241,10 @@ def test_write_awaited_after_it_completed_is_reported_at_once() -> None:
     bench = Bench()
     bench.take(1)
     bench.raft.awaits_disk = False
-    bench.persistence.settle()
+    bench.persistence.decide_wake_up()
     bench.finish("batch")
     bench.raft.awaits_disk = True
-    bench.persistence.settle()
+    bench.persistence.decide_wake_up()
     assert bench.told == [1]
     bench.take(2)
     bench.finish("batch")
@@ -255,7 +255,7 @@ def test_rule_43_error_is_reported_at_once_after_earlier_completions() -> None:
     bench = Bench()
     bench.take(1)
     bench.raft.awaits_disk = False
-    bench.persistence.settle()
+    bench.persistence.decide_wake_up()
     bench.take(2)
     bench.finish("batch")
     bench.finish("batch", NoSpace("full"))

@@ -133,7 +133,7 @@ def test_snapshot_older_than_the_log_is_not_recorded(small: Cluster, monkeypatch
     monkeypatch.setattr(journal, "first_index", lambda: 10**6)
     place = leader.machine.applied_index
     leader.runtime.parts.snapshots.build(Snapshot(place, 1, leader.runtime.raft.membership), [b"store"])
-    leader.runtime._keeper._made(Room(False, 0, 2**40, 0, 2**40))
+    leader.runtime._keeper._on_copied(Room(False, 0, 2**40, 0, 2**40))
     small.run(100)
     assert noted == []
 
@@ -141,9 +141,9 @@ def test_snapshot_older_than_the_log_is_not_recorded(small: Cluster, monkeypatch
 def test_events_for_finished_transfers_are_ignored(small: Cluster) -> None:
     leader = small.leader()
     keeper = leader.runtime._keeper
-    keeper.sending._end("nobody", arrived=True)
+    keeper.sending._end_transfer("nobody", arrived=True)
     request = SnapshotRequest("n9.1", leader.id, 1, SnapshotMeta(1, 1, leader.runtime.raft.membership))
-    keeper.sending._next(snapshot_sending._Sending(request, 1), SnapshotSender.retry)
+    keeper.sending._advance(snapshot_sending._Sending(request, 1), SnapshotSender.retry)
     small.run(100)
     assert leader.is_up and sent(leader, BEGIN) == []
 

@@ -1,4 +1,9 @@
-"""The read path that Raft (``reads.py``) and etcd (``node/etcd/reads.py``) share."""
+"""The read path that Raft (``reads.py``) and etcd (``node/etcd/reads.py``) share.
+
+A read asks for a *view*: the store at one log time, by which records expire. Its *level* says how current the view must
+be. A safe read waits until the cluster has confirmed that it will see every acknowledged write, and a lease read does
+so unless a lease proves that already. Other levels read this node's copy, within the limits that the caller sets.
+"""
 
 from __future__ import annotations
 
@@ -69,9 +74,11 @@ class LogReads(ABC):
         self._scheduler = scheduler
         self._settings = settings
         self._waiting = WaitingReads(self._answer, self._refuse)
+        # The reads that the next flush will ask to have confirmed: lease reads under True, safe reads under False.
         self._gathering: dict[bool, Batch] = {}
+        # Confirmed reads never use an earlier log time than this, so that an expired record cannot reappear.
         self._floor_ms = 0
-        self._behind_ms = max(BEHIND_MS, BEHIND_ELECTIONS * settings.election_timeout_ms)
+        self._caught_up_limit_ms = max(BEHIND_MS, BEHIND_ELECTIONS * settings.election_timeout_ms)
         self._was_caught_up = False
 
     @property
@@ -108,7 +115,7 @@ class LogReads(ABC):
         A node that has just started, or was behind, must come within a third of the limit, so that the answer does not flap.
         The driver calls this with each tick, so that the answer does not depend on how often a probe asks.
         """
-        limit_ms = self._behind_ms if self._was_caught_up else self._behind_ms // 3
+        limit_ms = self._caught_up_limit_ms if self._was_caught_up else self._caught_up_limit_ms // 3
         self._was_caught_up = self._driver.can_read and not _is_older(self.age_ms, limit_ms)
         return self._was_caught_up
 
@@ -129,13 +136,21 @@ class LogReads(ABC):
         return self._view(self._log_clock.now_ms(), age_ms)
 
     def read(self, level: str, ready: Ready, min_index: int = 0, max_staleness_ms: int | None = None) -> None:
-        """See :meth:`Reads.read`. Errors go to ``ready``, too."""
+        """Call ``ready`` with a view for the read, now or later, or with the error that refuses it.
+
+        Arguments:
+            level: the consistency level.
+            ready: receives the view or the error, once.
+            min_index: an entry that the store must have applied, because the caller's session has seen it.
+            max_staleness_ms: how far this node's copy may be out of date; None for no limit.
+        """
         if (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
             ready(view)
         elif level in (SAFE, LEASE):
+            # Wait for the cluster's confirmation.
             self._gather(level == LEASE, ready)
         elif not self._driver.can_read:
-            ready(self._catching_up())
+            ready(self._catching_up_error())
         elif _is_older(age_ms := self.age_ms, max_staleness_ms):
             age = "is of unknown age" if age_ms is None else f"was last known to be current {age_ms:,} ms ago"
             ready(
@@ -144,6 +159,7 @@ class LogReads(ABC):
                 )
             )
         else:
+            # The only obstacle left is that min_index has not been applied.
             self._wait_for(min_index, ready)
 
     @property
@@ -176,19 +192,21 @@ class LogReads(ABC):
         batch.ready.append(ready)
 
     def _wait_for(self, min_index: int, ready: Ready) -> None:
-        """Wait briefly for this node to apply the index that a session has already seen."""
-        waiting = [ready]
+        """Hold a read until ``min_index``, which its session has seen, is applied. Refuse it after a short wait."""
+        # Emptied by the reply, so that the timer can tell whether the read is still waiting.
+        unanswered = [ready]
 
-        def answer(view: View | KeyspaceError) -> None:
-            waiting.pop()(view)
+        def reply(view: View | KeyspaceError) -> None:
+            unanswered.pop()(view)
 
         def give_up() -> None:
-            if waiting:
-                answer(self._behind_session(min_index))
+            if unanswered:
+                reply(self._session_behind_error(min_index))
                 self._waiting.give_up(batch)
                 self._driver.answered(1, now=True)
 
-        batch = Batch(0, [answer], is_confirmed=False)
+        # The arrival time, 0 here, matters only to reads that the cluster confirms.
+        batch = Batch(0, [reply], is_confirmed=False)
         self._waiting.wait_for(min_index, batch)
         self._scheduler.call_later(self._settings.session_wait_ms, give_up)
 
@@ -212,16 +230,16 @@ class LogReads(ABC):
 
     def refuse_all(self, error: KeyspaceError | None = None) -> None:
         """Refuse all reads, because the store is being replaced, or the node stops or no longer leads."""
-        error = error or self._catching_up()
+        error = error or self._catching_up_error()
         self.confirmations_ended(error)
         self._waiting.refuse_all(error)
 
     # --- Internals ----------------------------------------------------------------------------------------------------
 
-    def _give(self, batch: Batch, answer: View | KeyspaceError) -> None:
+    def _give(self, batch: Batch, view_or_error: View | KeyspaceError) -> None:
         self._driver.answered(len(batch.ready))
         for ready in batch.ready:
-            ready(answer)
+            ready(view_or_error)
 
     def _refuse(self, batch: Batch, error: KeyspaceError) -> None:
         self._give(batch, error)
@@ -230,13 +248,13 @@ class LogReads(ABC):
         now_ms = max(now_ms, self._machine.log_ms)
         return StoreView(self._machine, now_ms, UNKNOWN_AGE_MS if age_ms is None else age_ms, self._driver.name)
 
-    def _behind_session(self, min_index: int) -> KeyspaceError:
+    def _session_behind_error(self, min_index: int) -> KeyspaceError:
         # A full node may never catch up. Its refusal names the leader, or the disks if no node can lead.
         if self._driver.is_full and (refusal := self._refusal()):
             return refusal
         return TooStale(f"Node {self._driver.name} has not applied entry {min_index} yet. Ask the leader.")
 
-    def _catching_up(self) -> TooStale:
+    def _catching_up_error(self) -> TooStale:
         return TooStale(f"Node {self._driver.name} is catching up with its cluster. Ask another node.")
 
 

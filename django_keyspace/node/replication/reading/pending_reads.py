@@ -81,9 +81,10 @@ class WaitingReads:
         self._answer = answer
         self._refuse = refuse
         self._unconfirmed: dict[int, Batch] = {}
+        # A heap of (awaited index, sequence number, batch). The number keeps batches with one index in order.
         self._unapplied: list[tuple[int, int, Batch]] = []
-        self._count = 0
-        self._given_up = 0
+        self._sequence = 0
+        self._cancelled_count = 0
 
     def __bool__(self) -> bool:
         return bool(self._unapplied or self._unconfirmed)
@@ -100,8 +101,8 @@ class WaitingReads:
 
     def wait_for(self, index: int, batch: Batch) -> None:
         """Hold a batch until `index` is applied."""
-        self._count += 1
-        heappush(self._unapplied, (index, self._count, batch))
+        self._sequence += 1
+        heappush(self._unapplied, (index, self._sequence, batch))
 
     def applied(self, index: int) -> None:
         """Answer the reads that were waiting for `index` or an earlier one."""
@@ -115,11 +116,11 @@ class WaitingReads:
     def give_up(self, batch: Batch) -> None:
         """Cancel a batch. Cancelled batches are purged once they make up most of the heap."""
         batch.ready.clear()
-        self._given_up += 1
-        if 2 * self._given_up > len(self._unapplied):
+        self._cancelled_count += 1
+        if 2 * self._cancelled_count > len(self._unapplied):
             self._unapplied = [waiting for waiting in self._unapplied if waiting[2].ready]
             heapify(self._unapplied)
-            self._given_up = 0
+            self._cancelled_count = 0
 
     def refuse(self, read_id: int, error: KeyspaceError) -> None:
         """Refuse a batch whose confirmation failed."""
