@@ -89,11 +89,13 @@ class State:
     def from_fields(cls, fields: Any) -> State:
         """Parse the result of :meth:`fields`. Raises :class:`ProtocolError`."""
         try:
-            first = membership_from_bytes(fields["first"])
-            now = membership_from_bytes(fields["now"])
+            initial_members = membership_from_bytes(fields["first"])
+            current_members = membership_from_bytes(fields["now"])
             names = tuple(fields["names"])
             is_moved = fields.get("is_moved") is True
-            state = cls(fields["node"], fields["address"], fields["cluster"], first, now, names, is_moved)
+            state = cls(
+                fields["node"], fields["address"], fields["cluster"], initial_members, current_members, names, is_moved
+            )
         except (BadMessage, LookupError, TypeError) as error:
             raise ProtocolError(f"A node sent an invalid status: {error!r:.100}") from error
         texts = (state.node, state.address, state.cluster or "", *state.names)
@@ -145,17 +147,17 @@ class _Request:
 
 
 async def ask(
-    seeker: Applicant,
+    applicant: Applicant,
     address: str,
     frame: tuple[Any, ...],
     timeout_s: float = ASK_TIMEOUT_S,
     *,
     same_store: bool = False,
 ) -> Any:
-    """Send one request to a node, and return the reply.
+    """Send one request to a node on a new connection, and return the result in its reply.
 
     Arguments:
-        seeker: this node.
+        applicant: this node.
         address: the other node's address.
         frame: the request's name and arguments.
         timeout_s: the total timeout.
@@ -163,26 +165,27 @@ async def ask(
     Raises:
         KeyspaceError: the node did not answer, or returned an error.
     """
-    question = _Request(frame)
-    link = PeerLink(question, OutgoingHandshake(seeker.hello, seeker.credentials.secret), ANSWER_BYTES_MAX)
+    # As the link's owner, the request sends the frame as soon as the handshake is complete.
+    request = _Request(frame)
+    link = PeerLink(request, OutgoingHandshake(applicant.hello, applicant.credentials.secret), ANSWER_BYTES_MAX)
     try:
         async with asyncio.timeout(timeout_s):
-            await connect(link, address, seeker.credentials.tls)
-            answer = await question.answer
+            await connect(link, address, applicant.credentials.tls)
+            response = await request.answer
     except TimeoutError:
         raise NoConnection(f"No answer within {timeout_s:.0f} seconds.") from None
     finally:
         link.abort()
-        question.answer.cancel()
+        request.answer.cancel()
     if same_store:
-        require_same_store(seeker.hello, link.peer)
-    return _result_of(answer)
+        require_same_store(applicant.hello, link.peer)
+    return _result_of(response)
 
 
-def _result_of(answer: Any) -> Any:
-    """Return the result in ``("ok", result)``, or raise the error in ``(code, sentence, ...)``."""
-    if type(answer) is tuple and len(answer) >= 2:
-        status, content, *rest = answer
+def _result_of(response: Any) -> Any:
+    """Return the result in ``("ok", result)``, or raise the error in ``(code, message, ...)``."""
+    if type(response) is tuple and len(response) >= 2:
+        status, content, *rest = response
         if status == "ok" and not rest:
             return content
         if isinstance(status, str) and isinstance(content, str):
@@ -202,67 +205,81 @@ class NotYet(Exception):
 
 
 def decide(
-    seeker: Applicant, names: Sequence[str], answers: Mapping[str, State | KeyspaceError], draw: Callable[[], str]
+    applicant: Applicant,
+    names: Sequence[str],
+    answers: Mapping[str, State | KeyspaceError],
+    generate_cluster_id: Callable[[], str],
 ) -> Identity:
-    """Return the identity that a node started with ``--peer`` should save.
+    """Return the identity that a node started with ``--peer`` should save, given what the other nodes have reported.
+
+    If the cluster exists, the node adopts it, provided that it is one of the initial members. Otherwise the node with
+    the smallest name creates it. In a :class:`State`, ``first`` is the initial membership and ``now`` the current one.
 
     Arguments:
-        seeker: the node.
+        applicant: the node.
         names: the names of all initial members, including this node.
         answers: the state of each other node, or the error of asking it, by name.
-        draw: generates the id of a new cluster.
+        generate_cluster_id: returns the id for a new cluster.
     Returns:
         Its identity as a member of the cluster.
     Raises:
         NotYet: the caller should ask again.
         ConfigurationError, PeerRefused: the node can never become a member this way.
     """
-    identity = seeker.identity
-    states = {name: answer for name, answer in answers.items() if isinstance(answer, State)}
-    known = [state for state in states.values() if state.cluster]
-    clusters = sorted({state.cluster or "" for state in known})
+    identity = applicant.identity
+    states = {name: response for name, response in answers.items() if isinstance(response, State)}
+    clustered = [state for state in states.values() if state.cluster]
+    clusters = sorted({state.cluster or "" for state in clustered})
     if len(clusters) > 1:
         raise ConfigurationError(
             f"The nodes in --peer belong to different clusters: {', '.join(clusters)}. Check the addresses."
         )
-    for state in known:
+    for state in clustered:
         if identity.member_id in state.first.members:
             return identity.in_cluster(clusters[0], state.first)
-    for state in known:
+    for state in clustered:
+        # No node lists this one as an initial member. It is refused by any node that knows of members without it.
         if state.first.members or state.now.members:
             if identity.member_id in state.now.members:
                 continue
-            raise _is_no_member(seeker, state)
-    if known:
+            raise _not_a_member_error(applicant, state)
+    if clustered:
+        # The cluster exists, but a node that has joined it later cannot tell who founded it.
         raise NotYet(f"Waiting for a node that knows the initial members of cluster {clusters[0]}.")
-    _require_all(names, answers, states)
+    # No cluster exists yet.
+    _require_all_agree(names, answers, states)
     if identity.node != min(names):
         raise NotYet(f"Waiting for node {min(names)} to create the cluster.")
-    ids = {identity.member_id: (identity.node, seeker.hello.address)}
-    ids |= {state.node: (name, state.address) for name, state in states.items()}
-    info = {member: member_info(name, address) for member, (name, address) in ids.items()}
-    return identity.in_cluster(draw(), make_membership(ids, info=info))
+    founders = {identity.member_id: (identity.node, applicant.hello.address)}
+    founders |= {state.node: (name, state.address) for name, state in states.items()}
+    info = {member: member_info(name, address) for member, (name, address) in founders.items()}
+    return identity.in_cluster(generate_cluster_id(), make_membership(founders, info=info))
 
 
-def _is_no_member(seeker: Applicant, state: State) -> PeerRefused:
-    identity = seeker.identity
+def _not_a_member_error(applicant: Applicant, state: State) -> PeerRefused:
+    """Return the error for a node whose id the existing cluster does not list. ``state`` is from one of its nodes."""
+    identity = applicant.identity
+    # A member with the same name but another id means that this node has lost its data folder.
     namesakes = [member for member in state.now.members or state.first.members if name_of(member) == identity.node]
-    why = (
+    reason = (
         f"{identity.node} is a member, but this folder is empty. A member that lost its data must not vote"
         if namesakes
         else f"there is no node {identity.node} among its members"
     )
     return PeerRefused(
-        f"The cluster {state.cluster} already exists, and {why}. Nothing was changed. To let this node join as a fresh "
-        f"learner:\n  {seeker.rejoin([state.address])}"
+        f"The cluster {state.cluster} already exists, and {reason}. Nothing was changed. To let this node join as a fresh "
+        f"learner:\n  {applicant.rejoin([state.address])}"
     )
 
 
-def _require_all(
+def _require_all_agree(
     names: Sequence[str], answers: Mapping[str, State | KeyspaceError], states: Mapping[str, State]
 ) -> None:
-    """Check that all nodes have answered, and were started with the same members."""
-    missing = [f"{name} ({answer})" for name, answer in answers.items() if isinstance(answer, KeyspaceError)]
+    """Raise :class:`NotYet` unless all nodes have answered, and were started with the same members.
+
+    ``answers`` has the state or the error of every other node by name, and ``states`` only the states.
+    """
+    missing = [f"{name} ({response})" for name, response in answers.items() if isinstance(response, KeyspaceError)]
     if missing:
         raise NotYet(f"Waiting to reach {'; '.join(missing)}")
     for name, state in states.items():
@@ -279,7 +296,7 @@ class Bootstrap:
     """Forms a cluster with the nodes named by ``--peer``.
 
     Arguments:
-        seeker: the node.
+        applicant: the node.
         others: the addresses of the other nodes, by name.
         store: saves the node's identity durably.
         tell: receives the reason why the node is waiting.
@@ -287,28 +304,28 @@ class Bootstrap:
 
     def __init__(
         self,
-        seeker: Applicant,
+        applicant: Applicant,
         others: Mapping[str, str],
         store: Callable[[Identity], None],
         tell: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        self._seeker = seeker
-        self._tell = tell
+        self._applicant = applicant
+        self._report_waiting = tell
         self._others = dict(others)
-        self._names = tuple(sorted({seeker.identity.node, *others}))
-        self._store = store
-        self._called = asyncio.Event()
+        self._names = tuple(sorted({applicant.identity.node, *others}))
+        self._save_identity = store
+        self._was_asked = asyncio.Event()
         self._log = RateLimitedLog(logger, 10.0)
 
-    def answer(self, peer: PeerHello, frame: tuple[Any, ...], take: Answer) -> None:
+    def answer(self, peer: PeerHello, frame: tuple[Any, ...], reply: Answer) -> None:
         """Answer a discovery request from another node."""
-        identity = self._seeker.identity
+        identity = self._applicant.identity
         if frame == (STATE,):
-            take(State(identity.member_id, self._seeker.hello.address, names=self._names).fields())
+            reply(State(identity.member_id, self._applicant.hello.address, names=self._names).fields())
             # This node may be the last one that was missing.
-            self._called.set()
+            self._was_asked.set()
         else:
-            take(NoLeader(f"Node {identity.node} has not joined a cluster yet."))
+            reply(NoLeader(f"Node {identity.node} has not joined a cluster yet."))
 
     async def run(self) -> Identity:
         """Poll the other nodes until the cluster exists.
@@ -319,30 +336,31 @@ class Bootstrap:
             ConfigurationError, PeerRefused: the node can never become a member this way.
         """
         while True:
-            self._called.clear()
-            found = await asyncio.gather(*map(self._ask, self._others.values()))
+            self._was_asked.clear()
+            responses = await asyncio.gather(*map(self._ask_for_state, self._others.values()))
             try:
                 identity = decide(
-                    self._seeker, self._names, dict(zip(self._others, found, strict=True)), new_cluster_id
+                    self._applicant, self._names, dict(zip(self._others, responses, strict=True)), new_cluster_id
                 )
             except NotYet as reason:
-                self._tell(str(reason))
+                self._report_waiting(str(reason))
                 self._log.log(
-                    logging.WARNING, (), f"Node {self._seeker.identity.node} has not joined a cluster yet. {reason}"
+                    logging.WARNING, (), f"Node {self._applicant.identity.node} has not joined a cluster yet. {reason}"
                 )
             else:
-                self._store(identity)
+                self._save_identity(identity)
                 _log_bootstrap(identity)
                 return identity
+            # Pause before the next poll, but only until another node asks this one: it may be the missing one.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_AGAIN_S):
-                    await self._called.wait()
+                    await self._was_asked.wait()
             # Limit the rate, since two nodes can keep waking each other.
             await asyncio.sleep(ASK_AGAIN_S / 10)
 
-    async def _ask(self, address: str) -> State | KeyspaceError:
+    async def _ask_for_state(self, address: str) -> State | KeyspaceError:
         try:
-            return State.from_fields(await ask(self._seeker, address, (STATE,)))
+            return State.from_fields(await ask(self._applicant, address, (STATE,)))
         except KeyspaceError as error:
             return error
 
@@ -362,24 +380,27 @@ def _log_bootstrap(identity: Identity) -> None:
 # --- Joining ----------------------------------------------------------------------------------------------------------
 
 
-async def _is_name_taken(seeker: Applicant, leader_address: str) -> bool:
+async def _is_name_taken(applicant: Applicant, leader_address: str) -> bool:
     """Return whether this node could join once a member with its name, at another address, is removed."""
     try:
-        leader = State.from_fields(await ask(seeker, leader_address, (STATE,), same_store=True))
+        leader = State.from_fields(await ask(applicant, leader_address, (STATE,), same_store=True))
     except KeyspaceError:
         return False
     return any(
-        name_of(member) == seeker.hello.name and address_of(leader.now, member) not in (None, seeker.hello.address)
+        name_of(member) == applicant.hello.name
+        and address_of(leader.now, member) not in (None, applicant.hello.address)
         for member in leader.now.members
         if member != leader.node
     )
 
 
-async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Identity], None]) -> Identity:
+async def join(applicant: Applicant, addresses: Sequence[str], store: Callable[[Identity], None]) -> Identity:
     """Join a cluster as a learner: ask until its leader has added this node.
 
+    The addresses are tried in turn. If a node names the leader, that address is tried next.
+
     Arguments:
-        seeker: the node.
+        applicant: the node.
         addresses: members of the cluster.
         store: saves the node's identity durably.
     Returns:
@@ -389,27 +410,31 @@ async def join(seeker: Applicant, addresses: Sequence[str], store: Callable[[Ide
     """
     log = RateLimitedLog(logger, 10.0)
     turn = 0
-    hint = ""
+    leader_hint = ""
     while True:
-        address = hint or addresses[turn % len(addresses)]
-        turn = turn + (not hint)
-        hint = ""
+        address = leader_hint or addresses[turn % len(addresses)]
+        # Following a hint does not use up the turn of a listed address.
+        turn = turn + (not leader_hint)
+        leader_hint = ""
         try:
-            answer = await ask(seeker, address, (JOIN,), JOIN_TIMEOUT_S)
-            if not isinstance(answer, dict) or not isinstance(answer.get("cluster"), str):
+            response = await ask(applicant, address, (JOIN,), JOIN_TIMEOUT_S)
+            if not isinstance(response, dict) or not isinstance(response.get("cluster"), str):
                 raise ProtocolError("The reply is not from a keyspace node.")
         except (PeerRefused, ConfigurationError) as error:
-            is_taken = type(error) is PeerRefused and await _is_name_taken(seeker, address)
-            remedy = f" To remove it, run:\n  {seeker.remove(addresses)}" if is_taken else ""
+            # Asking again would not help. If an old member holds this node's name, say how to remove it.
+            is_name_taken = type(error) is PeerRefused and await _is_name_taken(applicant, address)
+            remedy = f" To remove it, run:\n  {applicant.remove(addresses)}" if is_name_taken else ""
             raise type(error)(f"The node at {address} refused the request to join. {error}{remedy}") from error
         except KeyspaceError as error:
             log.log(logging.WARNING, (address, type(error)), f"Cannot join through {address} yet: {error}")
             if isinstance(error, NotLeader) and error.address and error.address != address:
-                hint = error.address
+                leader_hint = error.address
             else:
+                # Pause only after a whole round of the addresses.
                 await asyncio.sleep(JOIN_AGAIN_S if turn % len(addresses) == 0 else 0)
             continue
-        identity = seeker.identity.in_cluster(answer["cluster"], Membership())
+        # The membership stays empty: the node learns it from the leader's log.
+        identity = applicant.identity.in_cluster(response["cluster"], Membership())
         store(identity)
         logger.info(
             "Node %s has joined cluster %s as a learner. Once it has caught up, it can be promoted to a voter.",

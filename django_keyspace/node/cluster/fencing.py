@@ -67,7 +67,7 @@ class StartHistory:
 
     def started(self, address: str, host: str, digits: str, *, is_moved: bool = False) -> StartHistory:
         """Return the record after another start."""
-        start = f"{_number(self.start) + 1}.{digits}"
+        start = f"{_start_counter(self.start) + 1}.{digits}"
         return StartHistory(address, host, (*self.starts, start)[-STARTS_KEPT:], is_moved)
 
     def has_seen(self, start: str) -> bool:
@@ -78,26 +78,27 @@ class StartHistory:
             return False
         # Starts before the oldest recorded one cannot be checked. A malformed id has the number 0.
         oldest = self.starts[0]
-        return 0 < _number(start) < _number(oldest)
+        return 0 < _start_counter(start) < _start_counter(oldest)
 
 
-def _number(start: str) -> int:
-    number = start.partition(".")[0]
-    return int(number) if number.isascii() and number.isdigit() else 0
+def _start_counter(start: str) -> int:
+    """Return the counter in the id of a start, or 0 if the id is malformed."""
+    counter = start.partition(".")[0]
+    return int(counter) if counter.isascii() and counter.isdigit() else 0
 
 
 def read_start_history(disk: Disk) -> StartHistory | None:
     """Return a folder's record of its starts, or None if it is missing or unreadable."""
-    found = _read(disk, PLACE_FILE)
+    record = _read_json(disk, PLACE_FILE)
     try:
-        if not found:
+        if not record:
             return None
-        starts = tuple(map(str, found["starts"]))
+        starts = tuple(map(str, record["starts"]))
         return StartHistory(
-            address=str(found["address"]),
-            host=str(found["host"]),
+            address=str(record["address"]),
+            host=str(record["host"]),
             starts=starts,
-            is_moved=found.get("is_moved") is True,
+            is_moved=record.get("is_moved") is True,
         )
     except (KeyError, TypeError):
         logger.warning("%s is invalid and will be rewritten", PLACE_FILE)
@@ -109,12 +110,13 @@ def write_start_history(disk: Disk, history: StartHistory) -> None:
     replace_file(disk, PLACE_FILE, json.dumps(asdict(history)).encode() + b"\n")
 
 
-def _read(disk: Disk, name: str) -> dict[str, Any]:
+def _read_json(disk: Disk, name: str) -> dict[str, Any]:
+    """Return the object in a JSON file. It is empty if the file is missing or does not hold an object."""
     try:
-        found = json.loads(read_file(disk, name)) if disk.exists(name) else {}
+        content = json.loads(read_file(disk, name)) if disk.exists(name) else {}
     except ValueError:
-        found = {}
-    return found if isinstance(found, dict) else {}
+        content = {}
+    return content if isinstance(content, dict) else {}
 
 
 def new_digits() -> str:
@@ -140,7 +142,9 @@ class Fence:
         self._disk = disk
         self._save = save
         self.history = history
-        self._met = {key: str(value) for key, value in _read(disk, MET_FILE).items()} if disk is not None else {}
+        self._last_starts = (
+            {key: str(value) for key, value in _read_json(disk, MET_FILE).items()} if disk is not None else {}
+        )
 
     @classmethod
     def begin(
@@ -163,14 +167,14 @@ class Fence:
         Raises:
             DiskFailed: the record could not be written.
         """
-        before = read_start_history(disk) or StartHistory(address)
-        history = before.started(address, socket.gethostname(), digits or new_digits(), is_moved=is_moved)
+        previous = read_start_history(disk) or StartHistory(address)
+        history = previous.started(address, socket.gethostname(), digits or new_digits(), is_moved=is_moved)
         try:
             write_start_history(disk, history)
         except NoSpace as error:
             # A node must start on a full disk to serve reads and deletes, so it reuses its previous start.
             logger.warning("Could not record this start: %s", error)
-            history = replace(before, address=address, is_moved=is_moved)
+            history = replace(previous, address=address, is_moved=is_moved)
         return cls(disk, history, save)
 
     @property
@@ -180,15 +184,15 @@ class Fence:
 
     def last_start(self, member: str) -> str:
         """Return the last start of another member that this node has linked to, or an empty string."""
-        return self._met.get(member, "")
+        return self._last_starts.get(member, "")
 
     def met(self, member: str, start: str) -> None:
         """Remember the start of a member that has linked to this node."""
-        if not start or self._met.get(member) == start:
+        if not start or self._last_starts.get(member) == start:
             return
-        self._met[member] = start
+        self._last_starts[member] = start
         if self._disk is not None:
-            content = json.dumps(self._met).encode() + b"\n"
+            content = json.dumps(self._last_starts).encode() + b"\n"
             self._save(lambda: self._write_met(content))
 
     def _write_met(self, content: bytes) -> None:
@@ -219,6 +223,7 @@ class DuplicateMembers:
     """Tracks members whose identity is used by two processes."""
 
     def __init__(self) -> None:
+        # By member id: where the duplicate runs, when it was first seen, and when it was last seen.
         self._seen: dict[str, tuple[str, float, float]] = {}
 
     def note(self, member: str, address: str, host: str, *, is_sure: bool = False) -> None:
@@ -231,17 +236,19 @@ class DuplicateMembers:
                 only if it keeps connecting.
         """
         now_s = monotonic()
-        _, since_s, last_s = self._seen.get(member, ("", now_s, now_s))
-        if now_s - last_s > DOUBLE_S:
-            since_s = now_s
-        place = f"{address} on {host}" if host else address
-        self._seen[member] = place, float("-inf") if is_sure else since_s, now_s
+        _, first_seen_s, last_seen_s = self._seen.get(member, ("", now_s, now_s))
+        # An old sighting has nothing to do with this one.
+        if now_s - last_seen_s > DOUBLE_S:
+            first_seen_s = now_s
+        location = f"{address} on {host}" if host else address
+        # recent() reports a duplicate once its sightings span some seconds. With minus infinity, they do at once.
+        self._seen[member] = location, float("-inf") if is_sure else first_seen_s, now_s
 
     def recent(self) -> dict[str, str]:
-        """Return the duplicates that were seen within the last minute, by member id."""
+        """Return where each duplicate runs that was seen within the last minute, by member id."""
         now_s = monotonic()
         return {
-            member: place
-            for member, (place, since_s, last_s) in self._seen.items()
-            if now_s - last_s < DOUBLE_S and last_s - since_s > SILENCE_S
+            member: location
+            for member, (location, first_seen_s, last_seen_s) in self._seen.items()
+            if now_s - last_seen_s < DOUBLE_S and last_seen_s - first_seen_s > SILENCE_S
         }

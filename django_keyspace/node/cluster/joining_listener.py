@@ -36,12 +36,14 @@ class JoiningConnection(asyncio.Protocol):
         if transport is None:
             return
         try:
+            # This is empty until the first frame is complete.
             bodies = self._reader.feed(data)
             message = Decoder().decode(bodies[0]) if bodies else None
         except KeyspaceError:
             transport.close()
             return
         if is_peer_hello(message):
+            # A peer link replaces this object as the connection's protocol, and continues with the handshake.
             self._peers.accept().take_over(transport, message, self._reader)
         elif bodies:
             error = NoLeader(f"Node {self._name} is waiting for the other nodes of its cluster. Nothing was done.")

@@ -82,7 +82,7 @@ class PeerLink(asyncio.Protocol):
 
     Arguments:
         owner: receives the link's events.
-        greeting: this side's handshake.
+        handshake: this side's handshake.
         frame_bytes_max: the size limit of a frame, whole or in pieces.
         expected: the member that this node dialled; None for an incoming connection.
 
@@ -99,25 +99,28 @@ class PeerLink(asyncio.Protocol):
     def __init__(
         self,
         owner: LinkOwner,
-        greeting: OutgoingHandshake | IncomingHandshake,
+        handshake: OutgoingHandshake | IncomingHandshake,
         frame_bytes_max: int,
         expected: str | None = None,
     ) -> None:
         self.expected = expected
         self.caller = UNKNOWN_CALLER
         self._owner = owner
-        self._greeting = greeting
+        self._handshake = handshake
         self._frame_bytes_max = frame_bytes_max
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
+        # Until the handshake is complete, frames must be small, and are read one at a time.
         self._reader = FrameReader(HELLO_BYTES_MAX)
         self._reader.one_by_one = True
         self._decode = Decoder().decode
         self._encode = Encoder(frame_bytes_max).encode
+        # The pieces of the long frame that is being received.
         self._pieces = ArrivingBody()
+        # One queue, and its size, for each kind of frame: URGENT, APPENDS and SNAPSHOTS.
         self._queues: tuple[deque[bytes | LongFrame], ...] = (deque(), deque(), deque())
         self._queued_bytes = [0, 0, 0]
-        self._long: tuple[bytes | LongFrame, int, int] | None = (
+        self._long_in_progress: tuple[bytes | LongFrame, int, int] | None = (
             None  # the long frame being sent, the offset reached, and its kind
         )
         self._paused = False
@@ -130,19 +133,19 @@ class PeerLink(asyncio.Protocol):
     @property
     def peer(self) -> PeerHello:
         """The other node's hello. Available only after the handshake."""
-        if self._greeting.peer is None:
+        if self._handshake.peer is None:
             raise NoConnection("The other node has not identified itself.")
-        return self._greeting.peer
+        return self._handshake.peer
 
     @property
     def is_greeted(self) -> bool:
         """Whether the other node's hello has arrived."""
-        return self._greeting.peer is not None
+        return self._handshake.peer is not None
 
     @property
     def owes_proof(self) -> bool:
         """Whether the other side has connected and sent its hello, but has not proved that it knows the secret."""
-        return isinstance(self._greeting, IncomingHandshake) and self._greeting.owes_proof
+        return isinstance(self._handshake, IncomingHandshake) and self._handshake.owes_proof
 
     @property
     def shows_certificate(self) -> bool:
@@ -153,7 +156,7 @@ class PeerLink(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake."""
-        self._begin_with(transport)
+        self._start_handshake(transport)
 
     def take_over(self, transport: asyncio.Transport, hello: Any, reader: FrameReader) -> None:
         """Take over a connection whose first message another protocol object has read.
@@ -165,46 +168,55 @@ class PeerLink(asyncio.Protocol):
         """
         transport.set_protocol(self)
         self.caller = caller_of(transport)
-        self._begin_with(transport)
+        self._start_handshake(transport)
         self._reader = reader
         try:
-            self._greet(hello)
+            self._advance_handshake(hello)
         except KeyspaceError as error:
             self.refuse(error)
+        # Process the data that the reader still holds.
         self.data_received(b"")
 
-    def _begin_with(self, transport: asyncio.BaseTransport) -> None:
+    def _start_handshake(self, transport: asyncio.BaseTransport) -> None:
         self._transport = stream = cast("asyncio.Transport", transport)
         stream.set_write_buffer_limits(high=OUTPUT_BYTES_HIGH)
-        _send_little_ahead(stream)
+        _limit_kernel_buffers(stream)
         self._timer = asyncio.get_running_loop().call_later(GREETING_TIMEOUT_S, self._handshake_timed_out)
-        self._send_messages(self._greeting.first())
+        self._send_messages(self._handshake.first())
 
     def data_received(self, data: bytes) -> None:
         """Process received bytes."""
         self.heard_s = monotonic()
         if self._transport is not None:
             try:
-                self._take(data)
+                self._process_data(data)
             except KeyspaceError as error:
                 self.refuse(error)
 
-    def _take(self, data: bytes) -> None:
+    def _process_data(self, data: bytes) -> None:
+        """Parse received bytes: first the messages of the handshake, and then frames, which go to the owner.
+
+        Raises :class:`KeyspaceError` for invalid data, or if the other node has refused this one. The frames before
+        that point are still delivered.
+        """
         while not self.is_up:
             bodies = self._reader.feed(data)
             if not bodies or self._transport is None:
                 return
+            # The reader keeps the rest of the data, so it must not be fed again.
             data = b""
-            self._greet(self._decode(bodies[0]))
+            self._advance_handshake(self._decode(bodies[0]))
         frames: list[Any] = []
         try:
             whole_bodies: list[Any] = self._reader.feed(data)  # none is longer than a piece, so all are bytes
             for body in whole_bodies:
-                first = body[0]
-                if first > ALIVE:
+                first_byte = body[0]
+                # A whole frame begins with a higher byte than the markers MORE, LAST and ALIVE. Keep-alives are
+                # skipped.
+                if first_byte > ALIVE:
                     frames.append(self._decode(body))
-                elif first != ALIVE and (whole := self._take_piece(body, is_last=first == LAST)):
-                    frames.append(self._decode(whole))
+                elif first_byte != ALIVE and (long_body := self._add_piece(body, is_last=first_byte == LAST)):
+                    frames.append(self._decode(long_body))
             # Nothing follows a refusal, so only the last frame can be one.
             refusal = connection_error(frames[-1]) if frames else None
             if refusal is not None:
@@ -214,7 +226,7 @@ class PeerLink(asyncio.Protocol):
             if frames:
                 self._owner.link_frames(self, frames)
 
-    def _take_piece(self, body: bytes, *, is_last: bool) -> ArrivingBody | None:
+    def _add_piece(self, body: bytes, *, is_last: bool) -> ArrivingBody | None:
         """Add a piece to the current long frame. Returns the whole frame after its last piece."""
         pieces = self._pieces
         if len(pieces) + len(body) - 1 > self._frame_bytes_max:
@@ -233,7 +245,7 @@ class PeerLink(asyncio.Protocol):
         """Resume sending."""
         self._paused = False
         # Deferred, because writing could pause again while the transport is still calling this method.
-        asyncio.get_running_loop().call_soon(self._send_waiting)
+        asyncio.get_running_loop().call_soon(self._send_queued)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Report the closed connection to the owner."""
@@ -243,7 +255,7 @@ class PeerLink(asyncio.Protocol):
             self._timer.cancel()
         if not self._is_down:
             self._is_down = True
-            self._owner.link_down(self, self.refusal or _explained(error))
+            self._owner.link_down(self, self.refusal or _translate_error(error))
 
     # Sending
 
@@ -259,21 +271,24 @@ class PeerLink(asyncio.Protocol):
         transport = self._transport
         if transport is None or not self.is_up:
             return False
+        # Fast path: long_frame() avoids copying a single large entry, and returns None for any other message.
+        # Its result is not bytes, but its slices are, hence data[:] below.
         data = (long_frame(frame) if kind == APPENDS else None) or self._encode(frame)
         size = len(data)
         is_large = size > PIECE_BYTES
         if is_large and kind == URGENT:
             kind = APPENDS  # it travels in pieces, between which the heartbeats must be able to pass
-        if not is_large and not self._paused and self._long is None:  # nothing is waiting to be sent
+        if not is_large and not self._paused and self._long_in_progress is None:  # nothing is waiting to be sent
             transport.write(data[:])
             self.sent_s = monotonic()
             return True
+        # An empty queue takes a frame of any size.
         if self._queued_bytes[kind] and self._queued_bytes[kind] + size > SHARES[kind]:
             self.dropped += 1
             return False
         self._queued_bytes[kind] += size
         self._queues[kind].append(data)
-        self._send_waiting()
+        self._send_queued()
         return True
 
     def keep_alive(self) -> None:
@@ -282,35 +297,41 @@ class PeerLink(asyncio.Protocol):
             self._transport.write(_ALIVE_FRAME)
             self.sent_s = monotonic()
 
-    def _send_waiting(self) -> None:
-        """Send queued frames: urgent ones first, then the rest of a long frame, then appends, then snapshots."""
-        pieces = 0
+    def _send_queued(self) -> None:
+        """Send queued frames until the queues are empty or the transport's buffer is full.
+
+        Urgent frames go first, then the rest of a long frame, then appends, then snapshots.
+        """
+        pieces_sent = 0
         while (transport := self._transport) is not None and not self._paused:
+            # The queues are in order of priority, so this is the most urgent kind that has a frame, or None.
             kind = next((kind for kind, queue in enumerate(self._queues) if queue), None)
-            if kind != URGENT and self._long is not None:
-                if pieces == PIECES_MAX:  # yield to the loop, above all for heartbeats
-                    asyncio.get_running_loop().call_soon(self._send_waiting)
+            if kind != URGENT and self._long_in_progress is not None:
+                if pieces_sent == PIECES_MAX:  # yield to the loop, above all for heartbeats
+                    asyncio.get_running_loop().call_soon(self._send_queued)
                     break
-                pieces += 1
-                transport.write(self._next_piece(*self._long))
+                pieces_sent += 1
+                transport.write(self._next_piece(*self._long_in_progress))
             elif kind is None:
                 break
             else:
-                self._start(transport, kind)
+                self._start_next_frame(transport, kind)
         self.sent_s = monotonic()
 
-    def _start(self, transport: asyncio.Transport, kind: int) -> None:
+    def _start_next_frame(self, transport: asyncio.Transport, kind: int) -> None:
+        """Send the next frame of a queue, or make it the long frame in progress if it has to go in pieces."""
         data = self._queues[kind].popleft()
         if len(data) <= PIECE_BYTES:
             self._queued_bytes[kind] -= len(data)
             transport.write(data[:])
         else:
-            self._long = data, HEADER_BYTES, kind
+            # The frame's own header is skipped, since each piece gets one.
+            self._long_in_progress = data, HEADER_BYTES, kind
 
     def _next_piece(self, data: bytes | LongFrame, begin: int, kind: int) -> bytes:
         end = min(begin + PIECE_BYTES, len(data))
         is_last = end == len(data)
-        self._long = None if is_last else (data, end, kind)
+        self._long_in_progress = None if is_last else (data, end, kind)
         if is_last:
             self._queued_bytes[kind] -= len(data)
         marker = bytes((LAST if is_last else MORE,))
@@ -324,20 +345,21 @@ class PeerLink(asyncio.Protocol):
 
     # Handshake and closing
 
-    def _greet(self, message: Any) -> None:
-        greeting = self._greeting
-        answers = greeting.take(message)
-        if greeting.done:
+    def _advance_handshake(self, message: Any) -> None:
+        """Pass the handshake a received message, and send its replies. If that completes it, the link is up."""
+        handshake = self._handshake
+        replies = handshake.take(message)
+        if handshake.done:
             if self._timer is not None:
                 self._timer.cancel()
             self._reader.one_by_one = False
             # The limit fits one piece, or a whole frame of that size.
             self._reader.frame_bytes_max = PIECE_BYTES + HEADER_BYTES
-            self._send_messages(answers)
+            self._send_messages(replies)
             self.is_up = True
             self._owner.link_up(self)
         else:
-            self._send_messages(answers)
+            self._send_messages(replies)
 
     def _handshake_timed_out(self) -> None:
         self.refuse(ProtocolError(f"No handshake within {GREETING_TIMEOUT_S:.0f} seconds."))
@@ -364,7 +386,7 @@ class PeerLink(asyncio.Protocol):
             self._transport.abort()
 
 
-def _send_little_ahead(transport: asyncio.Transport) -> None:
+def _limit_kernel_buffers(transport: asyncio.Transport) -> None:
     """Keep the kernel's send and receive buffers small, since urgent frames cannot overtake data in them."""
     connection: Any = transport.get_extra_info("socket")
     if connection is None or connection.family == getattr(socket, "AF_UNIX", None):
@@ -376,7 +398,7 @@ def _send_little_ahead(transport: asyncio.Transport) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, _NOT_SENT_BYTES)
 
 
-def _explained(error: Exception | None) -> KeyspaceError | None:
+def _translate_error(error: Exception | None) -> KeyspaceError | None:
     """Translate a connection error into a :class:`KeyspaceError`."""
     if error is None or isinstance(error, KeyspaceError):
         return error

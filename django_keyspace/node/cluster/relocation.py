@@ -40,7 +40,10 @@ class KnownElsewhere(ConfigurationError):
 
 
 def decide(member: str, address: str, membership: Membership, states: Sequence[State]) -> Moved | None:
-    """Tell a moved folder from a copy.
+    """Tell a moved folder from a copy, by what the other members report.
+
+    In a member's state, ``now`` is the membership as that member knows it. ``is_moved`` means that the member is itself
+    at an address that the cluster has not recorded.
 
     Arguments:
         member: the id of the node.
@@ -48,31 +51,35 @@ def decide(member: str, address: str, membership: Membership, states: Sequence[S
         membership: the members according to its own log.
         states: the states that other nodes have reported.
     Returns:
-        None if the cluster knows the node at its address; otherwise the members that were moved with it.
+        None if the cluster knows the node at its address. Otherwise the recorded and the actual address of each member
+        that was moved with it, by id.
     Raises:
         NodeRemoved: the node is no longer a member.
         KnownElsewhere: only an operator can tell a move from a copy.
         NotYet: too few members have answered.
     """
-    known = addresses_of(membership)
+    recorded_addresses = addresses_of(membership)
     others = [state for state in states if state.node in membership.members and state.node != member]
     for state in others:
         if member in state.now.retired:
             raise NodeRemoved(f"Node {name_of(member)} was removed from its cluster, and its id is never used again.")
         if not state.is_moved and address_of(state.now, member) == address:
             return None
-    at_home = next((state for state in others if not state.is_moved), None)
-    if at_home is not None:
-        where = address_of(at_home.now, member) or known.get(member, "another address")
+    unmoved = next((state for state in others if not state.is_moved), None)
+    if unmoved is not None:
+        old_address = address_of(unmoved.now, member) or recorded_addresses.get(member, "another address")
         raise KnownElsewhere(
-            f"Node {name_of(at_home.node)} of the same cluster runs at {at_home.address}, and knows this member at {where}."
+            f"Node {name_of(unmoved.node)} of the same cluster runs at {unmoved.address}, and knows this member at {old_address}."
         )
-    moved = {state.node: (known.get(state.node, ""), state.address) for state in others}
+    # Every member that has answered has moved too. With a majority of the voters, the whole cluster was moved.
+    moved = {state.node: (recorded_addresses.get(state.node, ""), state.address) for state in others}
     voters = membership.voters
-    present = {member, *moved} & set(voters)
-    if 2 * len(present) <= len(voters):
+    present_voters = {member, *moved} & set(voters)
+    if 2 * len(present_voters) <= len(voters):
         missing = ", ".join(
-            f"{name_of(voter)} ({known.get(voter, 'no address')})" for voter in voters if voter not in present
+            f"{name_of(voter)} ({recorded_addresses.get(voter, 'no address')})"
+            for voter in voters
+            if voter not in present_voters
         )
         raise NotYet(
             f"No member of its cluster answers at its old address: {missing}. If all nodes were moved, start each with "
@@ -85,60 +92,70 @@ class Relocation:
     """Holds back a member at a new address until it is clear that the member was moved.
 
     Arguments:
-        seeker: the node.
+        applicant: the node.
         membership: the members according to its own log.
         addresses: further addresses to try, from ``--peer`` and ``--join``.
         tell: receives the reason why the node is waiting.
     """
 
     def __init__(
-        self, seeker: Applicant, membership: Membership, addresses: Sequence[str], tell: Callable[[str], None]
+        self, applicant: Applicant, membership: Membership, addresses: Sequence[str], tell: Callable[[str], None]
     ) -> None:
-        self._seeker = seeker
+        self._applicant = applicant
         self._membership = membership
-        own = seeker.hello.address
-        known = [address for node, address in addresses_of(membership).items() if node != seeker.identity.member_id]
-        self._addresses = sorted({*known, *addresses} - {own})
-        self._tell = tell
+        own_address = applicant.hello.address
+        recorded_addresses = [
+            address for node, address in addresses_of(membership).items() if node != applicant.identity.member_id
+        ]
+        self._addresses = sorted({*recorded_addresses, *addresses} - {own_address})
+        self._report_waiting = tell
         self._log = RateLimitedLog(logger, 10.0)
 
-    def answer(self, peer: PeerHello, frame: tuple[Any, ...], take: Answer) -> None:
+    def answer(self, peer: PeerHello, frame: tuple[Any, ...], reply: Answer) -> None:
         """Answer a discovery request from another node."""
-        identity = self._seeker.identity
+        identity = self._applicant.identity
         if frame == (STATE,):
-            address = self._seeker.hello.address
+            address = self._applicant.hello.address
             cluster = identity.cluster
-            take(
+            reply(
                 State(identity.member_id, address, cluster, identity.members, self._membership, is_moved=True).fields()
             )
         else:
-            take(NoLeader(f"Node {identity.node} is still waiting for its cluster."))
+            reply(NoLeader(f"Node {identity.node} is still waiting for its cluster."))
 
     async def run(self) -> Moved | None:
-        """Ask the others until :func:`decide` no longer raises :class:`NotYet`, and return its result."""
-        identity = self._seeker.identity
-        address = self._seeker.hello.address
-        give_up_s = monotonic() + PATIENCE_S
+        """Ask the other members until :func:`decide` can tell whether this folder was moved, and return its result.
+
+        Raises:
+            NodeRemoved: the node is no longer a member.
+            KnownElsewhere: the cluster still knows the node at another address after ``PATIENCE_S``.
+        """
+        identity = self._applicant.identity
+        address = self._applicant.hello.address
+        deadline_s = monotonic() + PATIENCE_S
         while True:
             states = [
-                state for state in await asyncio.gather(*map(self._ask, self._addresses)) if isinstance(state, State)
+                state
+                for state in await asyncio.gather(*map(self._ask_for_state, self._addresses))
+                if isinstance(state, State)
             ]
-            same = [state for state in states if state.cluster == identity.cluster]
+            same_cluster = [state for state in states if state.cluster == identity.cluster]
             try:
-                return decide(identity.member_id, address, self._membership, same)
+                return decide(identity.member_id, address, self._membership, same_cluster)
             except NotYet as reason:
-                self._tell(str(reason))
+                self._report_waiting(str(reason))
                 self._log.log(
                     logging.WARNING, (), f"Node {identity.node} is waiting at its new address, {address}. {reason}"
                 )
             except KnownElsewhere as reason:
-                self._tell(str(reason))
-                if monotonic() > give_up_s:
+                self._report_waiting(str(reason))
+                # A leader whose --peer names the new address may be about to record it, so this is not final at first.
+                if monotonic() > deadline_s:
                     raise
             await asyncio.sleep(ASK_AGAIN_S)
 
-    async def _ask(self, address: str) -> State | KeyspaceError:
+    async def _ask_for_state(self, address: str) -> State | KeyspaceError:
         try:
-            return State.from_fields(await ask(self._seeker, address, (STATE,)))
+            return State.from_fields(await ask(self._applicant, address, (STATE,)))
         except KeyspaceError as error:
             return error

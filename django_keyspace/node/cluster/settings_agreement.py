@@ -15,25 +15,26 @@ def require_same_store(own: PeerHello, peer: PeerHello) -> None:
     Raises:
         PeerRefused: they differ.
     """
+    # These are the number of databases and the largest value. The third item, max_bytes, may differ.
     if peer.store[:2] != own.store[:2]:
         raise PeerRefused(
-            f"Node {peer.name} has {_words(peer.store)}, but node {own.name} has {_words(own.store)}. These settings must "
-            "be equal on all nodes. Restart the node that differs."
+            f"Node {peer.name} has {_describe_store(peer.store)}, but node {own.name} has {_describe_store(own.store)}. "
+            "These settings must be equal on all nodes. Restart the node that differs."
         )
     if peer.lease != own.lease:
         raise PeerRefused(
-            f"Node {peer.name} has {_lease_words(peer.lease)}, but node {own.name} has {_lease_words(own.lease)}. Lease "
+            f"Node {peer.name} has {_describe_lease(peer.lease)}, but node {own.name} has {_describe_lease(own.lease)}. Lease "
             "reads require the same --lease-drift-max and --election-timeout-ms on all nodes. Restart the node that "
             "differs."
         )
 
 
-def _words(store: tuple[int, ...]) -> str:
+def _describe_store(store: tuple[int, ...]) -> str:
     databases, value_bytes_max = (*store, 0, 0)[:2]
     return f"{databases} databases and values of up to {value_bytes_max:,} bytes"
 
 
-def _lease_words(lease: tuple[int, ...]) -> str:
+def _describe_lease(lease: tuple[int, ...]) -> str:
     drift, timeout_ms = (*lease, 0, 0)[:2]
     return (
         f"leases with a drift of {drift / 1e6:g} and an election timeout of {timeout_ms:,} ms" if drift else "no leases"

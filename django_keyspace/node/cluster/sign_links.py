@@ -20,17 +20,23 @@ from django_keyspace.node.io.standby import others_work_ms
 async def send_signs(
     peers: Peers, sign: Callable[[float], tuple[Any, ...] | None], pause_ms: Callable[[], int]
 ) -> None:
-    """After each pause, send all members the frame that ``sign`` returns, if any: see :meth:`RaftDriver.sign`."""
-    links: dict[PeerLink, SignLink] = {}
+    """Run the standby thread's loop, which tells the other members that this node is alive while its main loop is busy.
+
+    Arguments:
+        peers: the node's main links. Each outgoing one gets a :class:`SignLink`, if its member accepts signs.
+        sign: given the other threads' processor time, returns the frame to send, or None if none is needed.
+        pause_ms: returns how long to sleep before the next check.
+    """
+    sign_links: dict[PeerLink, SignLink] = {}
     while True:
-        wanted = peers.links_for_signs()
-        for main in links.keys() - wanted:
-            links.pop(main).task.cancel()
-        for main in wanted - links.keys():
-            links[main] = SignLink(peers, main.peer.node)
+        main_links = peers.links_for_signs()
+        for main_link in sign_links.keys() - main_links:
+            sign_links.pop(main_link).task.cancel()
+        for main_link in main_links - sign_links.keys():
+            sign_links[main_link] = SignLink(peers, main_link.peer.node)
         if (frame := sign(others_work_ms())) is not None:
-            for link in links.values():
-                link.send(frame)
+            for sign_link in sign_links.values():
+                sign_link.send(frame)
         await asyncio.sleep(pause_ms() / 1000)
 
 
@@ -43,6 +49,7 @@ class SignLink:
         self.task = asyncio.create_task(self._keep_open(peers, member))
 
     async def _keep_open(self, peers: Peers, member: str) -> None:
+        """Connect, send keep-alives until the link is down, and connect again. The main link reports errors."""
         while True:
             self._is_down = False
             with contextlib.suppress(KeyspaceError):
