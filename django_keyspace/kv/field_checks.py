@@ -37,16 +37,18 @@ def field_problem(plan: FieldPlan) -> str | None:
         # ArrayField's placeholder only names the column's type.
         if overrides(plan.field, hook) and not getattr(plan.field, hook).__module__.startswith("django."):
             return f"its {hook}() makes SQL, which is never run"
+    # Only a field with its own conversions can depend on a database.
     if not plan.is_custom:
         return None
+    # The samples are made up, so warnings about them would mean nothing to the site.
     with warnings.catch_warnings(action="ignore"):
-        for trial in _trials(plan):
-            if reason := _need_for_database(trial):
+        for round_trip in _round_trips(plan):
+            if reason := _need_for_database(round_trip):
                 return reason
     return None
 
 
-def _trials(plan: FieldPlan) -> Iterator[Callable[[], object]]:
+def _round_trips(plan: FieldPlan) -> Iterator[Callable[[], object]]:
     """Yield calls that store and load a sample. The field's Python values are unknown, so some samples will not fit."""
     field = plan.field
     kind = column_kind(field)
@@ -57,12 +59,16 @@ def _trials(plan: FieldPlan) -> Iterator[Callable[[], object]]:
         yield lambda: plan.loaded(plan.stored(field.get_default()))
 
 
-def _need_for_database(trial: Callable[[], object]) -> str | None:
-    """Return why a trial fails without a database, or None if it passes or fails for another reason."""
+def _need_for_database(round_trip: Callable[[], object]) -> str | None:
+    """Run a sample through a field's hooks, and return a reason if that fails for lack of a real database.
+
+    Returns None if it passes, or fails for another reason, such as a sample that does not suit the field.
+    """
     try:
-        trial()
+        round_trip()
     except Exception as error:
         reraise_interrupt(error)
+        # The field's plan wraps what a hook raises.
         cause = error.__cause__ or error
         is_unknown_vendor = cause.args == (CONNECTION.vendor,)  # as from a dict with an entry for each database
         if isinstance(cause, NotImplementedError) or is_unknown_vendor:

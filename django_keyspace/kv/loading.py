@@ -22,17 +22,21 @@ class Loading:
     """
 
     def __init__(self, model: Any) -> None:
+        """Find out whether the site overrides anything that must run when an object is loaded."""
         self._model = model
-        root = next(base for base in model.__mro__ if ModelHooks in base.__bases__)
+        # This is kv.Model, which cannot be imported here without a cycle.
+        kv_model = next(base for base in model.__mro__ if ModelHooks in base.__bases__)
+        # The methods that the site's own classes or mixins define.
         overridden = {
             name
             for name in ("__init__", "__setattr__", "from_db")
-            if any(name in vars(base) for base in model.__mro__ if base not in root.__mro__)
+            if any(name in vars(base) for base in model.__mro__ if base not in kv_model.__mro__)
         }
         self.from_db: FromDb = model.from_db
+        # The site's from_db() cannot be called like Django's, so it has another purpose. Use that of kv.Model.
         if "from_db" in overridden and not is_from_db(model):
             overridden.remove("from_db")
-            self.from_db = vars(root)["from_db"].__get__(None, model)
+            self.from_db = vars(kv_model)["from_db"].__get__(None, model)
         self._has_hooks = bool(overridden) or any(has_setter(model, field.attname) for field in model._meta.fields)
 
     def is_plain(self) -> bool:

@@ -52,10 +52,10 @@ def register(model: type[Model]) -> None:
     for other in _models.values():
         if (other.__module__, other.__qualname__) == (model.__module__, model.__qualname__):
             continue  # the same class again, because its module was reloaded
-        where = f"{other.__module__}.{other.__qualname__}"
+        other_path = f"{other.__module__}.{other.__qualname__}"
         if other._meta.label_lower == meta.label_lower:
             raise ConfigurationError(
-                f"Two models are called {meta.label}: {where} and {model.__module__}.{model.__qualname__}. Rename one, or "
+                f"Two models are called {meta.label}: {other_path} and {model.__module__}.{model.__qualname__}. Rename one, or "
                 "give Meta.app_label."
             )
         if (other._meta.using, other._meta.prefix) == (meta.using, meta.prefix):
@@ -64,6 +64,7 @@ def register(model: type[Model]) -> None:
                 f"{meta.using!r}, where they would overwrite each other. Give one another Meta.prefix."
             )
     _models[meta.label_lower] = model
+    # Let Django's apps.get_model() find the model, too.
     expose_models(meta.app_label, lambda name: _models[f"{meta.app_label}.{name}".lower()])
 
 
@@ -86,9 +87,9 @@ def get_model(label: str) -> type[Model]:
     """
     model = _models.get(label.lower())
     if model is None:
-        known = [other._meta.label for other in _models.values()]
+        labels = [other._meta.label for other in _models.values()]
         raise ConfigurationError(
-            f"There is no model {shown(label, 80)}.{nearest(label, known)} Choices are: {', '.join(known) or 'none'}."
+            f"There is no model {shown(label, 80)}.{nearest(label, labels)} Choices are: {', '.join(labels) or 'none'}."
         )
     return model
 
@@ -101,8 +102,10 @@ def select(labels: list[str]) -> list[Any]:
     """
     if not labels:
         return get_models()
-    found: dict[Any, None] = {}
+    # A dict drops duplicates and keeps the order.
+    selected: dict[Any, None] = {}
     for label in labels:
+        # A label without a dot names an app. If that has no models, get_model() raises and lists the choices.
         for model in [get_model(label)] if "." in label else get_models(label) or [get_model(label)]:
-            found[model] = None
-    return list(found)
+            selected[model] = None
+    return list(selected)

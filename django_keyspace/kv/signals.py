@@ -54,10 +54,15 @@ UNSENT_ID: Final = "keyspace.W112"
 
 
 def unsent(name: str, model: Any) -> tuple[str, str] | None:
-    """Return a message and a hint if a receiver waits for Django's signal of this name, and not for ours."""
+    """Return a message and a hint if a receiver waits for Django's signal of this name, and not for ours.
+
+    Key-value models never send Django's signal, so that receiver would not be called. Returns None if there is none.
+    """
     for receiver in own_receivers(getattr(orm_signals, name), model):
-        if _function(receiver) not in map(_function, own_receivers(BY_NAME[name], model)):
-            path = f"{receiver.__module__}.{getattr(_function(receiver), '__qualname__', type(receiver).__name__)}"
+        if _unwrap_receiver(receiver) not in map(_unwrap_receiver, own_receivers(BY_NAME[name], model)):
+            path = (
+                f"{receiver.__module__}.{getattr(_unwrap_receiver(receiver), '__qualname__', type(receiver).__name__)}"
+            )
             return (
                 f"{model._meta.label} never sends django.db.models.signals.{name}, but {path} waits for it.",
                 f"Connect the receiver to kv.{name}, with sender={model.__name__}.",
@@ -65,5 +70,5 @@ def unsent(name: str, model: Any) -> tuple[str, str] | None:
     return None
 
 
-def _function(receiver: object) -> object:
+def _unwrap_receiver(receiver: object) -> object:
     return getattr(receiver, "awaitable", receiver)  # async receivers come wrapped

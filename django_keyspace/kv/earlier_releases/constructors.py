@@ -46,6 +46,13 @@ class Constructor:
 
     It gets positional values, as from the ORM. Earlier releases passed keywords, or did not call it. If a constructor that
     reads its keywords fails or replaces stored values, it is therefore tried with keywords, too.
+
+    Each *attempt* makes a new object, and leaves the stored values in its attribute ``STORED``. ``Model.__init__``
+    removes that, so an object that still has it never got that far.
+
+    Attributes:
+        _ways: how to pass the values ("positions", "keywords"), best first. Empty if ``__init__`` cannot take them.
+        _may_need_keywords: whether both ways are possible, and an override of ``__init__`` may read its keywords.
     """
 
     def __init__(self, model: Any, names: tuple[str, ...]) -> None:
@@ -55,23 +62,24 @@ class Constructor:
         self._may_need_keywords = len(self._ways) > 1 and any(map(reads_keywords, _overrides_of_init(model)))
 
     def __call__(self, stored: Data) -> Any:
-        """Return the object that has some stored values."""
+        """Return an object with the given stored values, made by the way of calling ``__init__`` that works best."""
         if not (ways := self._ways):
-            return self._bare(stored)
+            return self._load_without_init(stored)
         best = self._attempt(ways[0], stored)
         if len(ways) > 1:
-            is_refused = best.error is not None and STORED in vars(best.obj)  # before Model.__init__ ran
+            failed_before_model_init = best.error is not None and STORED in vars(best.obj)
             may_lack_keywords = self._may_need_keywords and (best.error or best.replaced)
-            if is_refused or may_lack_keywords:
-                attempts = {ways[0]: best, ways[1]: self._attempt(ways[1], _copied(stored))}
-                best = self._better(attempts["positions"], attempts["keywords"], stored)
+            if failed_before_model_init or may_lack_keywords:
+                # Try the other way as well, and keep the better result.
+                attempts = {ways[0]: best, ways[1]: self._attempt(ways[1], _copy_containers(stored))}
+                best = self._choose_attempt(attempts["positions"], attempts["keywords"], stored)
         if best.error is None:
             return best.obj
         if isinstance(best.error, KeyError) and STORED in vars(best.obj):  # it needs a keyword that is not a field
-            return self._bare(stored)
+            return self._load_without_init(stored)
         raise best.error
 
-    def _better(self, by_position: _Attempt, by_keyword: _Attempt, stored: Data) -> _Attempt:
+    def _choose_attempt(self, by_position: _Attempt, by_keyword: _Attempt, stored: Data) -> _Attempt:
         """Choose between two attempts. If both have succeeded, the next object tries the better way first."""
         # After an error the order stays, since this object's values may be the cause.
         if by_position.error:
@@ -85,21 +93,29 @@ class Constructor:
         return by_position
 
     def _needs_keywords(self, by_position: Data, by_keyword: Data, stored: Data) -> bool:
-        """Return True if a constructor has replaced values for lack of keywords, rather than because of ``args``.
+        """Return True if a constructor has replaced stored values for lack of keywords, and not because of ``args``.
 
-        ``by_position`` and ``by_keyword`` are the values that it has replaced in the two attempts.
+        For example, ``self.token = kwargs.get("token") or new_token()`` replaces the stored token unless it gets
+        keywords.
+
+        Arguments:
+            by_position, by_keyword: the values with which it has replaced stored ones in each attempt, by field.
         """
         if not by_keyword.keys() <= by_position.keys():  # keywords make it replace further fields
             return False
         if not _differences(by_position, by_keyword):  # keywords change nothing
             return False
         # If the lack of keywords is the cause, a call without any arguments replaces those values too.
-        by_nothing = self._attempt("nothing", _copied(stored)).replaced
+        without_arguments = self._attempt("nothing", _copy_containers(stored)).replaced
         if by_keyword.keys() < by_position.keys():  # keywords spare some fields
-            return by_position.keys() <= by_nothing.keys()
-        return not _differences(by_position, by_nothing)
+            return by_position.keys() <= without_arguments.keys()
+        return not _differences(by_position, without_arguments)
 
     def _attempt(self, passing: Passing, stored: Data) -> _Attempt:
+        """Make a new object, and call ``__init__`` with the stored values by position, by keyword, or without them.
+
+        An exception is returned in the result, and not raised. Replaced values are looked for only if they can matter.
+        """
         obj = self._model.__new__(self._model)
         vars(obj).update({"_state": ModelState(), STORED: stored})
         args = stored.values() if passing == "positions" else ()
@@ -111,7 +127,7 @@ class Constructor:
             return _Attempt(obj, {}, error)
         return _Attempt(obj, _differences(stored, vars(obj)) if self._may_need_keywords else {}, None)
 
-    def _bare(self, stored: Data) -> Any:
+    def _load_without_init(self, stored: Data) -> Any:
         obj = self._model.__new__(self._model)
         vars(obj).update(stored, _state=ModelState())
         send_to_own_receivers(post_init, self._model, instance=obj)
@@ -135,7 +151,7 @@ def _overrides_of_init(model: type) -> list[object]:
     return [vars(base)["__init__"] for base in bases if "__init__" in vars(base)]
 
 
-def _copied(stored: Data) -> Data:
+def _copy_containers(stored: Data) -> Data:
     """Return values that a constructor may change in place."""
     return {name: copy.copy(value) if type(value) in (list, dict) else value for name, value in stored.items()}
 
@@ -147,11 +163,16 @@ def constructor_of(model: type, init: object, names: tuple[str, ...]) -> Constru
 
 
 def _ways_to_call(init: Callable[..., None], names: tuple[str, ...]) -> tuple[Passing, ...]:
-    """Return how a constructor can get stored values, best first. There is no way if it was not written for loading."""
+    """Return the ways in which an ``__init__`` can take the values of the fields ``names``, best first.
+
+    The result is empty if it was not written for loading objects: it lacks ``*args``, or cannot take these values
+    alone.
+    """
     signature = signature_of(init)
     kinds = [parameter.kind for parameter in signature.parameters.values()]
     if inspect.Parameter.VAR_POSITIONAL not in kinds:
         return ()
+    # In the calls of _accepts(), None stands for self and for each value.
     if inspect.Parameter.VAR_KEYWORD not in kinds:
         return ("positions",) if _accepts(signature, None, *names) else ()
     if not _accepts(signature, None, **dict.fromkeys(names)):

@@ -25,7 +25,9 @@ class LenientHooks(FieldHooks):
     def __init__(self, field: models.Field[Any, Any]) -> None:
         super().__init__(field)
         # An inherited to_python() knows only the base field's values. It would turn a list into its repr.
-        self._cleans_first = self.parses or not (self.adapts or overrides(field, "get_prep_value"))
+        self._cleans_first = self.overrides_to_python or not (
+            self.overrides_db_prep or overrides(field, "get_prep_value")
+        )
 
     def prepare(self, value: Any) -> Any:
         return self._apply(super().prepare, value)
@@ -44,13 +46,19 @@ class LenientHooks(FieldHooks):
 
     def load(self, value: Any) -> Any:
         if value is None:
-            return _for_none(super().load) if self.converters else None
+            return _call_with_none(super().load) if self.converters else None
         return super().load(value) if self.converters else self._field.to_python(value)
 
     def _apply(self, hook: Callable[[Any], Any], value: Any) -> Any:
+        """Call a saving or lookup hook with a value, and decide whether the value passes through ``to_python`` first.
+
+        ``_cleans_first`` is true if the field has its own ``to_python``, or no saving hook of its own. Other fields get
+        ``to_python`` only if the hook refuses the value as it is.
+        """
         if value is None:
-            return _for_none(hook)
-        if self.parses and _has_text(value) and not self._cleans_text:
+            return _call_with_none(hook)
+        # Text may come from a visitor. It skips to_python() if that might run it, or if text is stored as given.
+        if self.overrides_to_python and _has_text(value) and not self._cleans_text:
             return hook(value)
         if not self._cleans_first:
             try:
@@ -67,11 +75,12 @@ class LenientHooks(FieldHooks):
         """
         if not only_parses(self._field.to_python, self._field):
             return False
-        cleaned = _result_or_none(self._field.to_python, _SAMPLE_TEXT)
-        loaded = _result_or_none(lambda text: self.load(self.for_saving_uncleaned(text)), _SAMPLE_TEXT)
-        if isinstance(cleaned, str) and cleaned != _SAMPLE_TEXT:  # to_python() tidies text
+        # Try a sample both ways: through to_python(), and through saving and loading without cleaning it first.
+        cleaned_sample = _result_or_none(self._field.to_python, _SAMPLE_TEXT)
+        round_trip = _result_or_none(lambda text: self.load(self.for_saving_uncleaned(text)), _SAMPLE_TEXT)
+        if isinstance(cleaned_sample, str) and cleaned_sample != _SAMPLE_TEXT:  # to_python() tidies text
             return True
-        is_stored_as_given = isinstance(loaded, str) and loaded == _SAMPLE_TEXT
+        is_stored_as_given = isinstance(round_trip, str) and round_trip == _SAMPLE_TEXT
         return not is_stored_as_given
 
 
@@ -84,10 +93,11 @@ def _has_text(value: object) -> bool:
     return isinstance(value, str | bytes | bytearray | memoryview)
 
 
-def _for_none(hook: Callable[[Any], Any]) -> Any:
-    """Call a hook with None, as the ORM does.
+def _call_with_none(hook: Callable[[Any], Any]) -> Any:
+    """Call a hook with None, as the ORM does, and return its result.
 
-    Returns None if the hook does not expect it: it fails, or treats it as text.
+    Earlier releases never passed None, so the hook may not expect it. Returns None if the hook fails, or treats None as
+    the text "None", as ``str(value)`` would.
     """
     result = _result_or_none(hook, None)
     if result is None:

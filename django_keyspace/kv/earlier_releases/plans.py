@@ -21,7 +21,15 @@ _REFUSED: Final = object()
 
 
 class LenientFieldPlan(CustomFieldPlan):
-    """The plan of a custom field without ``Meta.orm_hooks``: the ORM's rules, with exceptions for earlier releases."""
+    """The plan of a custom field without ``Meta.orm_hooks``: the ORM's rules, with exceptions for earlier releases.
+
+    A plan converts the values of one field by its *hooks*: ``get_prep_value`` and ``get_db_prep_*`` for saving and
+    lookups, and *converters* such as ``from_db_value`` for loading. This plan may also run ``to_python`` before the
+    saving and lookup hooks, and loads by it if there is no converter.
+
+    Releases before 0.3.0 stored the result of ``get_prep_value``, without calling ``get_db_prep_*``. A *derived* value
+    is computed from the field, such as a sum or a JSON key, and need not be a valid value of it.
+    """
 
     _hooks_class: type[FieldHooks] = LenientHooks
 
@@ -30,34 +38,40 @@ class LenientFieldPlan(CustomFieldPlan):
         if value is None and stored is not None and self.field.null and self._reads_as_none(stored):
             return None  # such as the "null" of json.dumps()
         if not self._hooks.converters:
-            self._python(stored)  # raises unless to_python() accepts it
+            self._load_by_hooks(stored)  # raises unless to_python() accepts it
         return stored
 
     def _prepare(self, value: Any) -> Any:
         prepared = super()._prepare(value)
         is_unconverted = isinstance(value, str) and prepared is value and not self._hooks.converters
-        if is_unconverted and self._declared in (object, datetime.timedelta):  # it loads by to_python(), too
+        if is_unconverted and self._column_kind in (object, datetime.timedelta):  # it loads by to_python(), too
             return super()._prepare(self.field.to_python(value))
         return prepared
 
-    def _python(self, stored: Any) -> Any:
-        """Load a value. Earlier releases passed the stored form, so a field that rejects the ORM's form gets that."""
-        first = self._as_from_database(stored)
-        second = stored
-        if first is stored:
-            return super()._python(stored)
-        if self._declared is Json and self._hooks.converters and not self._parses_json:
-            first, second = second, first
+    def _load_by_hooks(self, stored: Any) -> Any:
+        """Return the Python value of a stored value, trying both forms that the field's hooks may expect.
+
+        The ORM passes a column's value, such as a ``timedelta`` or JSON text. Earlier releases passed the stored form,
+        such as microseconds or a dict. A field that rejects one form gets the other.
+        """
+        preferred_form = self._as_from_database(stored)
+        fallback_form = stored
+        if preferred_form is stored:
+            return super()._load_by_hooks(stored)
+        # A from_db_value() that does not seem to parse JSON text expects the stored document.
+        if self._column_kind is Json and self._hooks.converters and not self._parses_json:
+            preferred_form, fallback_form = fallback_form, preferred_form
         try:
-            value = self._hooks.load(first)
+            value = self._hooks.load(preferred_form)
         except HOOK_ERRORS as error:
             reraise_interrupt(error)
-            value = self._hooks.load(second)
-        if self._prepares and first is not stored and not self._is_form_of(value, stored):
+            value = self._hooks.load(fallback_form)
+        if self._overrides_get_prep_value and preferred_form is not stored and not self._prepares_to(value, stored):
             # The field may have a form of its own, such as seconds for a duration, and expect to get that back.
             try:
-                if self._is_form_of(other := self._hooks.load(stored), stored):
-                    return other
+                # Prefer the value from which saving would make the stored value again.
+                if self._prepares_to(from_stored_form := self._hooks.load(stored), stored):
+                    return from_stored_form
             except HOOK_ERRORS as error:
                 reraise_interrupt(error)
         return value
@@ -69,26 +83,30 @@ class LenientFieldPlan(CustomFieldPlan):
     # ------------------------------------------------------------------------------------------- derived values
 
     @functools.cached_property
-    def _uncleaned(self) -> _UncleanedPlan:
+    def _plan_without_to_python(self) -> _UncleanedPlan:
         return _UncleanedPlan(self.field)
 
     def prepared_for_derived(self, value: Any) -> Any:
-        """Convert an operand as the ORM does, since ``to_python`` is meant for whole values of the field."""
+        """Convert the operand of a lookup on a derived value, such as the 5 in ``total__gt=5`` for a sum of the field.
+
+        It goes through the hooks without ``to_python``, as in the ORM, since that is meant for whole values of the
+        field. The exceptions are for hooks that rely on ``to_python``, and refuse or misread the operand without it.
+        """
         try:
-            prepared = self._uncleaned.prepared(value)
+            by_hooks = self._plan_without_to_python.prepared(value)
         except InvalidValue:
             return self._prepared_as_earlier(value)
-        unconverted = _unless_refused(self._prepared_without_hooks, value)
-        if unconverted is _REFUSED or unconverted == prepared:
-            return prepared
+        without_hooks = _unless_refused(self._prepared_without_hooks, value)
+        if without_hooks is _REFUSED or without_hooks == by_hooks:
+            return by_hooks
         # The hooks have changed the operand. If they expect to_python() to run first, they misread two kinds of it.
         # One is a number as text: value * 100 would repeat its digits.
-        is_unparsed_text = isinstance(value, str) and not isinstance(unconverted, str)
+        is_unparsed_text = isinstance(value, str) and not isinstance(without_hooks, str)
         if is_unparsed_text:
             return self._prepared_as_earlier(value)
         # The other is the stored form: " ".join(value) expects a list of words, and would join the letters of "ab c".
-        is_stored_form = _unless_refused(self.prepared, value) == unconverted
-        return unconverted if is_stored_form else prepared
+        is_stored_form = _unless_refused(self.prepared, value) == without_hooks
+        return without_hooks if is_stored_form else by_hooks
 
     def _prepared_as_earlier(self, value: Any) -> Any:
         """Convert an operand for which the ORM's way fails. Release 0.12.0 ran ``to_python`` first, and 0.11.0 no hook."""
@@ -105,31 +123,41 @@ class LenientFieldPlan(CustomFieldPlan):
         return fields.STOCK_PLANS[self.kind].prepared(value)  # this module is imported while that table is made
 
     def normalized_forms(self, value: Any) -> list[Any]:
-        """Numbers are left out: a bound that ``to_python`` has clamped would match the wrong objects."""
+        """Return the text that ``to_python`` would have stored for a value.
+
+        Numbers are left out: a bound that ``to_python`` has clamped would match the wrong objects.
+        """
         cleaned = _unless_refused(self.prepared, value)
         is_text = isinstance(cleaned, str) and self.kind is not Json
         return [cleaned] if is_text else []
 
     def prepared_part(self, value: Any) -> Any:
-        """``to_python`` may normalize a part, as it did the stored documents, but must not refuse or complete it."""
+        """Convert the part of a document that JSON's ``contains`` looks for.
+
+        ``to_python`` may normalize it, as it did the stored documents, but must not refuse it or add defaults to it.
+        """
         cleaned = _unless_refused(self.prepared, value)
         if cleaned is _REFUSED:
             return self.prepared_for_derived(value)
-        given = _unless_refused(self._uncleaned.prepared, value)
-        only_adds_defaults = given is not _REFUSED and JSON_LOOKUPS["contains"](cleaned, given)
-        return given if only_adds_defaults else cleaned
+        uncleaned = _unless_refused(self._plan_without_to_python.prepared, value)
+        only_adds_defaults = uncleaned is not _REFUSED and JSON_LOOKUPS["contains"](cleaned, uncleaned)
+        return uncleaned if only_adds_defaults else cleaned
 
     @property
     def loads_by_to_python(self) -> bool:  # type: ignore[override]
         return not self._hooks.converters
 
     def from_derived(self, value: Any) -> Any:
-        """``to_python`` may load a result, such as cents into an amount of money, but must not refuse or normalize it."""
+        """Return the Python value of a derived result, such as a sum.
+
+        If the field loads by ``to_python``, that may decode the result, such as cents into an amount of money. But a
+        result that it refuses, or would only normalize (as by clamping it), is returned as the database would give it.
+        """
         if not self.loads_by_to_python:
             return self.from_column(value)
         stored = plain_form(value)
         try:
-            loaded = self._python(stored)
+            loaded = self._load_by_hooks(stored)
         except HOOK_ERRORS as error:
             reraise_interrupt(error)
             return self._as_from_database(stored)
@@ -137,23 +165,27 @@ class LenientFieldPlan(CustomFieldPlan):
 
     def _is_only_normalized(self, loaded: Any, stored: Any) -> bool:
         """Return True if ``to_python`` has replaced a result with another value, rather than decoded it."""
-        if self._is_form_of(loaded, stored):
+        if self._prepares_to(loaded, stored):
             return False
         # A value that would be saved as it is needs no decoding.
-        saved = _unless_refused(self._hooks.for_saving if self._hooks.adapts else self._hooks.prepare, loaded)
+        saved = _unless_refused(
+            self._hooks.for_saving if self._hooks.overrides_db_prep else self._hooks.prepare, loaded
+        )
         return (saved == loaded) is True  # an array compares to another array
 
     # ------------------------------------------------------------------------------------------- former stored forms
 
     def column(self, stored: Any) -> Any:
-        return None if stored is None else super().column(self._adapted(stored))
+        return None if stored is None else super().column(self._in_current_form(stored))
 
     def restored(self, stored: Any) -> Any:
         self.loaded(stored)  # raises if the value does not fit
-        return super().restored(self._adapted(stored, may_narrow=True))
+        return super().restored(self._in_current_form(stored, may_narrow=True))
 
     def narrows(self, stored: Any, restored: Any) -> bool:
-        is_cut = self._adapted(stored, may_narrow=True) is not stored and self._adapted(stored) is stored
+        is_cut = (
+            self._in_current_form(stored, may_narrow=True) is not stored and self._in_current_form(stored) is stored
+        )
         return is_cut or super().narrows(stored, restored)
 
     def _reads_as_none(self, stored: Any) -> bool:
@@ -163,62 +195,76 @@ class LenientFieldPlan(CustomFieldPlan):
             return True
 
     def lacks_conversion(self, stored: Any) -> bool:
-        if not self._hooks.adapts or self._adapted(stored, may_narrow=True) is not stored:
+        """Return True if a key value seems to be from before 0.3.0, and saving would now change it irreversibly.
+
+        An example is a key that ``get_db_prep_value`` hashes. Reversible changes are left to :meth:`restored`.
+        """
+        # Without get_db_prep_*(), saving has not changed. If there is a current form, restored() converts to it.
+        if not self._hooks.overrides_db_prep or self._in_current_form(stored, may_narrow=True) is not stored:
             return False
         value = self.loaded(stored)
-        if not self._is_form_of(value, stored):
+        # Those releases stored the result of get_prep_value(), so any other value is newer.
+        if not self._prepares_to(value, stored):
             return False
-        saved = self.stored(value)
-        if isinstance(saved, str | bytes) and type(saved) is type(stored):
-            may_be_digest = len(saved) == len(stored)
+        saved_now = self.stored(value)
+        if isinstance(saved_now, str | bytes) and type(saved_now) is type(stored):
+            may_be_digest = len(saved_now) == len(stored)
             if may_be_digest:  # release 0.3.0 may have stored it, and hashing a digest again would lose the key
                 return False
-        return bool(self.column(saved) != self.column(stored))
+        return bool(self.column(saved_now) != self.column(stored))
 
-    def _adapted(self, stored: Any, may_narrow: bool = False) -> Any:
-        """Return the saved form of a value that was stored before 0.3.0, if both forms load as the same value.
+    def _in_current_form(self, stored: Any, may_narrow: bool = False) -> Any:
+        """Return the form in which a value that was stored before 0.3.0 would be saved now, by ``get_db_prep_*``.
+
+        Returns ``stored`` itself if it is not such a value, or if the new form would not be found or load as the same
+        value.
 
         Arguments:
-            may_narrow: also return a saved form that loads as another value, because the field's hook normalizes it, such as
-                to lower case. That loses information, so only ``keyspace_reindex`` asks for it, and then needs ``--narrow``.
+            may_narrow: also return a form that loads as another value, because the field's hook normalizes it, such as
+                to lower case. That loses information, so only ``keyspace_reindex`` asks for it, and then needs
+                ``--narrow``.
         """
         hooks = self._hooks
-        if not hooks.adapts:
+        if not hooks.overrides_db_prep:
             return stored
-        if not self._prepares and hooks.converters:  # release 0.2.0 refused such fields
+        if not self._overrides_get_prep_value and hooks.converters:  # release 0.2.0 refused such fields
             return stored
         try:
-            value = self._python(stored)
-            if not self._is_form_of(value, stored):  # those releases stored the result of get_prep_value()
+            value = self._load_by_hooks(stored)
+            if not self._prepares_to(value, stored):  # those releases stored the result of get_prep_value()
                 return stored
-            # A key must have one form. Other values stay as they are if lookups find them so.
-            for_finding = hooks.for_saving if self._is_key else hooks.for_lookup
+            # Use the new form only if it is reproducible. A key must have the same form at each save. Any other
+            # value must have the form that lookups search for, or they would miss it.
+            second_hook = hooks.for_saving if self._is_key else hooks.for_lookup
             saved = self._for_column(value, hooks.for_saving)
-            can_be_found = saved == self._for_column(value, for_finding)
-            if not can_be_found:
+            is_reproducible = saved == self._for_column(value, second_hook)
+            if not is_reproducible:
                 return stored
-            new = plain_form(saved)
-            if new == stored:
+            current_form = plain_form(saved)
+            if current_form == stored:
                 return stored
-            reloaded = self._python(new)
+            reloaded = self._load_by_hooks(current_form)
             if reloaded == value:
-                return new
+                return current_form
             if may_narrow and self._for_column(reloaded, hooks.for_saving) == saved:  # a further save changes nothing
-                return new
+                return current_form
         except HOOK_ERRORS as error:
             reraise_interrupt(error)
         return stored
 
-    def _is_form_of(self, value: Any, stored: Any) -> bool:
-        """Return True if ``get_prep_value`` makes a stored value from a Python value."""
+    def _prepares_to(self, value: Any, stored: Any) -> bool:
+        """Return True if ``get_prep_value`` turns the Python value ``value`` into ``stored``."""
         try:
-            return bool(typed(self._declared, plain_form(self._hooks.prepare(value))) == typed(self._declared, stored))
+            return bool(
+                typed(self._column_kind, plain_form(self._hooks.prepare(value))) == typed(self._column_kind, stored)
+            )
         except HOOK_ERRORS as error:
             reraise_interrupt(error)
             return False
 
     def other_forms(self, value: Any) -> list[Any]:
-        if self._hooks.saves and self._prepares and self.kind is not Json:  # release 0.2.0 found these by their values
+        # Such a field has one form for lookups and one for saving. Release 0.2.0 found its objects by their values.
+        if self._hooks.overrides_db_prep_save and self._overrides_get_prep_value and self.kind is not Json:
             try:
                 return self._saved_forms(value)
             except Exception as error:  # the hook may refuse, in any way, a value that is only looked up
@@ -226,13 +272,17 @@ class LenientFieldPlan(CustomFieldPlan):
         return []
 
     def _saved_forms(self, value: Any) -> list[Any]:
+        """Return the column value that saving makes of a value, if lookups make another and loading undoes it."""
         hooks = self._hooks
-        saved, sought = (plain_form(self._for_column(value, each)) for each in (hooks.for_saving, hooks.for_lookup))
-        if saved in (None, sought):
+        saved_form, lookup_form = (
+            plain_form(self._for_column(value, hook)) for hook in (hooks.for_saving, hooks.for_lookup)
+        )
+        if saved_form in (None, lookup_form):
             return []
-        loaded = self._python(saved)
-        is_alike = not isinstance(sought, int | float) or self._python(sought) == loaded  # text may be unsafe to load
-        return [self.column(saved)] if is_alike and self._is_form_of(loaded, sought) else []
+        loaded = self._load_by_hooks(saved_form)
+        # Only a number is loaded for comparison, because text may be unsafe to load.
+        loads_alike = not isinstance(lookup_form, int | float) or self._load_by_hooks(lookup_form) == loaded
+        return [self.column(saved_form)] if loads_alike and self._prepares_to(loaded, lookup_form) else []
 
 
 class _UncleanedPlan(LenientFieldPlan):

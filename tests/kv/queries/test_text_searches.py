@@ -66,7 +66,7 @@ def test_searches_in_objects_of_several_classes(name: str) -> None:
 def test_the_admin_searches_once(remembered_max: int, monkeypatch: pytest.MonkeyPatch, rf: Any) -> None:
     model = define(x=f.TextField())
     model.objects.bulk_create(model(x=text) for text in ("ada", "bob", "Adam"))
-    monkeypatch.setattr("django_keyspace.kv.admin._REMEMBERED_MATCHES_MAX", remembered_max)
+    monkeypatch.setattr("django_keyspace.kv.admin._SEARCH_KEYS_MAX", remembered_max)
     model_admin = type("ItemAdmin", (kv.ModelAdmin,), {"search_fields": ["x"]})(model, admin.AdminSite())
     found, _ = model_admin.get_search_results(rf.get("/"), model.objects.all(), "ada")
     assert ("scan" in found.explain()) == (remembered_max == 1) and found.count() == 2
