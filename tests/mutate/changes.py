@@ -37,20 +37,20 @@ def believe_the_leader(original: Any) -> Any:
 
 
 def count_the_whole_log(original: Any) -> Any:
-    def take_entries(state: Any, message: Any) -> int:
+    def append_missing_entries(state: Any, message: Any) -> int:
         original(state, message)
         return int(state.log.last_index)
 
-    return take_entries
+    return append_missing_entries
 
 
 def pre_vote_takes_term(original: Any) -> Any:
-    def take_term(raft: Any, state: Any, message: Any) -> bool:
+    def handle_higher_term(raft: Any, state: Any, message: Any) -> bool:
         if isinstance(message, PreVoteRequest):
             state.become_follower(message.term, None)
         return bool(original(raft, state, message))
 
-    return take_term
+    return handle_higher_term
 
 
 def hand_over_unprepared(original: Any) -> Any:

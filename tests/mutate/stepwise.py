@@ -50,7 +50,7 @@ TABLE = [
     RuntimeMutation(
         "refuse-an-applied-snapshot",
         "refuses a snapshot that it has applied, so that a leader which missed its answer never learns its position",
-        "node.state.snapshot_transfer.SnapshotReceiver._take_beginning",
+        "node.state.snapshot_transfer.SnapshotReceiver._on_begin",
         refuse_an_applied_snapshot,
         StepwiseTest("test_procedures.py", "test_a_member_catches_up_after_its_answer_to_a_snapshot_is_lost"),
     ),

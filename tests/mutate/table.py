@@ -49,12 +49,17 @@ class Mutation:
 
 TABLE = [
     Mutation(
-        "send-before-durable", 1, "state.State.needed_number", always(0), ELECTIONS, "vote_is_sent_only_when_durable"
+        "send-before-durable",
+        1,
+        "state.State.awaited_ready_number",
+        always(0),
+        ELECTIONS,
+        "vote_is_sent_only_when_durable",
     ),
     Mutation(
         "ask-before-durable",
         1,
-        "state.State.needed_number",
+        "state.State.awaited_ready_number",
         always(0),
         ELECTIONS,
         "candidate_requests_votes_once_its_own_is_durable",
@@ -67,11 +72,13 @@ TABLE = [
         ELECTIONS,
         "a_leaders_own_log_counts_when_it_is_durable",
     ),
-    Mutation("use-old-terms", 2, "core.Raft._may_use_old", always(True), ELECTIONS, "old_messages_change_nothing"),
+    Mutation(
+        "use-old-terms", 2, "core.Raft._handle_lower_term", always(True), ELECTIONS, "old_messages_change_nothing"
+    ),
     Mutation(
         "ignore-higher-terms",
         2,
-        "core.Raft._take_term",
+        "core.Raft._handle_higher_term",
         always(True),
         ELECTIONS,
         "higher_term_makes_the_leader_step_down",
@@ -79,24 +86,34 @@ TABLE = [
     Mutation(
         "count-old-pre-votes",
         3,
-        "elections.is_to_present_attempt",
+        "elections.is_for_current_attempt",
         always(True),
         ELECTIONS,
         "pre_votes_of_an_earlier_attempt_do_not_count",
     ),
     Mutation(
-        "count-old-votes", 3, "core.Raft._may_use_old", always(True), ELECTIONS, "votes_of_an_earlier_term_do_not_count"
+        "count-old-votes",
+        3,
+        "core.Raft._handle_lower_term",
+        always(True),
+        ELECTIONS,
+        "votes_of_an_earlier_term_do_not_count",
     ),
     Mutation(
         "vote-for-anybody", 4, "log.Log.is_up_to_date", always(True), ELECTIONS, "votes_go_only_to_up_to_date_logs"
     ),
     Mutation(
-        "no-pre-vote", 5, "elections.asks_first", always(False), ELECTIONS, "an_isolated_node_does_not_raise_its_term"
+        "no-pre-vote",
+        5,
+        "elections.needs_pre_vote",
+        always(False),
+        ELECTIONS,
+        "an_isolated_node_does_not_raise_its_term",
     ),
     Mutation(
         "pre-vote-takes-term",
         5,
-        "core.Raft._take_term",
+        "core.Raft._handle_higher_term",
         changes.pre_vote_takes_term,
         ELECTIONS,
         "a_pre_vote_changes_nothing",
@@ -123,7 +140,7 @@ TABLE = [
     Mutation(
         "silent-to-lower-terms",
         7,
-        "core.Raft._may_use_old",
+        "core.Raft._handle_lower_term",
         always(False),
         ELECTIONS,
         "a_longer_log_with_a_lower_term_catches_up",
@@ -172,7 +189,7 @@ TABLE = [
     Mutation(
         "count-whole-log",
         13,
-        "replication.take_entries",
+        "replication.append_missing_entries",
         changes.count_the_whole_log,
         LOG,
         "follower_acknowledges_only_the_matched_prefix",
@@ -189,7 +206,7 @@ TABLE = [
     Mutation(
         "ack-before-durable",
         16,
-        "state.State.needed_number",
+        "state.State.awaited_ready_number",
         lambda _: lambda state, message: state.hard_number,
         LOG,
         "an_append_is_acknowledged_when_it_is_durable",
@@ -197,7 +214,7 @@ TABLE = [
     Mutation(
         "heartbeats-wait",
         16,
-        "state.State.needed_number",
+        "state.State.awaited_ready_number",
         lambda _: lambda state, message: max(state.hard_number, state.entries_number),
         LOG,
         "heartbeats_do_not_wait_for_entries",
@@ -302,7 +319,7 @@ TABLE = [
     Mutation(
         "lone-voter-at-once",
         21,
-        "elections.needs_no_timeout",
+        "elections.may_campaign_at_once",
         changes.alone_at_once,
         READS,
         "a_lone_voter_waits_for_a_leader_with_a_lease",
@@ -379,7 +396,7 @@ TABLE = [
     Mutation(
         "remove-the-quorum",
         41,
-        "leadership.require_still_decides",
+        "leadership.require_live_majority",
         always(None),
         MEMBERS,
         "the_quorum_cannot_be_removed",
@@ -439,7 +456,7 @@ TABLE = [
     Mutation(
         "follow-for-ever",
         54,
-        "signs.has_patience",
+        "signs.is_within_busy_limit",
         always(True),
         SIGNS,
         "follower_waits_for_a_busy_leader_for_a_bounded_time",
@@ -447,12 +464,19 @@ TABLE = [
     Mutation(
         "lead-for-ever",
         54,
-        "signs.has_patience",
+        "signs.is_within_busy_limit",
         always(True),
         SIGNS,
         "leader_waits_for_a_busy_follower_for_a_bounded_time",
     ),
-    Mutation("any-sign-counts", 54, "signs.agrees", always(True), SIGNS, "sign_of_another_term_or_leader_is_ignored"),
+    Mutation(
+        "any-sign-counts",
+        54,
+        "signs.knows_same_leader",
+        always(True),
+        SIGNS,
+        "sign_of_another_term_or_leader_is_ignored",
+    ),
     Mutation(
         "sign-answers-round",
         55,
@@ -480,7 +504,7 @@ TABLE = [
     Mutation(
         "hide-the-backlog",
         57,
-        "backlogs.tell_leader",
+        "backlogs.report_if_behind",
         always(None),
         BACKLOGS,
         "follower_reports_only_in_reply_to_a_heartbeat",

@@ -89,12 +89,12 @@ def test_a_simple_message_is_checked_as_any_message_is(monkeypatch: pytest.Monke
     longest = "n" * messages.NODE_CHARACTERS_MAX
     edges = [-1, 0, True, 1.0, messages.NUMBER_MAX, messages.NUMBER_MAX + 1, "", longest, longest + "n", None]
     wires = []
-    for code, shape in enumerate(messages._SHAPES):
+    for code, shape in enumerate(messages._WIRE_TYPES):
         if shape is not None:
             valid = [code, *[kind(1) for kind in shape[1:]]]
             wires += [[*valid[:at], edge, *valid[at + 1 :]] for at in range(1, len(valid)) for edge in edges]
     fast = [outcome(messages.from_wire, wire) for wire in wires]
-    monkeypatch.setattr(messages, "_is_plain", lambda value: False)
+    monkeypatch.setattr(messages, "_passes_quick_check", lambda value: False)
     assert fast == [outcome(messages.from_wire, wire) for wire in wires] != []
 
 

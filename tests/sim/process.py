@@ -156,7 +156,7 @@ class SimWriter(JournalWriter):
         if job.batch is None:
             self._group = [job]
         else:
-            self._group, self._next, _ = self._gather(job)
+            self._group, self._next, _ = self._gather_batches(job)
         self._world.at(self._delay_us(), self._life, self._finish, self._group)
 
     def _finish(self, group: list[Any]) -> None:
@@ -168,7 +168,7 @@ class SimWriter(JournalWriter):
             self._take()
         group = self._group
         if group[0].batch is None:
-            self._work(group[0])
+            self._run_function(group[0])
         else:
             self._write(group)
         self._group = []

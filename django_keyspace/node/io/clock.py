@@ -13,7 +13,7 @@ from django_keyspace.store import clock as host
 
 CORRECTION: Final = 1_000
 """The log clock slews towards the leader's wall clock by one part in this many: 3.6 seconds per hour."""
-_SLICE_MS: Final = 10_000
+_ANCHOR_INTERVAL_MS: Final = 10_000
 
 
 class NodeClock(Protocol):
@@ -51,8 +51,8 @@ class LogClock:
     def __init__(self, clock: NodeClock, last_ms: int = 0) -> None:
         self._clock = clock
         self._lock = Lock()
-        self._begin_monotonic_ms = clock.monotonic_ms()
-        self._begin_ms = self._last_ms = last_ms
+        self._anchor_monotonic_ms = clock.monotonic_ms()
+        self._anchor_log_ms = self._last_ms = last_ms
         self._is_running = False  # True once this node has heard a leader's clock or has become the leader
 
     @property
@@ -86,18 +86,24 @@ class LogClock:
             return self._now_ms() if self._last_ms else self._clock.wall_ms()
 
     def _observe(self, log_ms: int) -> None:
+        """Jump to ``log_ms`` if that is ahead of this clock, or if the time is unknown. Call it under the lock."""
         if not self._last_ms or log_ms > self._now_ms():  # read first, so that the elapsed time is not lost
-            self._begin_ms = self._last_ms = log_ms
-            self._begin_monotonic_ms = self._clock.monotonic_ms()
+            self._anchor_log_ms = self._last_ms = log_ms
+            self._anchor_monotonic_ms = self._clock.monotonic_ms()
 
     def _now_ms(self) -> int:
+        """Advance the clock and return its reading. Call it under the lock.
+
+        The reading is the log time at the *anchor*, plus the monotonic time since then. It is corrected towards the
+        wall clock by at most one part in :data:`CORRECTION` of that time.
+        """
         monotonic_ms = self._clock.monotonic_ms()
-        passed_ms = max(monotonic_ms - self._begin_monotonic_ms, 0)
-        steady_ms = self._begin_ms + passed_ms
-        most_ms = passed_ms // CORRECTION
-        log_ms = steady_ms + max(min(self._clock.wall_ms() - steady_ms, most_ms), -most_ms)
+        elapsed_ms = max(monotonic_ms - self._anchor_monotonic_ms, 0)
+        steady_ms = self._anchor_log_ms + elapsed_ms
+        correction_ms_max = elapsed_ms // CORRECTION
+        log_ms = steady_ms + max(min(self._clock.wall_ms() - steady_ms, correction_ms_max), -correction_ms_max)
         self._last_ms = max(log_ms, self._last_ms)
-        if passed_ms >= _SLICE_MS:  # rebase, so that only a few seconds' correction can be undone
-            self._begin_ms = self._last_ms
-            self._begin_monotonic_ms = monotonic_ms
+        if elapsed_ms >= _ANCHOR_INTERVAL_MS:  # rebase, so that only a few seconds' correction can be undone
+            self._anchor_log_ms = self._last_ms
+            self._anchor_monotonic_ms = monotonic_ms
         return self._last_ms

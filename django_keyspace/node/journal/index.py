@@ -30,6 +30,9 @@ class RecordPosition(NamedTuple):
 class LogIndex:
     """The terms and positions of the log's entries, without their data.
 
+    They are kept in three parallel arrays, whose first items belong to the entry at index ``start``. A position is one
+    integer, with the segment's number above the offset's bits.
+
     Attributes:
         base_index: entries up to this index have been compacted into a snapshot.
         base_term: its term.
@@ -55,16 +58,16 @@ class LogIndex:
         """The term of an entry, or of the base."""
         if index == self.base_index:
             return self.base_term
-        at = index - self.start
-        if not 0 <= at < len(self._terms):
+        slot = index - self.start
+        if not 0 <= slot < len(self._terms):
             require(False, f"Entry {index} was requested, but the journal holds {self.start} to {self.last}.")
-        return self._terms[at]
+        return self._terms[slot]
 
     def position(self, index: int) -> RecordPosition:
         """Return the position of an entry."""
-        at = index - self.start
-        position = self._positions[at]
-        return RecordPosition(position >> _OFFSET_BITS, position & (1 << _OFFSET_BITS) - 1, self._body_bytes[at])
+        slot = index - self.start
+        position = self._positions[slot]
+        return RecordPosition(position >> _OFFSET_BITS, position & (1 << _OFFSET_BITS) - 1, self._body_bytes[slot])
 
     def bytes_between(self, low: int, high: int) -> int:
         """Return the size of the entries that are kept after index ``low``, up to and including ``high``."""
@@ -76,7 +79,7 @@ class LogIndex:
     def put(self, index: int, term: int, kind: int, position: RecordPosition) -> None:
         """Add an entry, replacing the log from its index on."""
         if index <= self.last:
-            self._cut(index)
+            self._truncate_from(index)
         self._terms.append(term)
         self._positions.append(position.segment << _OFFSET_BITS | position.offset)
         self._body_bytes.append(position.body_bytes)
@@ -84,10 +87,10 @@ class LogIndex:
             self.changes.append(index)
 
     def put_run(self, entries: Sequence[Entry], segment: int, offsets: Sequence[int]) -> None:
-        """Like :meth:`put`, for consecutive entries in one segment."""
-        first = entries[0].index
-        if first <= self.last:
-            self._cut(first)
+        """Like :meth:`put`, for consecutive entries in one segment. ``offsets`` has the offset of each one's record."""
+        first_index = entries[0].index
+        if first_index <= self.last:
+            self._truncate_from(first_index)
         for (index, term, kind, data), offset in zip(entries, offsets, strict=True):
             self._terms.append(term)
             self._positions.append(segment << _OFFSET_BITS | offset)
@@ -97,23 +100,23 @@ class LogIndex:
 
     def forget(self, index: int, term: int) -> None:
         """Drop the entries up to ``index``, and make (index, term) the base."""
-        gone = max(index + 1 - self.start, 0)
+        dropped_count = max(index + 1 - self.start, 0)
         for column in (self._terms, self._positions, self._body_bytes):
-            del column[:gone]
+            del column[:dropped_count]
         del self.changes[: bisect_right(self.changes, index)]
-        self.start += gone
+        self.start += dropped_count
         self.base_index, self.base_term = index, term
 
     def reset(self, index: int, term: int) -> None:
         """Drop all entries. The log restarts after (index, term)."""
-        self._cut(self.start)
+        self._truncate_from(self.start)
         self.start = index + 1
         self.base_index, self.base_term = index, term
 
-    def _cut(self, index: int) -> None:
+    def _truncate_from(self, index: int) -> None:
         """Drop the entries from ``index`` on."""
-        at = max(index - self.start, 0)
+        slot = max(index - self.start, 0)
         for column in (self._terms, self._positions, self._body_bytes):
-            del column[at:]
+            del column[slot:]
         del self.changes[bisect_left(self.changes, index) :]
         self.start = min(self.start, index)  # only while reading a journal whose first files were removed

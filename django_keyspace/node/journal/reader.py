@@ -16,7 +16,7 @@ from django_keyspace.node.raft.messages import ENTRY_OVERHEAD_BYTES, Entry, size
 CACHE_BYTES: Final = 16 * 1024 * 1024
 """The size of the cache of the newest entries, which are about to be sent and applied."""
 FEW_ENTRIES: Final = 4
-FEW_TIMES: Final = 8
+FEW_ENTRIES_FACTOR: Final = 8
 """The last few entries may use this multiple of the cache size, because rereading a large entry would block the loop."""
 
 
@@ -52,7 +52,7 @@ class StoredLog:
         with self._lock:
             return self.index.base_index, self.index.base_term, self.index.last
 
-    def changes_behind(self, index: int) -> list[int]:
+    def changes_after(self, index: int) -> list[int]:
         """Return the indexes of the membership entries after ``index``."""
         with self._lock:
             return [change for change in self.index.changes if change > index]
@@ -68,26 +68,30 @@ class StoredLog:
             return self.index.term(index)
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """See :meth:`Journal.entries`."""
-        found: list[Entry] = []
+        """Return the entries from ``low`` to ``high`` inclusive, from the cache or else from their files.
+
+        The result ends before the entry that would exceed ``bytes_max``, but has at least one. See
+        :meth:`Journal.entries` for the errors.
+        """
+        entries: list[Entry] = []
         with self._lock:
             if not self.index.start <= low <= high <= self.index.last:
-                here = f"{self.index.start} to {self.index.last}"
-                require(False, f"Entries {low} to {high} were requested, but the journal holds {here}.")
-            at = low
-            room = bytes_max
-            while at <= high:
-                entry = self._cache.get(at)
-                run = [entry] if entry is not None else self._read_run(at, high, room)
+                held_range = f"{self.index.start} to {self.index.last}"
+                require(False, f"Entries {low} to {high} were requested, but the journal holds {held_range}.")
+            next_index = low
+            room_bytes = bytes_max
+            while next_index <= high:
+                entry = self._cache.get(next_index)
+                run = [entry] if entry is not None else self._read_run(next_index, high, room_bytes)
                 for entry in run:
-                    room -= entry.size_bytes
-                    if room < 0 and found:
-                        return found
-                    found.append(entry)
-                at += len(run)
-        return found
+                    room_bytes -= entry.size_bytes
+                    if room_bytes < 0 and entries:
+                        return entries
+                    entries.append(entry)
+                next_index += len(run)
+        return entries
 
-    def show(self, entries: Sequence[Entry], segment: int, offsets: Sequence[int]) -> None:
+    def publish(self, entries: Sequence[Entry], segment: int, offsets: Sequence[int]) -> None:
         """Publish consecutive entries that have become durable. They replace the log from the first one's index on.
 
         Arguments:
@@ -97,23 +101,24 @@ class StoredLog:
         """
         index = self.index
         cache = self._cache
-        first = entries[0].index
+        first_index = entries[0].index
         with self._lock:
-            for gone in range(first, index.last + 1):
-                self._uncache(gone)
+            for replaced_index in range(first_index, index.last + 1):
+                self._uncache(replaced_index)
             index.put_run(entries, segment, offsets)
             for entry in entries:
                 cache[entry.index] = entry
             self._cache_bytes += size_of(entries)
-            while len(cache) > 1 and self._cache_bytes > self._cache_bytes_max * self._patience():
+            # Evict the oldest entries, but never the newest.
+            while len(cache) > 1 and self._cache_bytes > self._cache_bytes_max * self._cache_limit_factor():
                 self._uncache(next(iter(cache)))
 
     def forget(self, index: int) -> None:
         """Drop the entries up to ``index``."""
         with self._lock:
             if index > self.index.base_index:
-                for gone in range(self.index.start, index + 1):
-                    self._uncache(gone)
+                for forgotten_index in range(self.index.start, index + 1):
+                    self._uncache(forgotten_index)
                 self.index.forget(index, self.index.term(index))
 
     def reset(self, index: int, term: int) -> None:
@@ -123,37 +128,47 @@ class StoredLog:
             self._cache_bytes = 0
             self.index.reset(index, term)
 
-    def _patience(self) -> int:
-        return FEW_TIMES if len(self._cache) <= FEW_ENTRIES else 1
+    def _cache_limit_factor(self) -> int:
+        """Return the multiple of its size that the cache may use now. A few large entries may exceed the size."""
+        return FEW_ENTRIES_FACTOR if len(self._cache) <= FEW_ENTRIES else 1
 
     def _uncache(self, index: int) -> None:
         entry = self._cache.pop(index, None)
         if entry is not None:
             self._cache_bytes -= entry.size_bytes
 
-    def _read_run(self, low: int, high: int, room: int) -> list[Entry]:
-        """Read consecutive entries from one file: at least one, and about ``room`` bytes at most."""
-        first = position = self.index.position(low)
-        at = low
-        while True:
-            room -= position.data_bytes + ENTRY_OVERHEAD_BYTES
-            last = position
-            if room <= 0 or at == high or at + 1 in self._cache:
-                break
-            position = self.index.position(at + 1)
-            if position.segment != first.segment:
-                break
-            at += 1
-        size = last.offset + record_size(last.body_bytes) - first.offset
-        data = self._segments.file(first.segment).read_at(first.offset, size)
-        return [self._decode(data, index, first) for index in range(low, at + 1)]
+    def _read_run(self, low: int, high: int, room_bytes: int) -> list[Entry]:
+        """Read consecutive entries from index ``low`` on, with a single read from one segment. Call it under the lock.
 
-    def _decode(self, data: bytes, index: int, first: RecordPosition) -> Entry:
+        The run has at least one entry. It ends at index ``high``, at the end of the segment, before a cached entry, or
+        with the entry that uses up ``room_bytes``.
+        """
+        first_position = position = self.index.position(low)
+        last_index = low
+        while True:
+            room_bytes -= position.data_bytes + ENTRY_OVERHEAD_BYTES
+            last_position = position
+            if room_bytes <= 0 or last_index == high or last_index + 1 in self._cache:
+                break
+            position = self.index.position(last_index + 1)
+            if position.segment != first_position.segment:
+                break
+            last_index += 1
+        size_bytes = last_position.offset + record_size(last_position.body_bytes) - first_position.offset
+        data = self._segments.file(first_position.segment).read_at(first_position.offset, size_bytes)
+        return [self._decode(data, index, first_position) for index in range(low, last_index + 1)]
+
+    def _decode(self, data: bytes, index: int, first_position: RecordPosition) -> Entry:
+        """Verify and return the entry with this index. ``data`` is a part of its segment, from ``first_position`` on.
+
+        Raises:
+            DamagedJournal: the record is corrupt, or holds another entry than the index expects.
+        """
         position = self.index.position(index)
         try:
-            body = record_at(data, position.offset - first.offset, Kind.ENTRY).body
-            at, term, kind = ENTRY_HEAD.unpack_from(body)
-            if (at, term) != (index, self.index.term(index)):
+            body = record_at(data, position.offset - first_position.offset, Kind.ENTRY).body
+            stored_index, term, kind = ENTRY_HEAD.unpack_from(body)
+            if (stored_index, term) != (index, self.index.term(index)):
                 raise BrokenRecord("the record holds another entry", may_be_torn=False)
         except BrokenRecord as broken:
             raise DamagedJournal(
@@ -161,4 +176,4 @@ class StoredLog:
                 f"{broken.reason}. The data on disk is corrupt, so the node stops. Restart it to see how it can "
                 "rejoin."
             ) from broken
-        return Entry(at, term, kind, body[ENTRY_HEAD.size :])
+        return Entry(stored_index, term, kind, body[ENTRY_HEAD.size :])

@@ -6,12 +6,16 @@ A segment file is a run of records, each beginning at a multiple of 32 bytes::
     flags               u8      format                  u16     number of the batch         u64     segment  u32
     CRC-32 of the header u32    body                            padding up to the next multiple of 32
 
+The header's CRC covers the fields before it (the *front*), and serves as the CRC of the whole record. The next record
+repeats it as ``previous``, which chains the records together.
+
 A *batch* is a group of records that are written and synced together; its last record is marked. The alignment keeps each
 header within one sector, so a header is written either completely or not at all.
 
-**Torn or damaged.** A batch is written only after the previous one was synced. So a crash can have torn a batch only if no
-later batch exists. In that case every missing piece is an unwritten sector, which reads as zeros, because segments are
-created full of zeros. A crash cannot cause any of these, so they mean that acknowledged data is corrupt or missing:
+**Torn or damaged.** A batch is *torn* if a crash interrupted its write. A batch is written only after the previous one
+was synced. So a crash can have torn a batch only if no later batch exists. In that case every missing piece is an
+unwritten sector, which reads as zeros, because segments are created full of zeros. A crash cannot cause any of these,
+so they mean that acknowledged data is corrupt or missing:
 
 - a header that is neither zeros nor valid;
 
@@ -19,7 +23,8 @@ created full of zeros. A crash cannot cause any of these, so they mean that ackn
 
 - a gap before a later batch.
 
-A written sector is never all zeros: bodies with long runs of zeros are masked, and padding is not zero.
+A written sector is never all zeros: padding is not zero, and a body with a long run of zeros is *masked*. Masking XORs
+each byte with a constant, so masking again restores the body.
 """
 
 from __future__ import annotations
@@ -177,15 +182,18 @@ class LongBody:
         return len(self._head) + len(self._data)
 
     def seal(self) -> tuple[list[Buffer], int, bool]:
-        """Return the pieces to write to the file, their CRC, and whether they are masked."""
+        """Return the pieces to write to the file, their CRC, and whether they are masked.
+
+        The body is masked if it has a long run of zeros. The CRC covers the bytes as they are written.
+        """
         data = memoryview(self._data)
         step = SEARCHED_BYTES
         is_masked = self._has_long_zeros()
         pieces: list[Buffer] = [self._head, *(data[begin : begin + step] for begin in range(0, len(data), step))]
         crc = 0
-        for at, piece in enumerate(pieces):
+        for position, piece in enumerate(pieces):
             if is_masked:
-                pieces[at] = piece = bytes(piece).translate(_MASK)
+                pieces[position] = piece = bytes(piece).translate(_MASK)
             crc = crc32(piece, crc)
             self._moved()
         return pieces, crc, is_masked
@@ -193,6 +201,7 @@ class LongBody:
     def _has_long_zeros(self) -> bool:
         data = self._data
         for begin in range(0, len(data), SEARCHED_BYTES):
+            # The searched ranges overlap, to find a run that crosses from one into the next.
             if data.find(_LONG_ZEROS, begin, begin + SEARCHED_BYTES + len(_LONG_ZEROS) - 1) >= 0:
                 return True
             self._moved()
@@ -229,12 +238,12 @@ def encode(records: Iterable[tuple[int, bytes | LongBody]], segment: int, batch:
     """
     parts: list[Buffer] = []
     offsets: list[int] = []
-    end = 0
+    batch_bytes = 0
     records = list(records)
-    left = len(records)
+    records_left = len(records)
     for kind, body in records:
-        left -= 1
-        flags = 0 if left else LAST_OF_BATCH
+        records_left -= 1
+        flags = 0 if records_left else LAST_OF_BATCH
         pieces: list[Buffer]
         if isinstance(body, LongBody):
             pieces, crc, is_masked = body.seal()
@@ -246,17 +255,21 @@ def encode(records: Iterable[tuple[int, bytes | LongBody]], segment: int, batch:
             pieces = [body]
             crc = crc32(body)
         front = _FRONT.pack(len(body), crc, previous, kind, flags, FORMAT, batch, segment)
+        # This CRC ends the record's own header, and is repeated in the next one.
         previous = crc32(front)
-        used = HEADER_BYTES + len(body)
-        gap = -used % ALIGNMENT
-        parts += (front, _CRC.pack(previous), *pieces, _PADDING[:gap])
-        offsets.append(end)
-        end += used + gap
+        unpadded_bytes = HEADER_BYTES + len(body)
+        padding_bytes = -unpadded_bytes % ALIGNMENT
+        parts += (front, _CRC.pack(previous), *pieces, _PADDING[:padding_bytes])
+        offsets.append(batch_bytes)
+        batch_bytes += unpadded_bytes + padding_bytes
     return Encoded(parts, offsets, previous)
 
 
 def cut(parts: Iterable[Buffer], offset: int, part_bytes: int) -> Iterator[bytes]:
-    """Join small parts and cut large ones, for writing them one after the other.
+    """Regroup bytes into chunks of at most ``part_bytes``, for writing them one after the other.
+
+    Small parts are joined, and large ones are cut. With ``part_bytes=512`` and ``offset=500``, 600 bytes become chunks
+    of 12, 512 and 76.
 
     Arguments:
         parts: the bytes.
@@ -264,20 +277,20 @@ def cut(parts: Iterable[Buffer], offset: int, part_bytes: int) -> Iterator[bytes
         part_bytes: a multiple of the sector size. Cuts fall on multiples of it in the file, so a crash between two writes
             leaves whole sectors missing, which identifies a torn batch.
     """
-    waiting: list[Buffer] = []
-    room = part_bytes - offset % part_bytes
+    unwritten: list[Buffer] = []
+    bytes_to_boundary = part_bytes - offset % part_bytes
     for part in parts:
         rest = memoryview(part)
-        while len(rest) >= room:
-            yield b"".join([*waiting, rest[:room]])
-            waiting = []
-            rest = rest[room:]
-            room = part_bytes
+        while len(rest) >= bytes_to_boundary:
+            yield b"".join([*unwritten, rest[:bytes_to_boundary]])
+            unwritten = []
+            rest = rest[bytes_to_boundary:]
+            bytes_to_boundary = part_bytes
         if rest:
-            waiting.append(rest)
-            room -= len(rest)
-    if waiting:
-        yield b"".join(waiting)
+            unwritten.append(rest)
+            bytes_to_boundary -= len(rest)
+    if unwritten:
+        yield b"".join(unwritten)
 
 
 def record_size(body_bytes: int) -> int:
@@ -299,68 +312,69 @@ class BrokenRecord(Exception):
         self.may_be_torn = may_be_torn
 
 
-def header_at(data: bytes, at: int) -> tuple[int, ...] | None:
-    """Return the fields of the header at an offset, or None if it is not valid."""
-    if at + HEADER_BYTES > len(data):
+def header_at(data: bytes, offset: int) -> tuple[int, ...] | None:
+    """Return the fields of the header at an offset, in the order of the file, or None if it is not valid."""
+    if offset + HEADER_BYTES > len(data):
         return None
-    fields = _HEADER.unpack_from(data, at)
+    fields = _HEADER.unpack_from(data, offset)
     stored_crc = fields[-1]  # it covers the fields before it
-    actual_crc = crc32(data[at : at + _FRONT.size])
+    actual_crc = crc32(data[offset : offset + _FRONT.size])
     return fields if actual_crc == stored_crc else None
 
 
-def record_at(data: bytes, at: int, wanted: int | None = None) -> Record:
-    """Read one record.
+def record_at(data: bytes, offset: int, required_kind: int | None = None) -> Record:
+    """Read and verify one record, and return it with its body unmasked.
 
     Arguments:
         data: bytes of a segment file, beginning at a multiple of a sector, or at a record when nothing may be torn.
-        at: where the record begins.
-        wanted: the required kind; None for any.
+        offset: where the record begins.
+        required_kind: the kind that the record must have; None for any.
     Raises:
-        BrokenRecord: there is no intact record at that offset.
+        BrokenRecord: there is no intact record at that offset. Its ``may_be_torn`` is true only if the header or a
+            sector of the record is still zeros, as a crash would leave it.
     """
-    fields = header_at(data, at)
+    fields = header_at(data, offset)
     if fields is None:
-        header = data[at : at + HEADER_BYTES]
+        header = data[offset : offset + HEADER_BYTES]
         if header == _ZERO_HEADER[: len(header)]:
             raise BrokenRecord("a record is missing", may_be_torn=True)
         raise BrokenRecord("the header of a record is damaged", may_be_torn=False)
     body_bytes, body_crc, previous, kind, flags, version, batch, segment, crc = fields
     if version != FORMAT:
         raise BrokenRecord(f"a record has format {version}, but this release supports {FORMAT}", may_be_torn=False)
-    if wanted is not None and kind != wanted:
+    if required_kind is not None and kind != required_kind:
         raise BrokenRecord("a record has an unexpected kind", may_be_torn=False)
-    begin = at + HEADER_BYTES
-    body = data[begin : begin + body_bytes]
+    body_offset = offset + HEADER_BYTES
+    body = data[body_offset : body_offset + body_bytes]
     if len(body) < body_bytes:
         raise BrokenRecord("the file ends within a record", may_be_torn=False)
     if crc32(body) != body_crc:
         raise BrokenRecord(
             "a record was changed after it was written",
-            may_be_torn=_lacks_a_sector(data, at, padded(HEADER_BYTES + body_bytes)),
+            may_be_torn=_lacks_a_sector(data, offset, padded(HEADER_BYTES + body_bytes)),
         )
     if flags & MASKED:
         body = body.translate(_MASK)
     return Record(kind, flags, batch, segment, previous, crc, body, padded(HEADER_BYTES + body_bytes))
 
 
-def _lacks_a_sector(data: bytes, at: int, size: int) -> bool:
-    """Return whether any sector of a record was not written."""
-    end = min(at + size, len(data))
-    while at < end:
-        until = min(end, (at // SECTOR_BYTES + 1) * SECTOR_BYTES)
-        if not any(data[at:until]):
+def _lacks_a_sector(data: bytes, offset: int, size: int) -> bool:
+    """Return whether the part of a record that lies in any one sector is all zeros, and so was not written."""
+    end = min(offset + size, len(data))
+    while offset < end:
+        sector_end = min(end, (offset // SECTOR_BYTES + 1) * SECTOR_BYTES)
+        if not any(data[offset:sector_end]):
             return True
-        at = until
+        offset = sector_end
     return False
 
 
-def first_used(data: bytes, at: int) -> int:
-    """Return the offset of the first nonzero byte at or after ``at``, or the length of the data if there is none.
+def first_used(data: bytes, offset: int) -> int:
+    """Return the offset of the first nonzero byte at or after ``offset``, or the length of the data if there is none.
 
     Compares whole blocks, because most of a file is zeros and comparing is about fifty times faster than stripping.
     """
-    for begin in range(at, len(data), _BLOCK_BYTES):
+    for begin in range(offset, len(data), _BLOCK_BYTES):
         block = data[begin : begin + _BLOCK_BYTES]
         if block != _ZERO_BLOCK[: len(block)]:
             return begin + len(block) - len(block.lstrip(b"\0"))
@@ -379,16 +393,20 @@ def used_bytes(data: bytes) -> int:
     return 0
 
 
-def later_batch(data: bytes, at: int, batch: int) -> int | None:
-    """Return the offset, from ``at`` on, of a record of a batch later than ``batch``; None if there is none."""
-    while at < len(data):
-        at = first_used(data, at) // ALIGNMENT * ALIGNMENT
+def later_batch(data: bytes, offset: int, batch: int) -> int | None:
+    """Return the offset of the first record from ``offset`` on whose batch number is above ``batch``, or None.
+
+    The data may have gaps, so this looks for a valid header at every aligned offset that is not zeros.
+    """
+    while offset < len(data):
+        offset = first_used(data, offset) // ALIGNMENT * ALIGNMENT
         # Scan up to the next run of zeros, instead of calling first_used() for each step.
-        while at < len(data) and data[at : at + ALIGNMENT] != _LONG_ZEROS:
-            fields = header_at(data, at)
+        while offset < len(data) and data[offset : offset + ALIGNMENT] != _LONG_ZEROS:
+            fields = header_at(data, offset)
+            # Field 6 is the number of the batch.
             if fields is not None and fields[6] > batch:
-                return at
-            at += ALIGNMENT
+                return offset
+            offset += ALIGNMENT
     return None
 
 
@@ -414,7 +432,11 @@ class Scan:
 
 
 def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> Scan:
-    """Read a segment file.
+    """Read a segment file up to its first broken record, and return its complete batches.
+
+    Each record must belong to this segment, continue the chain of CRCs, and have the expected batch number. The unused
+    zeros at the end of a file also count as a broken record. The result says whether the data ended cleanly, is torn,
+    or is damaged.
 
     Arguments:
         data: the whole file.
@@ -422,14 +444,14 @@ def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> 
         previous: CRC of the last record of the file before; None if that file is not there.
         batch: the number of the previous file's last batch; None if that file is not there.
     """
-    found = Scan([], previous=previous or 0, batch=batch or 0)
+    result = Scan([], previous=previous or 0, batch=batch or 0)
     open_batch: list[tuple[int, Record]] = []
-    at = 0
+    offset = 0
     expected_previous = previous
     expected_batch = None if batch is None else batch + 1
-    while at < len(data):
+    while offset < len(data):
         try:
-            record = record_at(data, at)
+            record = record_at(data, offset)
             if record.segment != segment:
                 raise BrokenRecord(f"a record belongs to segment {record.segment}", may_be_torn=False)
             if expected_previous is not None and record.previous != expected_previous:
@@ -437,31 +459,37 @@ def scan(data: bytes, segment: int, previous: int | None, batch: int | None) -> 
             if expected_batch is not None and record.batch != expected_batch:
                 raise BrokenRecord("a batch is missing", may_be_torn=False)
         except BrokenRecord as broken:
-            _judge(found, data, at, broken)
-            return found
-        open_batch.append((at, record))
-        at += record.size
+            _classify_broken_record(result, data, offset, broken)
+            return result
+        open_batch.append((offset, record))
+        offset += record.size
         expected_previous = record.crc
         expected_batch = record.batch
         if record.flags & LAST_OF_BATCH:
-            found.batches.append(open_batch)
-            found.end = at
-            found.previous = record.crc
-            found.batch = record.batch
+            result.batches.append(open_batch)
+            result.end = offset
+            result.previous = record.crc
+            result.batch = record.batch
             open_batch = []
             expected_batch = record.batch + 1
     if open_batch:
-        found.damage = f"the file ends within a batch, at byte {at:,}"
-    return found
+        result.damage = f"the file ends within a batch, at byte {offset:,}"
+    return result
 
 
-def _judge(found: Scan, data: bytes, at: int, broken: BrokenRecord) -> None:
-    """Classify a broken record as the end of the data, a torn tail, or damage."""
+def _classify_broken_record(result: Scan, data: bytes, offset: int, broken: BrokenRecord) -> None:
+    """Decide why a scan has stopped at ``offset``, and set ``result.damage`` or ``result.torn``.
+
+    Neither is set if only zeros follow the last complete batch, which is the normal end of the data.
+    """
     if not broken.may_be_torn:
-        found.damage = f"{broken.reason}, at byte {at:,}"
+        result.damage = f"{broken.reason}, at byte {offset:,}"
         return
-    later = later_batch(data, at, found.batch + 1)
-    if later is not None:
-        found.damage = f"{broken.reason}, at byte {at:,}, though a later batch at byte {later:,} was written"
-    elif first_used(data, found.end) < len(data):
-        found.torn = True
+    # The broken record belongs to the batch after the last complete one. Only that batch can be torn.
+    later_offset = later_batch(data, offset, result.batch + 1)
+    if later_offset is not None:
+        result.damage = (
+            f"{broken.reason}, at byte {offset:,}, though a later batch at byte {later_offset:,} was written"
+        )
+    elif first_used(data, result.end) < len(data):
+        result.torn = True

@@ -1,8 +1,8 @@
-"""Reads the journal's files when a node starts.
+"""Reads the journal's files (*segments*) when a node starts, and rebuilds its state by replaying their records.
 
-A tail that a crash can explain is truncated, since it was never acknowledged. Any other incomplete data is damage, and the
-node must not start: it would have lost a vote or an entry that it had acknowledged. ``records.py`` explains how the two are
-told apart.
+A *torn tail*, which is an incomplete last write that a crash can explain, is truncated, since it was never
+acknowledged. Any other incomplete data is damage, and the node must not start: it would have lost a vote or an entry
+that it had acknowledged. ``records.py`` explains how the two are told apart.
 """
 
 from __future__ import annotations
@@ -69,76 +69,84 @@ class Recovery:
         self._segments = segments
         self._remedy = remedy
         self._state = Recovered(LogIndex())
-        self._at = ""  # the file being read, for error messages
+        self._where = ""  # the file being read, for error messages
 
     def run(self, check_version: Callable[[int], None] | None = None) -> Recovered:
-        """Read all segments, truncate a torn tail, and make the result durable.
+        """Read all segments, truncate a torn tail, and make the result durable. At least one segment must exist.
 
         Arguments:
-            check_version: see :meth:`Journal.open`.
+            check_version: receives the highest version among the entries before any file is changed, and may raise an
+                error.
         Raises:
             DamagedJournal: data that this node has acknowledged is missing or corrupt.
             DiskFailed: a file cannot be read.
         """
-        numbers = self._current_files()
-        previous = batch = None
+        numbers = self._current_segment_numbers()
+        previous_crc = previous_batch = None
         for number in numbers:
-            self._at = f"In {self._segments.name(number)}"
+            self._where = f"In {self._segments.name(number)}"
             file = self._segments.open(number)
             data = file.read_at(0, file.size)
-            found = scan(data, number, previous, batch)
-            self._require_whole(found, len(data), is_last=number == numbers[-1])
-            for records in found.batches:
+            segment_scan = scan(data, number, previous_crc, previous_batch)
+            self._require_intact_segment(segment_scan, len(data), is_last=number == numbers[-1])
+            for records in segment_scan.batches:
                 for offset, record in records:
                     self._replay(number, offset, record)
+                # The journal was closed cleanly if the very last batch says so.
                 self._state.closed = _first_record(records).kind == Kind.CLOSED
-            previous = found.previous
-            batch = found.batch
-            self._state.tail = found
-        self._at = "In the journal as a whole"
+            # The next segment must continue from this one's last record.
+            previous_crc = segment_scan.previous
+            previous_batch = segment_scan.batch
+            self._state.tail = segment_scan
+        self._where = "In the journal as a whole"
         self._require_complete()
         if check_version is not None:
             check_version(self._state.entry_version)
-        self._settle_tail(file, data)
-        found.batches.clear()  # a segment's records can take more memory than the rest of the node
+        # The loop has left the last segment in these variables.
+        self._repair_tail(file, data)
+        segment_scan.batches.clear()  # a segment's records can take more memory than the rest of the node
         return self._state
 
-    def _current_files(self) -> list[int]:
+    def _current_segment_numbers(self) -> list[int]:
         """Return the consecutive segments up to the newest. Others remain from a removal that a crash undid."""
         numbers = self._segments.found()
-        for at in reversed(range(1, len(numbers))):
-            follows_gap = numbers[at] != numbers[at - 1] + 1
+        for position in reversed(range(1, len(numbers))):
+            follows_gap = numbers[position] != numbers[position - 1] + 1
             if follows_gap:
-                return numbers[at:]
+                return numbers[position:]
         return numbers
 
     def damaged(self, reason: str) -> DamagedJournal:
         """Return the error for a damaged journal."""
         return DamagedJournal(
-            f"The journal of this node is damaged. {self._at}: {reason}. Votes or entries that it has acknowledged may "
-            "be missing, so the node cannot start. Nothing was changed. To let it join again as a fresh learner: "
+            f"The journal of this node is damaged. {self._where}: {reason}. Votes or entries that it has acknowledged "
+            "may be missing, so the node cannot start. Nothing was changed. To let it join again as a fresh learner: "
             f"{self._remedy}"
         )
 
-    def _require_whole(self, found: Scan, size_bytes: int, *, is_last: bool) -> None:
-        if found.damage is not None:
-            raise self.damaged(found.damage)
-        head = _first_record(found.batches[0]) if found.batches else None
+    def _require_intact_segment(self, segment_scan: Scan, size_bytes: int, *, is_last: bool) -> None:
+        """Raise :class:`DamagedJournal` unless a scanned segment is intact. Only the last one may have a torn tail."""
+        if segment_scan.damage is not None:
+            raise self.damaged(segment_scan.damage)
+        head = _first_record(segment_scan.batches[0]) if segment_scan.batches else None
         if head is None or head.kind != Kind.SEGMENT:
             raise self.damaged("the file has no segment header")
-        if found.torn and not is_last:
-            raise self.damaged(f"the data after byte {found.end:,} is incomplete, though a later file exists")
+        if segment_scan.torn and not is_last:
+            raise self.damaged(f"the data after byte {segment_scan.end:,} is incomplete, though a later file exists")
         expected_bytes = SegmentHead.unpack(head.body).size_bytes
         if size_bytes < expected_bytes:
             raise self.damaged(f"the file has {size_bytes:,} bytes instead of {expected_bytes:,}")
 
-    def _replay(self, number: int, offset: int, record: Record) -> None:
-        """Apply a record to the recovered state."""
+    def _replay(self, segment_number: int, offset: int, record: Record) -> None:
+        """Apply the record at an offset of a segment to the recovered state. :class:`Kind` describes each kind.
+
+        Raises :class:`DamagedJournal` if the record contradicts the earlier ones, or is of an unknown kind.
+        """
         state = self._state
         body = record.body
         kind = record.kind
         if kind == Kind.ENTRY:
-            self._replay_entry(RecordPosition(number, offset, len(body)), body)
+            self._replay_entry(RecordPosition(segment_number, offset, len(body)), body)
         elif kind == Kind.COMMIT:
             (commit,) = INDEX.unpack(body)
             if commit < state.commit:
@@ -150,7 +158,7 @@ class Recovery:
                 raise self.damaged(f"the term decreases from {state.term} to {term}")
             state.term, state.vote = term, vote
         elif kind == Kind.SEGMENT:
-            self._replay_head(number, SegmentHead.unpack(body))
+            self._replay_head(segment_number, SegmentHead.unpack(body))
         elif kind == Kind.BASE:
             self._forget(*PAIR.unpack(body))
         elif kind in (Kind.SNAPSHOT, Kind.RESET):
@@ -162,6 +170,7 @@ class Recovery:
             raise self.damaged(f"there is a record of kind {kind}, which this release does not know")
 
     def _replay_entry(self, position: RecordPosition, body: bytes) -> None:
+        """Add an entry to the log's index. It may replace uncommitted entries, but must leave no gap."""
         index, term, kind = ENTRY_HEAD.unpack_from(body)
         log = self._state.index
         if index > log.last + 1:
@@ -169,10 +178,12 @@ class Recovery:
         if index <= self._state.commit:
             raise self.damaged(f"entry {index} was written again after it was committed")
         log.put(index, term, kind, position)
+        # The first byte of the entry's data is its version.
         if kind == COMMANDS and len(body) > ENTRY_HEAD.size:
             self._state.entry_version = max(self._state.entry_version, body[ENTRY_HEAD.size])
 
     def _replay_head(self, number: int, head: SegmentHead) -> None:
+        """Take the initial state from the first segment's head, or check that a later head continues that state."""
         state = self._state
         if not state.begins:
             state.term = head.term
@@ -202,19 +213,21 @@ class Recovery:
         if state.commit > log.last:
             raise self.damaged(f"entries up to {state.commit} were committed, but the journal ends at entry {log.last}")
 
-    def _settle_tail(self, file: DiskFile, data: bytes) -> None:
-        """Overwrite a torn tail with zeros, and write the last batch once more.
+    def _repair_tail(self, file: DiskFile, data: bytes) -> None:
+        """Overwrite a torn tail with zeros, and write the last complete batch once more.
+
+        ``file`` is the last segment, and ``data`` its content.
 
         The last process may have died between writing and syncing that batch. Then the batch exists only in the page cache,
         where after a failed sync no later sync would write it. Its content is valid, so it counts once it is durable.
         """
         tail = self._state.tail
-        used = used_bytes(data)
-        if used > tail.end:
-            file.write_at(tail.end, bytes(used - tail.end))
+        used_end = used_bytes(data)
+        if used_end > tail.end:
+            file.write_at(tail.end, bytes(used_end - tail.end))
         last_batch = tail.batches[-1]
-        begin, _ = last_batch[0]
-        file.write_at(begin, data[begin : tail.end])
+        batch_offset, _ = last_batch[0]
+        file.write_at(batch_offset, data[batch_offset : tail.end])
         file.sync()
         self._segments.sync()
 

@@ -60,14 +60,16 @@ class Stopped(RaftError):
     """The core has stopped permanently and accepts no more calls. Restart the node from its disk."""
 
 
-def require(condition: bool, sentence: str) -> None:
+def require(condition: bool, message: str) -> None:
     """Check an invariant. Unlike `assert`, this also runs under `python -O`.
+
+    Hot paths write ``if ...: require(False, ...)``, so that the message is formatted only on failure.
 
     Arguments:
         condition: what must hold.
-        sentence: the error message.
+        message: the error message.
     Raises:
         BrokenInvariant: the condition is false.
     """
     if not condition:
-        raise BrokenInvariant(sentence)
+        raise BrokenInvariant(message)

@@ -3,14 +3,20 @@
 The indexes are always in this order::
 
     applied <= handed <= min(commit, stable) <= last
-                                     stable = the last durable index
 
-The tail holds the entries that are not durable yet. It also keeps those of the last finished write, because they are about to
-be committed and applied, and the next append refers to their term. So it begins at ``stable + 1`` or earlier.
+``stable`` is the last durable index, and ``handed`` the last one that was handed to the driver for applying.
 
-:meth:`Log.take_writes` hands out entries for writing, and :meth:`Log.persisted` learns that they are durable. A new leader may
-replace entries while they are being written. So writes are identified by the number of their `Ready`, not by index and term:
-an entry can be written, replaced and written again, and the first write's completion must not count for the third.
+The *tail* holds the entries that are not durable yet. It also keeps those of the last finished write, because they are
+about to be committed and applied, and the next append refers to their term. So it begins (``_tail_first``) at
+``stable + 1`` or earlier.
+
+A *pending snapshot* has been received from the leader, but the driver has yet to install it. Until then, the storage
+still shows the log that the snapshot replaces.
+
+:meth:`Log.take_writes` hands out entries for writing, and :meth:`Log.persisted` learns that they are durable. A new
+leader may replace entries while they are being written. So writes are identified by the number of their `Ready` (a
+batch of work for the driver), not by index and term: an entry can be written, replaced and written again, and the first
+write's completion must not count for the third.
 """
 
 from __future__ import annotations
@@ -24,7 +30,7 @@ from .storage import LogStorage
 
 
 class _Write:
-    """The pending write of one `Ready`."""
+    """The pending write of one `Ready`. Its completion makes the log durable up to `last_index`."""
 
     __slots__ = ("last_index", "number", "snapshot")
 
@@ -57,11 +63,14 @@ class Log:
         self._tail_first = last + 1
         self.last_index = last
         """The newest index."""
-        self._taken = last
+        self._last_handed_to_disk = last
+        # The writes that were handed out and are not durable yet, oldest first.
         self._writes: deque[_Write] = deque()
+        # The last index and the size of each group of entries that was handed out for applying, and is not applied yet.
         self._handed_sizes: deque[tuple[int, int]] = deque()
         self._handed_bytes = 0
         self.stable = last
+        # The stored commit index may lag, but only committed entries can have been applied.
         self.commit = max(commit, applied)
         self.handed = applied
         self.applied = applied
@@ -88,6 +97,7 @@ class Log:
             return self.pending_snapshot.term if index == self.pending_snapshot.index else None
         if index == 0:
             return 0
+        # The storage still knows the term of the last compacted entry.
         if index < self._storage.first_index() - 1:
             return None
         return self._storage.term(index)
@@ -97,28 +107,33 @@ class Log:
         return self.term(index) == term
 
     def entries(self, low: int, bytes_max: int, count_max: int, high: int | None = None) -> tuple[Entry, ...]:
-        """Return entries from `low` on, within the limits on count and bytes. The first is returned whatever its size."""
-        end = min(self.last_index if high is None else high, low + count_max - 1)
-        if low == end >= self._tail_first:
+        """Return the entries from index `low` to `high` inclusive, or to the end of the log if `high` is None.
+
+        The result ends early at the limits on count and bytes, but the first entry is returned whatever its size. Older
+        entries come from the storage, and the rest from the tail.
+        """
+        last_index = min(self.last_index if high is None else high, low + count_max - 1)
+        if low == last_index >= self._tail_first:
             return (self._tail[low - self._tail_first],)  # Fast path: the usual request needs no count of bytes
-        found: list[Entry] = []
-        if low > end:
+        entries: list[Entry] = []
+        if low > last_index:
             return ()
         if low < self._tail_first:
-            stored_end = min(end, self._tail_first - 1)
-            found.extend(self._storage.entries(low, stored_end, bytes_max))
-            if not found or found[0].index != low:
+            last_stored_index = min(last_index, self._tail_first - 1)
+            entries.extend(self._storage.entries(low, last_stored_index, bytes_max))
+            if not entries or entries[0].index != low:
                 require(False, f"The storage did not return entry {low}, which it holds.")
-            if found[-1].index < stored_end or stored_end == end:
-                return tuple(found)
-        room = bytes_max - size_of(found)
-        begin = max(low, self._tail_first) - self._tail_first
-        for entry in self._tail[begin : end - self._tail_first + 1]:
-            room -= entry.size_bytes
-            if room < 0 and found:
+            # Either the storage has reached the byte limit, or no entry of the tail was requested.
+            if entries[-1].index < last_stored_index or last_stored_index == last_index:
+                return tuple(entries)
+        room_bytes = bytes_max - size_of(entries)
+        tail_offset = max(low, self._tail_first) - self._tail_first
+        for entry in self._tail[tail_offset : last_index - self._tail_first + 1]:
+            room_bytes -= entry.size_bytes
+            if room_bytes < 0 and entries:
                 break
-            found.append(entry)
-        return tuple(found)
+            entries.append(entry)
+        return tuple(entries)
 
     def unstable_entries(self) -> Sequence[Entry]:
         """Return the entries that are not known to be durable yet."""
@@ -143,9 +158,9 @@ class Log:
         committed and needs no search; the result then has term 0.
         """
         index = min(index, self.last_index)
-        while (found := self.term(index)) is not None and found > term:
+        while (own_term := self.term(index)) is not None and own_term > term:
             index -= 1
-        return index, found or 0
+        return index, own_term or 0
 
     # --- Changing -----------------------------------------------------------------------------------------------------
 
@@ -176,7 +191,8 @@ class Log:
             self._tail_first = index
         self.stable = min(self.stable, index - 1)
         self.last_index = index - 1
-        self._taken = min(self._taken, index - 1)
+        self._last_handed_to_disk = min(self._last_handed_to_disk, index - 1)
+        # Writes in progress may hold the dropped entries. Their completion must not count for the replacements.
         for write in self._writes:
             write.last_index = min(write.last_index, index - 1)
 
@@ -194,14 +210,15 @@ class Log:
         return True
 
     def restore(self, snapshot: SnapshotMeta) -> None:
-        """Restart the log after a snapshot that the driver has received and will install."""
+        """Discard the log, and restart it after a snapshot that the driver has received and will install."""
         require(snapshot.index > self.commit, "A snapshot that is not newer than the log must not replace it.")
         self._tail.clear()
         self._tail_first = snapshot.index + 1
         self.last_index = snapshot.index
-        self._taken = snapshot.index
+        self._last_handed_to_disk = snapshot.index
         self._handed_sizes.clear()
         self._handed_bytes = 0
+        # Writes in progress belong to the discarded log. Nothing counts as durable until the snapshot is installed.
         for write in self._writes:
             write.last_index = 0
         self.stable = 0
@@ -211,18 +228,18 @@ class Log:
     # --- Output for the disk and the state machine --------------------------------------------------------------------
 
     def take_writes(self, number: int, snapshot: SnapshotMeta | None) -> tuple[Entry, ...]:
-        """Return the entries that the `Ready` of this number must make durable.
+        """Return the entries that were not handed out for writing yet, and remember them as the write of a `Ready`.
 
         Arguments:
-            number: the number of the `Ready`.
+            number: the number of the `Ready` that must make them durable.
             snapshot: the snapshot that it installs, if any.
         """
-        if snapshot is None and self._taken >= self.last_index:
+        if snapshot is None and self._last_handed_to_disk >= self.last_index:
             return ()
-        begin = max(self._taken + 1, self._tail_first)
-        entries = tuple(self._tail[begin - self._tail_first :])
+        first_index = max(self._last_handed_to_disk + 1, self._tail_first)
+        entries = tuple(self._tail[first_index - self._tail_first :])
         if entries or snapshot is not None:
-            self._taken = self.last_index
+            self._last_handed_to_disk = self.last_index
             self._writes.append(_Write(number, self.last_index, snapshot))
         return entries
 
@@ -230,10 +247,12 @@ class Log:
         """Record that all writes up to the `Ready` of this number are durable."""
         while self._writes and self._writes[0].number <= number:
             write = self._writes.popleft()
+            # A newer snapshot may have become the pending one since this write was handed out.
             if write.snapshot is not None and write.snapshot is self.pending_snapshot:
                 self.pending_snapshot = None
                 self.stable = self.applied = write.snapshot.index
             if self.pending_snapshot is None and write.last_index > self.stable:
+                # The tail keeps the entries of this write, and drops those of earlier ones.
                 first_written = self.stable + 1
                 del self._tail[: first_written - self._tail_first]
                 self._tail_first = first_written
@@ -252,17 +271,20 @@ class Log:
         """
         if not self.can_take_committed(bytes_max):
             return ()
-        room = bytes_max - self._handed_bytes
-        high = min(self.commit, self.stable)
-        entries = self.entries(self.handed + 1, room, high - self.handed, high)
-        size = size_of(entries)
+        room_bytes = bytes_max - self._handed_bytes
+        last_index = min(self.commit, self.stable)
+        entries = self.entries(self.handed + 1, room_bytes, last_index - self.handed, last_index)
+        size_bytes = size_of(entries)
         self.handed = entries[-1].index
-        self._handed_sizes.append((self.handed, size))
-        self._handed_bytes += size
+        self._handed_sizes.append((self.handed, size_bytes))
+        self._handed_bytes += size_bytes
         return entries
 
     def applied_to(self, index: int) -> None:
-        """Record that the state machine has applied everything up to `index`."""
+        """Record that the state machine has applied everything up to `index`.
+
+        The applied entries no longer count towards the byte limit of :meth:`take_committed`.
+        """
         if index > self.handed:
             require(False, f"Entry {index} was reported as applied, and {self.handed} was the last one handed out.")
         self.applied = max(self.applied, index)
@@ -275,5 +297,5 @@ class Log:
 
     def can_take_committed(self, bytes_max: int) -> bool:
         """Return whether :meth:`take_committed` would return something."""
-        is_waiting = self.handed < self.commit and self.handed < self.stable
-        return is_waiting and self.pending_snapshot is None and self._handed_bytes < bytes_max
+        has_entries = self.handed < self.commit and self.handed < self.stable
+        return has_entries and self.pending_snapshot is None and self._handed_bytes < bytes_max

@@ -76,7 +76,7 @@ class Status:
 
 
 def status_of(state: State) -> Status:
-    """Return the core's current status."""
+    """Return a :class:`Status` with the core's current role, log position, membership and peers."""
     log = state.log
     peers = {
         peer: PeerStatus(

@@ -87,6 +87,7 @@ class Progress:
         self.backlog_until_tick = 0
         self.round = 0
         self.sent_commit = 0
+        # The last index and the size of each unanswered append with entries, oldest first. Used only while replicating.
         self._inflight: deque[tuple[int, int]] = deque()
         self._inflight_bytes = 0
 
@@ -136,6 +137,7 @@ class Progress:
 
     def sent(self, last_index: int, size_bytes: int) -> None:
         """Record that an append up to `last_index` was sent. It had no entries if `size_bytes` is 0."""
+        # A probe leaves next_index alone, because it may be rejected. Pipelined appends assume that they are accepted.
         if self.flow is Flow.PROBE:
             self.probing = True
             if size_bytes:
@@ -158,7 +160,10 @@ class Progress:
         self._end_probe()
 
     def has_missed_probe(self, index: int, last_index: int) -> bool:
-        """Return whether a peer that accepts up to `index` lacks entries, and has taken none from a probe."""
+        """Return whether a peer that accepts up to `index` still lacks entries, and has taken none from a probe.
+
+        `last_index` is the end of the leader's log.
+        """
         has_taken_entries = index >= self.next_index  # a probe's entries begin there
         has_whole_log = index >= last_index
         return not (has_taken_entries or has_whole_log)
@@ -167,6 +172,7 @@ class Progress:
         """Return whether a rejection is outdated by later replies."""
         if self.flow is Flow.REPLICATE:
             return rejected_index <= self.match
+        # While probing, only the reply to the current probe counts. That probe follows the entry before next_index.
         return self.flow is Flow.SNAPSHOT or rejected_index != self.next_index - 1
 
     def rejected(self, rejected_index: int, hint_index: int) -> None:

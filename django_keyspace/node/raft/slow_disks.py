@@ -1,7 +1,10 @@
 """Decides when a leader steps down because of its disk (rule 47).
 
-A leader applies only what is on its own disk, so that disk delays every client. But if all disks are slow, an election only adds
-to the delay. So the leader looks for evidence that the other voters commit entries without it.
+A leader applies only what is on its own disk, so that disk delays every client. But if all disks are slow, an election
+only adds to the delay. So the leader looks for evidence that the other voters commit entries without it:
+
+- If its disk is slow, it counts the ticks in which writes wait for that disk alone (``lone_wait_ticks``).
+- If its disk seems stuck, it appends an empty entry as a *probe*, to see whether the others can commit it.
 """
 
 from __future__ import annotations
@@ -21,13 +24,19 @@ _OTHERS_WAIT_WEIGHT: Final = 3
 
 
 def observe(state: State) -> None:
-    """Compare this leader's disk with those of the other voters, once a tick."""
+    """Compare this leader's disk with those of the other voters, once a tick.
+
+    Updates the count of ticks that writes have waited for this disk alone, and appends a probe when one is due.
+    :func:`is_slowest` and :func:`is_stuck` draw the conclusions.
+    """
     log = state.log
     disks = state.disks
     waited_ticks = state.disk_wait_ticks
+    # No entry is waiting for the others, so an unchanged commit index is not their fault.
     if log.commit == log.last_index:
         disks.commit_tick = state.ticks
-    # Under traffic, some entry is always on its way. The others hold writes up only if the commit index stands still.
+    # Under traffic, some entry is always on its way. The others hold writes up only if the commit index stands still
+    # for a considerable part of this disk's wait. Such ticks count in this leader's favor.
     if _MUCH_SLOWER * (state.ticks - disks.commit_tick) > max(waited_ticks, state.config.election_ticks):
         disks.lone_wait_ticks = max(disks.lone_wait_ticks - _OTHERS_WAIT_WEIGHT, 0)
     elif waited_ticks >= state.config.election_ticks:
@@ -35,7 +44,7 @@ def observe(state: State) -> None:
     # The others may have stored the last entry just before they stalled too. Only a new entry can tell.
     if (
         4 * waited_ticks >= 3 * state.config.stuck_ticks
-        and not _is_probing(state)
+        and not _has_probed_since_disk_progress(state)
         and disks.probe_index != log.last_index
     ):
         disks.probe_index = replication.append_own(state, NOOP, b"").index
@@ -43,9 +52,9 @@ def observe(state: State) -> None:
 
 
 def is_stuck(state: State) -> bool:
-    """Return whether this leader's disk has stopped finishing writes."""
-    is_overtaken = _is_probing(state) and state.log.commit >= state.disks.probe_index
-    return state.disk_wait_ticks >= state.config.stuck_ticks * (1 if is_overtaken else STUCK_TOGETHER)
+    """Return whether this leader's disk has stopped finishing writes. It gets longer if the others are stuck too."""
+    others_committed_probe = _has_probed_since_disk_progress(state) and state.log.commit >= state.disks.probe_index
+    return state.disk_wait_ticks >= state.config.stuck_ticks * (1 if others_committed_probe else STUCK_TOGETHER)
 
 
 def is_slowest(state: State) -> bool:
@@ -53,5 +62,5 @@ def is_slowest(state: State) -> bool:
     return state.disks.lone_wait_ticks >= 2 * state.config.stuck_ticks
 
 
-def _is_probing(state: State) -> bool:
+def _has_probed_since_disk_progress(state: State) -> bool:
     return state.disks.probe_tick > state.disk_tick

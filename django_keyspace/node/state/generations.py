@@ -83,7 +83,7 @@ class Generations:
 
     def begin(self) -> None:
         """Start a generation with an empty folder, for a new node or one that has its whole log and no snapshot."""
-        self._swap(self._make_folder())
+        self._make_current(self._make_next_folder())
 
     def install(self, snapshots: SnapshotStore, snapshot: Snapshot, boot_id: str) -> None:
         """Build a store from a snapshot, and make it the current one.
@@ -116,16 +116,16 @@ class Generations:
             boot_id: the id of the machine's current boot.
             change: may write to the store in the named folder before it becomes current. It must sync and close it.
         """
-        number = self._make_folder()
+        number = self._make_next_folder()
         folder = self.folder_of(number) + NEW_SUFFIX
         try:
             file = self._disk.create(f"{folder}/{DATA_FILE}")
             try:
-                end = 0
+                offset = 0
                 with source() as reader:
                     for piece in reader:
-                        file.write_at(end, piece)
-                        end += len(piece)
+                        file.write_at(offset, piece)
+                        offset += len(piece)
                 file.sync()
             finally:
                 file.close()
@@ -133,7 +133,8 @@ class Generations:
             # unallocated page on a full disk kills the process.
             self._disk.create(f"{folder}/{READERS_FILE}", READERS_BYTES).close()
             self._disk.create(f"{folder}/{LOCK_FILE}").close()
-            # Unclean, because the copied store's own record lets unsynced writes skip updating the state file.
+            # The store starts as unclean. The copied data may record that it has unsynced writes already, and later
+            # writes would then not mark the state file as unclean.
             state = FolderState(
                 store_id=f"{name}-{number}", boot_id=boot_id, clean=False, keeps_records=True, made=True
             )
@@ -142,16 +143,22 @@ class Generations:
         except BaseException:
             self._disk.remove(folder)
             raise
-        self._swap(number)
+        self._make_current(number)
 
-    def _make_folder(self) -> int:
+    def _make_next_folder(self) -> int:
+        """Create an empty folder for the next generation, under a temporary name. Returns the generation's number."""
         number = self.number + 1
         folder = self.folder_of(number) + NEW_SUFFIX
         self._disk.remove(folder)
         self._disk.make_folder(folder)
         return number
 
-    def _swap(self, number: int) -> None:
+    def _make_current(self, number: int) -> None:
+        """Make a finished generation the current one, and remove the others.
+
+        Its folder must still have the temporary name. The folder is durable under its final name before the pointer
+        file names it, so a crash leaves either generation complete.
+        """
         folder = self.folder_of(number)
         pointer = json.dumps({"format": FORMAT, "generation": number}).encode() + b"\n"
         try:
@@ -167,6 +174,7 @@ class Generations:
         try:
             self._remove_others()
         except NoSpace as error:
+            # NoSpace would tell the caller that nothing has changed.
             raise DiskFailed(
                 f"{folder} is now the current store, but the previous one could not be removed: {error}"
             ) from error
@@ -177,11 +185,17 @@ class Generations:
             match = _FOLDER.fullmatch(name)
             if match is None or name == self.folder:
                 continue
+            # Only an earlier generation can have been current, and so have readers.
             if int(match[1]) < self.number:
                 self._retire(name)
             self._disk.remove(name)
 
     def _read_pointer(self) -> int:
+        """Return the current generation from the pointer file, or 0 if there is no such file yet.
+
+        Also removes an unfinished replacement of that file. Raises :class:`ForeignStore` if the file is unreadable, or
+        has another format.
+        """
         self._disk.remove(POINTER_FILE + NEW_SUFFIX)
         if not self._disk.exists(POINTER_FILE):
             return 0

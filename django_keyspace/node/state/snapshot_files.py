@@ -1,8 +1,13 @@
 """Snapshot files of a node's store: written, verified and made durable before they are used.
 
-A snapshot replaces the log up to an index. It holds the store at that index (data, sessions, applied index, log clock), and a
-header for the consensus core. After the header come chunks, each with a digest that covers the previous one, and a trailer
-with the length. So sender and receiver can verify the file without opening the store in it.
+A snapshot replaces the log up to an index. It holds the store at that index (data, sessions, applied index, log clock),
+and a header for the consensus core::
+
+    file      magic line, a chunk with the header, chunks with the store's bytes, trailer
+    chunk     length (u32), digest, data
+    trailer   a length of 0, digest, the total of the store's bytes (u64)
+
+Each digest also covers the previous one. So sender and receiver can verify the file without opening the store in it.
 
 **Retention.** A node keeps the last two snapshots, and the journal since the older one. If the newer one is unreadable, the
 older one and the journal lead to the same state. See :attr:`SnapshotStore.compactable_index`.
@@ -100,6 +105,7 @@ class SnapshotWriter:
     """
 
     def __init__(self, disk: Disk, name: str, snapshot: Snapshot, cancelled: Event | None = None) -> None:
+        """Create the temporary file, in place of any earlier one, and write the magic line and the header."""
         self._disk = disk
         self._cancelled = cancelled
         self._temporary = name + NEW_SUFFIX
@@ -107,20 +113,20 @@ class SnapshotWriter:
         self._file = disk.create(self._temporary)
         self._end = self._crc = 0
         self._digest = b""
-        self._total = 0
+        self._store_bytes = 0
         try:
-            self._put(_MAGIC)
-            self._put_chunk(snapshot.pack())
+            self._append(_MAGIC)
+            self._append_chunk(snapshot.pack())
         except BaseException:
             self.abort()
             raise
-        self._total = 0  # count only the store's bytes
+        self._store_bytes = 0  # count only the store's bytes
 
     def write(self, data: bytes) -> None:
         """Add a piece of the store, of any size."""
         for begin in range(0, len(data), CHUNK_BYTES):
-            _stop_if(self._cancelled)
-            self._put_chunk(data[begin : begin + CHUNK_BYTES])
+            _raise_if_cancelled(self._cancelled)
+            self._append_chunk(data[begin : begin + CHUNK_BYTES])
 
     def finish(self) -> str:
         """Write the trailer, sync the file, and verify it by reading it back.
@@ -131,8 +137,8 @@ class SnapshotWriter:
             DamagedSnapshot: the file differs from what was written.
         """
         end_of_chunks = _LENGTH.pack(0)
-        total = _TOTAL.pack(self._total)
-        self._put(end_of_chunks + _digest(self._digest, total) + total)
+        total = _TOTAL.pack(self._store_bytes)
+        self._append(end_of_chunks + _digest(self._digest, total) + total)
         self._file.sync()
         self._file.close()
         with SnapshotReader(self._disk, self._temporary, self._cancelled) as reader:
@@ -144,13 +150,13 @@ class SnapshotWriter:
         self._file.close()
         self._disk.remove(self._temporary)
 
-    def _put_chunk(self, data: bytes) -> None:
+    def _append_chunk(self, data: bytes) -> None:
         if data:
             self._digest = _digest(self._digest, data)
-            self._put(_LENGTH.pack(len(data)) + self._digest + data)
-            self._total += len(data)
+            self._append(_LENGTH.pack(len(data)) + self._digest + data)
+            self._store_bytes += len(data)
 
-    def _put(self, data: bytes) -> None:
+    def _append(self, data: bytes) -> None:
         self._file.write_at(self._end, data)
         self._end += len(data)
         self._crc = crc32(data, self._crc)
@@ -172,18 +178,19 @@ class SnapshotReader:
     """
 
     def __init__(self, disk: Disk, name: str, cancelled: Event | None = None) -> None:
+        """Open the file, and read and verify its header."""
         self._name = name
         self._cancelled = cancelled
         self._file: DiskFile = disk.open(name)
-        self._at = len(_MAGIC)
+        self._offset = len(_MAGIC)
         self._digest = b""
         try:
             if self._file.read_at(0, len(_MAGIC)) != _MAGIC:
                 raise self._damaged("it is not a snapshot file")
-            head = self._chunk()
-            if head is None:
+            header = self._read_chunk()
+            if header is None:
                 raise self._damaged("it has no header")
-            self.snapshot = _unpack(head)
+            self.snapshot = _unpack(header)
         except BaseException:
             self._file.close()
             raise
@@ -196,43 +203,45 @@ class SnapshotReader:
 
     def __iter__(self) -> Iterator[bytes]:
         total = 0
-        while (data := self._chunk()) is not None:
-            _stop_if(self._cancelled)
+        while (data := self._read_chunk()) is not None:
+            _raise_if_cancelled(self._cancelled)
             total += len(data)
             yield data
-        begin = self._at - _DIGEST_BYTES
-        tail = self._file.read_at(begin, _DIGEST_BYTES + _TOTAL.size + 1)
-        expected = _TOTAL.pack(total)
-        if tail != _digest(self._digest, expected) + expected:
+        # The trailer begins like a chunk, so its digest was already passed. One byte too many is requested, so that
+        # data after the trailer fails the comparison.
+        digest_offset = self._offset - _DIGEST_BYTES
+        trailer = self._file.read_at(digest_offset, _DIGEST_BYTES + _TOTAL.size + 1)
+        packed_total = _TOTAL.pack(total)
+        if trailer != _digest(self._digest, packed_total) + packed_total:
             raise self._damaged("its end is missing or was changed")
 
     def require_crc(self, expected: int) -> None:
         """Verify the whole file by the CRC-32 of what was written, which costs far less than its digests."""
         crc = 0
         for offset in range(0, self._file.size, CHUNK_BYTES):
-            _stop_if(self._cancelled)
+            _raise_if_cancelled(self._cancelled)
             crc = crc32(self._file.read_at(offset, CHUNK_BYTES), crc)
         if crc != expected:
             raise self._damaged("it differs from what was written")
 
-    def _chunk(self) -> bytes | None:
-        """The next chunk; None at the end."""
-        front_bytes = _LENGTH.size + _DIGEST_BYTES
-        front = self._file.read_at(self._at, front_bytes)
-        if len(front) < front_bytes:
+    def _read_chunk(self) -> bytes | None:
+        """Read and verify the next chunk, and return its data. Returns None at the trailer."""
+        prefix_bytes = _LENGTH.size + _DIGEST_BYTES
+        prefix = self._file.read_at(self._offset, prefix_bytes)
+        if len(prefix) < prefix_bytes:
             raise self._damaged("it is cut off")
-        (length,) = _LENGTH.unpack_from(front)
-        self._at += front_bytes
+        (length,) = _LENGTH.unpack_from(prefix)
+        self._offset += prefix_bytes
         if not length:
             return None
         if length > max(CHUNK_BYTES, _HEAD_BYTES_MAX):
             raise self._damaged(f"a chunk has the invalid size of {length:,} bytes")
-        data = self._file.read_at(self._at, length)
+        data = self._file.read_at(self._offset, length)
         digest = _digest(self._digest, data)
-        if digest != front[_LENGTH.size :]:
-            raise self._damaged(f"the chunk at byte {self._at:,} was changed")
+        if digest != prefix[_LENGTH.size :]:
+            raise self._damaged(f"the chunk at byte {self._offset:,} was changed")
         self._digest = digest
-        self._at += length
+        self._offset += length
         return data
 
     def _damaged(self, reason: str) -> DamagedSnapshot:
@@ -253,7 +262,7 @@ def write_snapshot(
         raise
 
 
-def _stop_if(cancelled: Event | None) -> None:
+def _raise_if_cancelled(cancelled: Event | None) -> None:
     if cancelled is not None and cancelled.is_set():
         raise StorageError("The work on a snapshot was cancelled, because the node is stopping.")
 
@@ -275,6 +284,7 @@ class SnapshotStore:
     """
 
     def __init__(self, disk: Disk, folder: str = FOLDER) -> None:
+        """Create the folder if necessary, remove unfinished files, and read the header of each snapshot."""
         self.disk = disk
         self.folder = folder
         self.kept: list[Snapshot] = []
@@ -290,6 +300,7 @@ class SnapshotStore:
         disk.sync_folder(folder)
 
     def _load_file(self, name: str) -> None:
+        """Add a file to :attr:`kept` if its header is intact and matches its name. Otherwise set it aside."""
         try:
             with SnapshotReader(self.disk, self.path(name)) as reader:
                 if reader.snapshot.file_name != name:
@@ -328,7 +339,10 @@ class SnapshotStore:
         return SnapshotWriter(self.disk, self.path(snapshot.file_name), snapshot, self.cancelled)
 
     def adopt(self, temporary: str, snapshot: Snapshot) -> None:
-        """Add a complete, verified and synced file, and remove the snapshots that are no longer kept."""
+        """Add a complete, verified and synced file, and remove the snapshots that are no longer kept.
+
+        ``temporary`` is the file's present name. The file is discarded unless it is newer than all kept snapshots.
+        """
         if self.kept and snapshot.last_index <= self.kept[-1].last_index:
             self.disk.remove(temporary)
             return
@@ -374,6 +388,7 @@ class SnapshotStore:
             snapshot = self.kept[-1]
             try:
                 with self.reader(snapshot) as reader:
+                    # Reading a chunk verifies it.
                     for _ in reader:
                         pass
                 return snapshot
@@ -383,6 +398,7 @@ class SnapshotStore:
         return None
 
     def _set_aside(self, name: str, error: DamagedSnapshot) -> None:
+        """Log the error, and rename a damaged file so that it is no longer taken for a snapshot."""
         logger.error("%s The file is kept as %s%s.", error, name, DAMAGED_SUFFIX)
         self.disk.rename(self.path(name), self.path(name + DAMAGED_SUFFIX))
         self.disk.sync_folder(self.folder)

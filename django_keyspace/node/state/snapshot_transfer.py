@@ -104,34 +104,40 @@ class SnapshotSender:
         self._window_bytes = max(window_bytes, chunk_bytes)
         self._retries_max = retries_max
         self._retries = 0
-        self._sent = -1  # bytes sent; -1 until SnapshotBegin is sent
+        self._sent_bytes = -1  # bytes sent; -1 until SnapshotBegin is sent
 
     def messages(self) -> list[SnapshotBegin | SnapshotChunk]:
-        """Return the messages that may be sent now, reading at most one window from the file."""
-        found: list[SnapshotBegin | SnapshotChunk] = []
+        """Return the messages that may be sent now, reading at most one window from the file.
+
+        The first call, and the first after :meth:`retry`, announces the snapshot and starts at the acknowledged offset.
+        """
+        messages: list[SnapshotBegin | SnapshotChunk] = []
         if self.state != MORE:
-            return found
-        if self._sent < 0:
+            return messages
+        if self._sent_bytes < 0:
             last_index, term = self.snapshot.last_index, self.snapshot.term
-            found.append(SnapshotBegin(self.transfer, last_index, term, self.snapshot.cluster, self._size))
-            self._sent = self.acknowledged
-        while self._sent < self._size and self._sent + self._chunk_bytes <= self.acknowledged + self._window_bytes:
-            data = self._file.read_at(self._sent, min(self._chunk_bytes, self._size - self._sent))
-            found.append(SnapshotChunk(self.transfer, self._sent, data, crc32(data)))
-            self._sent += len(data)
-        return found
+            messages.append(SnapshotBegin(self.transfer, last_index, term, self.snapshot.cluster, self._size))
+            self._sent_bytes = self.acknowledged
+        while (
+            self._sent_bytes < self._size
+            and self._sent_bytes + self._chunk_bytes <= self.acknowledged + self._window_bytes
+        ):
+            data = self._file.read_at(self._sent_bytes, min(self._chunk_bytes, self._size - self._sent_bytes))
+            messages.append(SnapshotChunk(self.transfer, self._sent_bytes, data, crc32(data)))
+            self._sent_bytes += len(data)
+        return messages
 
     def step(self, ack: SnapshotAck) -> None:
-        """Process an acknowledgement. Those of other transfers are ignored."""
+        """Process an acknowledgement: move the window on, or end the transfer. Those of other transfers are ignored."""
         if ack.transfer != self.transfer or self.state != MORE:
             return
         if ack.state == MORE:
             if self.acknowledged < ack.offset <= self._size:
                 self.acknowledged = ack.offset
-                self._sent = max(self._sent, ack.offset)
+                self._sent_bytes = max(self._sent_bytes, ack.offset)
                 self._retries = 0
             elif self._retries and self.acknowledged and not ack.offset:  # the peer has restarted, and lost its part
-                self.acknowledged = self._sent = 0
+                self.acknowledged = self._sent_bytes = 0
             return
         self._end(DONE if ack.state == DONE else REFUSED, ack.reason)
 
@@ -141,7 +147,8 @@ class SnapshotSender:
             self._retries += 1
         if self._retries > self._retries_max:
             self._end(REFUSED, f"the peer accepted no data in {self._retries_max} attempts")
-        self._sent = -1
+        # The next call of messages() starts again with SnapshotBegin.
+        self._sent_bytes = -1
 
     def cancel(self) -> None:
         """Cancel the transfer, because the peer is gone or this node is no longer the leader."""
@@ -171,12 +178,14 @@ class SnapshotReceiver:
     def __init__(self, snapshots: SnapshotStore, cluster: str = "") -> None:
         self._snapshots = snapshots
         self._cluster = cluster
+        # The announcement of the transfer in progress.
         self._begin: SnapshotBegin | None = None
-        self._name = ""
+        self._file_name = ""
         self._file: DiskFile | None = None
         self._offset = 0
-        self._newest = 0
-        self._last: SnapshotAck | None = None
+        self._newest_transfer = 0
+        # The reply that ended the last transfer, kept in case the sender asks again.
+        self._final_ack: SnapshotAck | None = None
         self.short_at: int | None = None
 
     def step(self, message: SnapshotBegin | SnapshotChunk, applied_index: int) -> SnapshotAck | None:
@@ -190,12 +199,12 @@ class SnapshotReceiver:
         Raises:
             DiskFailed: the process must exit.
         """
-        if self._last is not None and message.transfer == self._last.transfer:
-            return self._last  # the transfer has ended, but the final reply was lost
+        if self._final_ack is not None and message.transfer == self._final_ack.transfer:
+            return self._final_ack  # the transfer has ended, but the final reply was lost
         try:
             if isinstance(message, SnapshotBegin):
-                return self._take_beginning(message, applied_index)
-            return self._take_chunk(message)
+                return self._on_begin(message, applied_index)
+            return self._on_chunk(message)
         except NoSpace as error:
             self.short_at = applied_index
             return self._refuse(message.transfer, str(error))
@@ -206,40 +215,47 @@ class SnapshotReceiver:
             self._file.close()
             # A copy-on-write disk may have no room even for this. The next transfer or start removes the file then.
             with suppress(NoSpace):
-                self._snapshots.disk.remove(self._name)
+                self._snapshots.disk.remove(self._file_name)
         self._begin = self._file = None
 
-    def _take_beginning(self, begin: SnapshotBegin, applied_index: int) -> SnapshotAck | None:
+    def _on_begin(self, begin: SnapshotBegin, applied_index: int) -> SnapshotAck | None:
+        """Handle the announcement of a snapshot, and return the reply, or None to ignore it.
+
+        The transfer is refused, is reported as done at once if this node does not need the file, or starts at offset 0
+        in place of any earlier one. Raises :class:`NoSpace` if the snapshot could not be installed for lack of room.
+        """
+        # The sender repeats the announcement when it retries. Tell it where to continue.
         if begin == self._begin:
-            return self._more()
-        if begin.transfer < self._newest:
+            return self._ask_for_more()
+        if begin.transfer < self._newest_transfer:
             return None  # a delayed message of a superseded transfer
-        self._newest = begin.transfer
+        self._newest_transfer = begin.transfer
         if self._cluster and begin.cluster != self._cluster:
             return self._refuse(
                 begin.transfer, f"it belongs to cluster {begin.cluster!r:.80}, and this node to {self._cluster!r:.80}"
             )
         if begin.last_index <= applied_index:
             # The leader has missed this node's answer to an earlier transfer. After a refusal, it would never get another.
-            self._last = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
-            return self._last
+            self._final_ack = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
+            return self._final_ack
         if self._has_snapshot_up_to(begin.last_index):
             # An earlier leader sent a snapshot that was never installed. It covers the offered one.
             self.cancel()
+            # The store still has to be built from that file.
             self._require_room(begin.size_bytes)
-            self._last = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
-            return self._last
+            self._final_ack = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
+            return self._final_ack
         if not 0 < begin.size_bytes <= SIZE_BYTES_MAX:
             return self._refuse(begin.transfer, f"its size of {begin.size_bytes} bytes is invalid")
         disk = self._snapshots.disk
         self.cancel()
-        self._name = self._snapshots.path(f"received{NEW_SUFFIX}")
-        disk.remove(self._name)  # first, since a file that an earlier transfer left may take the room for this one
+        self._file_name = self._snapshots.path(f"received{NEW_SUFFIX}")
+        disk.remove(self._file_name)  # first, since a file that an earlier transfer left may take the room for this one
         self._require_room_to_install(begin.size_bytes)
-        self._file = disk.create(self._name)
+        self._file = disk.create(self._file_name)
         self._begin = begin
         self._offset = 0
-        return self._more()
+        return self._ask_for_more()
 
     def _has_snapshot_up_to(self, index: int) -> bool:
         """Return whether an intact snapshot on this node includes an entry."""
@@ -250,36 +266,48 @@ class SnapshotReceiver:
         return intact is not None and intact.last_index >= index
 
     def _require_room(self, size_bytes: int) -> None:
-        """Check that there is room for the snapshot's file and for the store that is built from it."""
+        """Raise :class:`NoSpace` unless the disk has ``size_bytes`` free for a snapshot's file or its store."""
         if size_bytes > self._snapshots.disk.free_bytes():
             raise NoSpace(f"There is no room for the {size_bytes:,} bytes that a snapshot and its store need.")
         self.short_at = None
 
     def _require_room_to_install(self, size_bytes: int) -> None:
-        """Check for room. On a nearly full disk, the older local snapshot is removed now, and the newest later."""
+        """Raise :class:`NoSpace` unless there is room for a snapshot's file and for a store of the same size.
+
+        On a nearly full disk, the older local snapshot is removed now. The newest can go once the file has arrived, so
+        its space counts towards the store.
+        """
         snapshots = self._snapshots
         if 2 * size_bytes > snapshots.disk.free_bytes():
             snapshots.keep_newest()
             self._require_room(max(size_bytes, 2 * size_bytes - snapshots.size_of(snapshots.kept)))
         self.short_at = None
 
-    def _take_chunk(self, chunk: SnapshotChunk) -> SnapshotAck | None:
+    def _on_chunk(self, chunk: SnapshotChunk) -> SnapshotAck | None:
+        """Write a chunk of the current transfer, and return the reply. Chunks of other transfers are ignored (None).
+
+        A chunk that is out of order or corrupt is dropped, and the reply asks for the missing offset again.
+        """
         begin = self._begin
         file = self._file
         if begin is None or file is None or chunk.transfer != begin.transfer:
             return None
-        fits = chunk.offset == self._offset and 0 < len(chunk.data) <= begin.size_bytes - self._offset
-        if not fits or crc32(chunk.data) != chunk.crc:
-            return self._more()
+        is_next_chunk = chunk.offset == self._offset and 0 < len(chunk.data) <= begin.size_bytes - self._offset
+        if not is_next_chunk or crc32(chunk.data) != chunk.crc:
+            return self._ask_for_more()
         file.write_at(self._offset, chunk.data)
         self._offset += len(chunk.data)
-        return self._more() if self._offset < begin.size_bytes else self._finish(begin, file)
+        return self._ask_for_more() if self._offset < begin.size_bytes else self._finish(begin, file)
 
     def _finish(self, begin: SnapshotBegin, file: DiskFile) -> SnapshotAck:
-        """Sync the received file, verify it by reading it back, and adopt it."""
+        """Sync the received file, verify it by reading it back, and add it to the node's snapshots.
+
+        Returns the final reply, which is a refusal if the file is damaged or is not the announced snapshot.
+        """
         file.sync()
         try:
-            with SnapshotReader(self._snapshots.disk, self._name, self._snapshots.cancelled) as reader:
+            with SnapshotReader(self._snapshots.disk, self._file_name, self._snapshots.cancelled) as reader:
+                # Reading a chunk verifies it.
                 for _ in reader:
                     pass
                 snapshot = reader.snapshot
@@ -291,18 +319,19 @@ class SnapshotReceiver:
             return self._refuse(begin.transfer, str(error))
         file.close()
         self._begin = self._file = None
-        self._snapshots.adopt(self._name, snapshot)
+        self._snapshots.adopt(self._file_name, snapshot)
+        # Make room for the store that will be built from this snapshot.
         if begin.size_bytes > self._snapshots.disk.free_bytes():
             self._snapshots.keep_newest()  # safe: after a crash, the store can be built from the new one
-        self._last = SnapshotAck(begin.transfer, self._offset, DONE)
-        return self._last
+        self._final_ack = SnapshotAck(begin.transfer, self._offset, DONE)
+        return self._final_ack
 
-    def _more(self) -> SnapshotAck:
+    def _ask_for_more(self) -> SnapshotAck:
         transfer = self._begin.transfer if self._begin is not None else 0
         return SnapshotAck(transfer, self._offset, MORE)
 
     def _refuse(self, transfer: int, reason: str) -> SnapshotAck:
         if self._begin is not None and self._begin.transfer == transfer:
             self.cancel()
-        self._last = SnapshotAck(transfer, 0, REFUSED, reason)
-        return self._last
+        self._final_ack = SnapshotAck(transfer, 0, REFUSED, reason)
+        return self._final_ack

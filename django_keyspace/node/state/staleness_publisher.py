@@ -1,7 +1,11 @@
 """Tells processes of the same host where the node's store is and how fresh it is, so that they can read it.
 
-Processes get the store's location over the Unix socket (the request ``node_store``), and its freshness from a small file: see
-``store/files/staleness_record.py``. That file is written on its own thread, so that a hanging disk does not block the node.
+These *local readers* get the store's location over the Unix socket (the request ``node_store``). They get its freshness
+from a small file, whose single *record* the node rewrites at intervals: see ``store/files/staleness_record.py``. That
+file is written on its own thread, so that a hanging disk does not block the node.
+
+A store's *generation* changes when the store is replaced. If a Unix group may read the store, each new generation has
+to be *shared* with that group, by changing the permissions of its files.
 """
 
 from __future__ import annotations
@@ -36,8 +40,8 @@ from django_keyspace.store.files.staleness_record import (
 
 logger = logging.getLogger("django_keyspace.node")
 
-INTERVAL_MS_LEAST: Final = 20
-INTERVAL_MS_MOST: Final = 200
+INTERVAL_MS_MIN: Final = 20
+INTERVAL_MS_MAX: Final = 200
 ALONE_INTERVAL_MS: Final = 100
 UNREAD_INTERVAL_MS: Final = 500
 """The interval until a process has asked where the store is. Each write wakes a thread, and most nodes have no local reader."""
@@ -61,19 +65,19 @@ class FreshnessFile:
         self._descriptor: int | None = None
 
     def write(self, record: Freshness) -> None:
-        """Write a record. Raises OSError."""
+        """Overwrite the file's record. The first call creates the file, and keeps it open. Raises OSError."""
         data = record.pack()
         if self._descriptor is not None:
             _platform.pwrite(self._descriptor, data, 0)
             return
         # Never overwrite an earlier run's file: readers that have it mapped must see it go stale.
-        new = f"{self.path}.new"
+        temporary_path = f"{self.path}.new"
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(new)
-        descriptor = create_file(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+            os.unlink(temporary_path)
+        descriptor = create_file(temporary_path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             _platform.pwrite(descriptor, data, 0)
-            os.replace(new, self.path)
+            os.replace(temporary_path, self.path)
         except BaseException:
             os.close(descriptor)
             raise
@@ -149,7 +153,7 @@ class StalenessPublisher:
         position: returns the store's position, or None while the store must not be read. Called on the loop's thread.
         scheduler: the node's scheduler.
         interval_ms: how often to write while there may be a reader.
-        facts: returns the rest of the reply to ``node_store``, including the generation and the store's folder.
+        describe_store: returns the rest of the reply to ``node_store``, such as the generation and the store's folder.
         group: the gid of a group that may read the store as well.
         boot_ms: the host's monotonic clock.
     """
@@ -160,31 +164,32 @@ class StalenessPublisher:
         position: Callable[[], StorePosition | None],
         scheduler: Scheduler,
         interval_ms: int,
-        facts: Callable[[], dict[str, Any]],
+        describe_store: Callable[[], dict[str, Any]],
         group: int | None = None,
         boot_ms: Callable[[], int] = clock.boot_ms,
     ) -> None:
         self._folder = folder
         self._read_position = position
         self._scheduler = scheduler
-        self._interval_ms = min(max(interval_ms, INTERVAL_MS_LEAST), INTERVAL_MS_MOST)
-        self._facts = facts
+        self._interval_ms = min(max(interval_ms, INTERVAL_MS_MIN), INTERVAL_MS_MAX)
+        self._describe_store = describe_store
         self._group = group
         self._may_have_readers = group is not None  # its members cannot ask before a write has shared the socket
-        self._shared = -1  # the generation that the group may read
+        self._shared_generation = -1  # the generation that the group may read
         self._boot_ms = boot_ms
         self._file = FreshnessFile(folder)
-        self._writing = False
-        self._is_over = False
-        self._next: Handle | None = None
-        self._trouble = ""
+        self._is_writing = False
+        self._is_stopped = False
+        self._timer: Handle | None = None
+        self._last_error_text = ""
 
     def answer(self) -> dict[str, Any]:
         """Return the reply to the request ``node_store``, which every reader sends before it opens the store."""
+        # Without readers, records are written rarely. The first reader gets a fresh one now, and the short interval.
         if not self._may_have_readers:
             self._may_have_readers = True
-            if self._next is not None:
-                self._next.cancel()
+            if self._timer is not None:
+                self._timer.cancel()
                 self.start()
         return {
             "folder": str(self._folder),
@@ -193,7 +198,7 @@ class StalenessPublisher:
             "life": self._file.life,
             "process": os.getpid(),
             "process_space": _platform.process_space(),
-            **self._facts(),
+            **self._describe_store(),
         }
 
     def begin(self) -> bool:
@@ -205,17 +210,18 @@ class StalenessPublisher:
         Raises:
             StorageError: that file can be neither replaced nor removed.
         """
-        had_another = os.path.exists(self._file.path)
+        had_earlier_file = os.path.exists(self._file.path)
         try:
-            record = self._record()
+            record = self._current_record()
             self._write(record, self._store_to_share(record))
         except OSError as error:
-            self._written(error)
+            self._on_written(error)
+            # An earlier run's file may still be in place, and readers must not go on trusting it.
             if not self._file.is_open:
-                self._remove()
-        return had_another
+                self._remove_earlier_file()
+        return had_earlier_file
 
-    def _remove(self) -> None:
+    def _remove_earlier_file(self) -> None:
         """Remove an earlier run's file, which local readers notice."""
         try:
             with contextlib.suppress(FileNotFoundError):
@@ -228,66 +234,76 @@ class StalenessPublisher:
 
     def start(self) -> None:
         """Write a record now, and then at every interval."""
-        if self._is_over:
+        if self._is_stopped:
             return
-        record = self._record()
+        record = self._current_record()
         # The first reader must not find a store unreadable long after it has caught up.
         is_urgent = self._may_have_readers or not record.flags & READABLE
-        self._next = self._scheduler.call_later(self._interval_ms if is_urgent else UNREAD_INTERVAL_MS, self.start)
-        if not self._writing:  # otherwise the disk hangs, and readers see the record go stale
-            self._writing = True
+        self._timer = self._scheduler.call_later(self._interval_ms if is_urgent else UNREAD_INTERVAL_MS, self.start)
+        if not self._is_writing:  # otherwise the disk hangs, and readers see the record go stale
+            self._is_writing = True
             self._scheduler.in_thread(
-                "freshness", partial(self._write, record, self._store_to_share(record)), self._written
+                "freshness", partial(self._write, record, self._store_to_share(record)), self._on_written
             )
 
     def _store_to_share(self, record: Freshness) -> str | None:
-        """Return the store's folder if the group cannot read it yet. Only then are the facts computed, which is slow."""
-        is_new = self._group is not None and record.generation not in (0, self._shared)
-        return str(self._facts()["store"]) if is_new else None
+        """Return the store's folder if the group cannot read it yet, otherwise None. Describing the store is slow."""
+        is_new = self._group is not None and record.generation not in (0, self._shared_generation)
+        return str(self._describe_store()["store"]) if is_new else None
 
     def _write(self, record: Freshness, store: str | None) -> None:
+        """Write a record. If ``store`` names a folder, also share that store with the group."""
         self._file.write(record)
         if self._group is not None and store is not None:
             with contextlib.suppress(FileNotFoundError):  # the socket may not exist yet, or the store is being replaced
                 share(self._folder, Path(store), self._group)
-                self._shared = record.generation
+                self._shared_generation = record.generation
 
     def stop(self) -> None:
         """Publish that the node has stopped. Call it before the scheduler's threads end."""
-        if self._is_over:
+        if self._is_stopped:
             return
-        self._is_over = True
-        if self._next is not None:
-            self._next.cancel()
-        record = self._unreadable(ENDED, self._boot_ms())
+        self._is_stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+        record = self._unreadable_record(ENDED, self._boot_ms())
 
-        def work() -> None:
+        def write_and_close() -> None:
             try:
                 self._file.write(record)
             finally:
                 self._file.close()
 
-        self._scheduler.in_thread("freshness", work, self._written)
+        self._scheduler.in_thread("freshness", write_and_close, self._on_written)
 
-    def _record(self) -> Freshness:
+    def _current_record(self) -> Freshness:
+        """Return a record of the store's position now, or one that forbids local reads."""
         boot_ms = self._boot_ms()  # read first, so that the position is at least this fresh
-        seen = self._read_position()
-        if seen is None:
-            return self._unreadable(0, boot_ms)
-        age_ms = UNKNOWN_AGE_MS if seen.age_ms is None else seen.age_ms
+        position = self._read_position()
+        if position is None:
+            return self._unreadable_record(0, boot_ms)
+        age_ms = UNKNOWN_AGE_MS if position.age_ms is None else position.age_ms
         return Freshness(
-            READABLE, os.getpid(), seen.generation, seen.applied, seen.log_ms, age_ms, boot_ms, self._file.life
+            READABLE,
+            os.getpid(),
+            position.generation,
+            position.applied,
+            position.log_ms,
+            age_ms,
+            boot_ms,
+            self._file.life,
         )
 
-    def _unreadable(self, flags: int, boot_ms: int) -> Freshness:
+    def _unreadable_record(self, flags: int, boot_ms: int) -> Freshness:
         return Freshness(flags, os.getpid(), 0, 0, 0, UNKNOWN_AGE_MS, boot_ms, self._file.life)
 
-    def _written(self, result: Exception | None) -> None:
-        self._writing = False
-        trouble = str(result) if isinstance(result, Exception) else ""
-        if trouble and trouble != self._trouble:
-            logger.warning("%s cannot be written, so local reads are disabled: %s", self._file.path, trouble)
-        self._trouble = trouble
+    def _on_written(self, result: Exception | None) -> None:
+        """Allow the next write, and log a failure unless the previous write failed in the same way."""
+        self._is_writing = False
+        error_text = str(result) if isinstance(result, Exception) else ""
+        if error_text and error_text != self._last_error_text:
+            logger.warning("%s cannot be written, so local reads are disabled: %s", self._file.path, error_text)
+        self._last_error_text = error_text
 
 
 class LoneStore(Protocol):
@@ -316,13 +332,14 @@ def standalone_publisher(
     """
     options = config.store_options()
 
-    def seen() -> StorePosition | None:
+    def read_position() -> StorePosition | None:
         try:
+            # Without a log, there is no applied index. The age is 0, because this store is never stale.
             return StorePosition(store.file_number(), 0, store.log_time_ms(), 0)
         except KeyspaceError:
             return None
 
-    def facts() -> dict[str, Any]:
+    def describe_store() -> dict[str, Any]:
         return {
             "alone": True,
             "node": config.node_id,
@@ -334,4 +351,6 @@ def standalone_publisher(
             "addresses": (),
         }
 
-    return StalenessPublisher(folder, seen, scheduler, ALONE_INTERVAL_MS, facts, group_id(config.replica_group))
+    return StalenessPublisher(
+        folder, read_position, scheduler, ALONE_INTERVAL_MS, describe_store, group_id(config.replica_group)
+    )

@@ -32,7 +32,7 @@ Patch = Callable[[Any, str, Any], None]
 
 def acknowledge_before_the_sync(patch: Patch) -> None:
     def write_only(journal: Any, offset: int, parts: list[bytes], size_bytes: int) -> None:
-        journal._segments.file(journal._number).write_at(offset, b"".join(parts))
+        journal._segments.file(journal._segment_number).write_at(offset, b"".join(parts))
         journal.syncs += 1
 
     patch(Journal, "_write_durably", write_only)
@@ -51,11 +51,11 @@ def trust_the_page_cache(patch: Patch) -> None:
             file.write_at(end, bytes(used - end))
         file.sync()
 
-    patch(Recovery, "_settle_tail", zero_only)
+    patch(Recovery, "_repair_tail", zero_only)
 
 
 def leave_a_torn_tail(patch: Patch) -> None:
-    patch(Recovery, "_settle_tail", lambda recovery, file, data: file.sync())
+    patch(Recovery, "_repair_tail", lambda recovery, file, data: file.sync())
 
 
 def go_on_after_an_error(patch: Patch) -> None:
@@ -181,18 +181,18 @@ def point_at_a_folder_that_is_not_there_yet(patch: Patch) -> None:
         generations.number = number
         generations._remove_others()
 
-    patch(Generations, "_swap", swap)
+    patch(Generations, "_make_current", swap)
 
 
 def remove_the_old_store_first(patch: Patch) -> None:
-    original = Generations._swap
+    original = Generations._make_current
 
     def swap(generations: Any, number: int) -> None:
         generations._disk.remove(generations.folder)
         generations._disk.sync_folder()
         original(generations, number)
 
-    patch(Generations, "_swap", swap)
+    patch(Generations, "_make_current", swap)
 
 
 def write_the_pointer_in_place(patch: Patch) -> None:

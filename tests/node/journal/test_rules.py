@@ -58,14 +58,14 @@ def test_rule_45_every_way_in_which_a_batch_can_tear(fill: bytes) -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3, data=b"before")
-    log, state, end = log_of(journal), journal.hard_state(), journal._end
+    log, state, end = log_of(journal), journal.hard_state(), journal._end_offset
     append(journal, 4, 4, term=2, commit=2, data=fill * 400)
     whole = contents(disk)[FIRST]
-    sectors = sectors_of(end, whole[end : journal._end])
+    sectors = sectors_of(end, whole[end : journal._end_offset])
     assert len(sectors) == 5
     for kept in product([False, True], repeat=len(sectors)):
         torn = copy.deepcopy(disk)
-        overwrite(torn, FIRST, end, bytes(journal._end - end))
+        overwrite(torn, FIRST, end, bytes(journal._end_offset - end))
         for is_kept, (offset, data) in zip(kept, sectors, strict=True):
             if is_kept:
                 overwrite(torn, FIRST, offset, data)
@@ -109,7 +109,7 @@ def test_rule_45_a_lost_sector_before_the_last_batch_is_damage() -> None:
     journal = open_journal(disk)
     for first in range(1, 31, 3):
         append(journal, first, 3, data=b"d" * 100)
-    last_batch = journal._end // SECTOR_BYTES * SECTOR_BYTES
+    last_batch = journal._end_offset // SECTOR_BYTES * SECTOR_BYTES
     for offset in range(0, last_batch - SECTOR_BYTES, SECTOR_BYTES):
         other = copy.deepcopy(disk)
         overwrite(other, FIRST, offset, bytes(SECTOR_BYTES))
@@ -124,7 +124,7 @@ def test_rule_45_torn_batch_after_a_clean_close_is_damage() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3)
-    begin = journal._end
+    begin = journal._end_offset
     append(journal, 4, 3, data=b"z" * 700)
     journal.close()
     overwrite(disk, FIRST, begin, bytes(3 * SECTOR_BYTES - begin % SECTOR_BYTES))
@@ -251,7 +251,7 @@ def test_rule_52_inconsistent_journal_is_damage(kind: int, body: bytes, sentence
 def write_raw(disk: SimDisk, journal: Journal, batch: int, previous: int, cut: bool) -> None:
     """Write a commit record with a batch number or a chain of one's own choice, perhaps up to the end of the file."""
     data = encode([(3, bytes(8))] * 2, 1, batch, previous).data
-    overwrite(disk, FIRST, journal._end, data[: len(data) // 2] if cut else data)
+    overwrite(disk, FIRST, journal._end_offset, data[: len(data) // 2] if cut else data)
     journal.abandon()
 
 
@@ -260,7 +260,7 @@ def test_rule_44_records_are_chained_and_batches_counted() -> None:
         disk = sim_disk()
         journal = open_journal(disk)
         append(journal, 1, 3)
-        write_raw(disk, journal, journal._batch + 1 + wrong_batch, journal._previous ^ wrong_previous, cut=False)
+        write_raw(disk, journal, journal._batch_number + 1 + wrong_batch, journal._last_crc ^ wrong_previous, cut=False)
         assert sentence in refuses(disk)
 
 
@@ -268,7 +268,7 @@ def test_rule_45_file_ending_within_a_batch_is_damage() -> None:
     disk = sim_disk()
     journal = open_journal(disk)
     append(journal, 1, 3)
-    write_raw(disk, journal, journal._batch + 1, journal._previous, cut=True)
+    write_raw(disk, journal, journal._batch_number + 1, journal._last_crc, cut=True)
     end = len(contents(disk)[FIRST].rstrip(b"\0"))
     disk.cut_short(FIRST, -(-end // 32) * 32)
     assert "ends within a batch" in refuses(disk)

@@ -196,7 +196,7 @@ def test_large_entry_cut_off_by_a_kill_is_torn_not_damaged(monkeypatch: pytest.M
         disk = sim_disk()
         journal = open_journal(disk, segment_bytes=64 * SECTOR_BYTES)
         append(journal, 1, 1)
-        last_byte = journal._end + record_size(ENTRY_HEAD.size + size) + record_size(INDEX.size) - 1
+        last_byte = journal._end_offset + record_size(ENTRY_HEAD.size + size) + record_size(INDEX.size) - 1
         left[0] = 1 + last_byte // (8 * SECTOR_BYTES)
         with pytest.raises(PowerCut):
             append(journal, 2, 1, commit=1, data=b"\1" * size)

@@ -403,7 +403,7 @@ def test_settled_core_has_no_ready(seed: int) -> None:
             bench.take()
         taken = [entry.index for entry in bench.committed[-1:]]
         assert raft.ready() is None
-        raft._is_settled = False
+        raft._is_drained = False
         assert raft.ready() is None
 
 

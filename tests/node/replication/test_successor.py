@@ -83,7 +83,7 @@ def test_rule_64_followers_of_earlier_releases_slow_nobody(make_cluster: Make, m
         state.send(HeartbeatResponse(leader, state.node, state.term, 0, state.log_time_ms))
 
     cluster = started(make_cluster)
-    monkeypatch.setattr(backlogs, "tell_leader", report_without_a_reason)  # as distant ones do, for good
+    monkeypatch.setattr(backlogs, "report_if_behind", report_without_a_reason)  # as distant ones do, for good
     leader = cluster.leader()
     assert lacks_successor(cluster, leader) == {False}
     state = leader.runtime.raft._state
