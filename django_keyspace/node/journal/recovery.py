@@ -69,7 +69,7 @@ class Recovery:
         self._segments = segments
         self._remedy = remedy
         self._state = Recovered(LogIndex())
-        self._where = ""  # the file being read, for error messages
+        self._where = "In its data folder"  # for error messages; run() names the file that it is reading
 
     def run(self, check_version: Callable[[int], None] | None = None) -> Recovered:
         """Read all segments, truncate a torn tail, and make the result durable. At least one segment must exist.

@@ -196,7 +196,7 @@ def test_rule_10_node_that_lost_its_journal_does_not_start_as_new() -> None:
     open_journal(disk).close()
     for name in segment_names(disk):
         disk.remove(name)
-    assert "the journal is missing" in refuses(disk)
+    assert "is damaged. In its data folder: the journal is missing." in refuses(disk)
 
 
 @source_only
