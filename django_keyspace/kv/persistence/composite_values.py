@@ -22,13 +22,13 @@ def whole_value(model: Any, plan: FieldPlan, value: object, named: Collection[st
         named: the fields that the update writes.
     """
 
-    def checked(data: Data) -> object:
-        if others := fields_with_parts(model, plan, value, data).difference(named):
-            names = " and ".join(sorted(others))
+    def check_parts(data: Data) -> object:
+        if unnamed_fields := fields_with_parts(model, plan, value, data).difference(named):
+            names = " and ".join(sorted(unnamed_fields))
             raise plan.refusal(value, f"a part of the value belongs in {names}. Pass {names} to update(), too")
         return value
 
-    return checked
+    return check_parts
 
 
 def fields_with_parts(model: Any, plan: FieldPlan, value: object, data: Data) -> set[str]:
@@ -41,21 +41,25 @@ def fields_with_parts(model: Any, plan: FieldPlan, value: object, data: Data) ->
 
 
 def _try_assignment(model: Any, plan: FieldPlan, value: object, data: Data) -> set[str]:
-    old = {each.attname: each.loaded(data[name]) for name, each in model._meta.plans.items()}
-    assigned = _object_with(model, old)
-    setattr(assigned, plan.attname, value)
-    others = {}
-    for name in old.keys() - {plan.attname}:
-        new = vars(assigned).get(name)
-        if new != old[name]:
-            others[name] = new
-    if not others:
+    """Assign a value to a throwaway object with some data, and return the other fields that hold parts of the value.
+
+    For example, assigning five euros to ``price`` may also set ``price_currency``.
+    """
+    old_values = {field_plan.attname: field_plan.loaded(data[name]) for name, field_plan in model._meta.plans.items()}
+    trial_obj = _object_with(model, old_values)
+    setattr(trial_obj, plan.attname, value)
+    side_effects = {}
+    for name in old_values.keys() - {plan.attname}:
+        new_value = vars(trial_obj).get(name)
+        if new_value != old_values[name]:
+            side_effects[name] = new_value
+    if not side_effects:
         return set()
     # The other changes are parts of the value only if the field reads differently without them.
-    updated = old | {plan.attname: plan.loaded(plan.stored(value))}
-    alone = getattr(_object_with(model, updated), plan.attname)
-    whole = getattr(_object_with(model, updated | others), plan.attname)
-    return set(others) if alone != whole else set()
+    updated = old_values | {plan.attname: plan.loaded(plan.stored(value))}
+    read_without_parts = getattr(_object_with(model, updated), plan.attname)
+    read_with_parts = getattr(_object_with(model, updated | side_effects), plan.attname)
+    return set(side_effects) if read_without_parts != read_with_parts else set()
 
 
 def _object_with(model: Any, values: dict[str, object]) -> Any:

@@ -30,26 +30,28 @@ def move_objects(storage: Storage) -> None:
     """
     highest_id = check_keys(storage)
     unindexed = IndexState(frozenset(), storage.meta.volatile_names, is_verified=False)
-    storage._run(_store(storage, unindexed._replace(has_key=False)))
+    # From here on, all processes refuse to use the model.
+    storage._run(_store_index_state(storage, unindexed._replace(has_key=False)))
     if storage.meta.auto_field is not None:
         storage._run(storage.raise_sequence(highest_id))
+    # All index entries name their objects by the former keys.
     for prefix in index_repair.entry_prefixes(storage):
         while True:
             rows, _ = storage._run(storage.page(prefix, None))
             if not rows:
                 break
             storage._send_operation("delete_many", storage.database, [entry for entry, _ in rows])
-    for key, _ in _all(storage):
+    for key, _ in _all_records(storage):
         storage._run(_move(storage, key))
-    storage._run(_store(storage, unindexed))
+    storage._run(_store_index_state(storage, unindexed))
 
 
-def _all(storage: Storage) -> Iterator[Found]:
+def _all_records(storage: Storage) -> Iterator[Found]:
     for rows in storage.pages(storage.meta.record_prefix):
         yield from rows
 
 
-def _store(storage: Storage, state: IndexState) -> Steps[None]:
+def _store_index_state(storage: Storage, state: IndexState) -> Steps[None]:
     for _ in attempts(storage):
         records, _ = yield from storage.schema.read()
         if (yield from storage.schema.replace(records, state)):
@@ -59,18 +61,18 @@ def _store(storage: Storage, state: IndexState) -> Steps[None]:
 def check_keys(storage: Storage) -> int:
     """Return the highest automatic id. Raises ModelChanged unless the converted objects have distinct keys."""
     meta = storage.meta
-    seen: set[bytes] = set()
+    new_keys: set[bytes] = set()
     highest_id = 0
-    for _, record in _all(storage):
+    for _, record in _all_records(storage):
         data = storage.schema.fields.with_current_key(record)
-        values = [plan.column(data[plan.name]) for plan in meta.key_plans]
+        key_values = [plan.column(data[plan.name]) for plan in meta.key_plans]
         if meta.auto_field is not None:
-            if values == [None]:  # the move will give it an id
+            if key_values == [None]:  # the move will give it an id
                 continue
-            highest_id = max(highest_id, values[0])
-        if None in values or meta.key_of(data) in seen:
-            raise _bad_key(storage, values)
-        seen.add(meta.key_of(data))
+            highest_id = max(highest_id, key_values[0])
+        if None in key_values or meta.key_of(data) in new_keys:
+            raise _bad_key(storage, key_values)
+        new_keys.add(meta.key_of(data))
     return highest_id
 
 
@@ -81,31 +83,36 @@ def _bad_key(storage: Storage, values: list[object]) -> ModelChanged:
     )
 
 
-def _move(storage: Storage, place: bytes) -> Steps[None]:
-    """Move a record. If a record that has yet to move is in the way, swap the two, and move that one next."""
+def _move(storage: Storage, source: bytes) -> Steps[None]:
+    """Move the record under the store key ``source`` to the key that its values give, in one atomic block.
+
+    If a record that has yet to move is in the way, the two are swapped, and the loop moves that one next. It ends when
+    ``source`` is empty, or holds a record that belongs there. A block that loses to another write is retried.
+    """
     meta = storage.meta
     database = storage.database
 
     def put(key: bytes, payload: bytes, old: bytes) -> Call:
         return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, old), "always"
 
-    while record := (yield from ops.get(database, place)):
+    while record := (yield from ops.get(database, source)):
         data = storage.schema.fields.with_current_key(record)
         if meta.auto_field is not None and data[meta.auto_field.name] is None:
             yield from storage.give_ids([data])
         target = storage.record_key(meta.key_of(data))
-        other = yield from ops.get(database, target)
-        conditions = [(database, unchanged(place, record)), (database, unchanged(target, other))]
+        displaced = yield from ops.get(database, target)
+        conditions = [(database, unchanged(source, record)), (database, unchanged(target, displaced))]
         calls = [put(target, storage.pack(data), record)]
-        if target == place:
+        if target == source:
+            # The record is in the right place, but its key values may still have to be stored in their new form.
             if storage.pack(data) == payload_of(record):
                 return
-        elif other is None:
-            calls.append(("delete", database, place))
-        elif meta.key_of(storage.schema.fields.with_current_key(other)) == meta.key_of(data):
+        elif displaced is None:
+            calls.append(("delete", database, source))
+        elif meta.key_of(storage.schema.fields.with_current_key(displaced)) == meta.key_of(data):
             raise _bad_key(storage, [data[name] for name in meta.key_names])
         else:
-            calls.append(put(place, payload_of(other), other))
+            calls.append(put(source, payload_of(displaced), displaced))
         done, _ = yield from ops.atomic(conditions, calls)
-        if done and target == place:
+        if done and target == source:
             return

@@ -53,19 +53,24 @@ class _Hook:
 
 
 def warn_on_rollback(label: str) -> None:
-    """Note a write to a model in the open transactions of this thread."""
+    """Note a write to a model in the open transactions of this thread, so that a rollback logs a warning.
+
+    Each transaction gets one ``_Transaction``, which collects the models' labels. A ``_Hook`` is registered for the
+    open savepoints, and warns if Django drops it.
+    """
     if sandboxes:  # tests roll back all the time
         return
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block:
             continue
-        latest = first_commit_hook(connection)  # each of our hooks is put first
+        latest_hook = first_commit_hook(connection)  # each of our hooks is put first
         savepoints = open_savepoints(connection)
-        transaction = latest.transaction if isinstance(latest, _Hook) else latest
+        transaction = latest_hook.transaction if isinstance(latest_hook, _Hook) else latest_hook
         if not isinstance(transaction, _Transaction):
             transaction = _Transaction()
             on_commit_first(connection, transaction, frozenset())
         transaction.labels.add(label)
-        is_watched = isinstance(latest, _Hook) and savepoints <= latest.savepoints
+        # A hook that was registered inside all these savepoints is already dropped if any of them rolls back.
+        is_watched = isinstance(latest_hook, _Hook) and savepoints <= latest_hook.savepoints
         if not is_watched:
             on_commit_first(connection, _Hook(transaction, savepoints), savepoints)
