@@ -96,6 +96,19 @@ def test_a_write_that_changes_nothing_vouches_for_earlier_ones(disk: Disk) -> No
     assert second_logout.result() == (False, {})
 
 
+def test_a_write_that_arrives_during_a_sync_waits_for_the_next(disk: Disk) -> None:
+    records = durable(disk)
+    records.set("first", 1)
+    with ThreadPoolExecutor() as threads, disk.suffering("stall"):
+        before = len(disk.syncs())
+        early = threads.submit(records.set, "early", 2)
+        await_condition(lambda: records.has_key("early") and len(disk.syncs()) > before)
+        late = threads.submit(lambda: (records.set("late", 3), after_a_power_cut(disk)))
+        await_condition(lambda: records.has_key("late"))
+        assert not early.done() and not late.done()
+    assert late.result() == (True, {"first": 1, "early": 2, "late": 3})
+
+
 def test_an_add_is_refused_only_by_a_record_that_is_on_the_disk(disk: Disk) -> None:
     records = durable(disk)
     assert [records.add("payment:1", 1), records.add("payment:1", 1)] == [True, False]  # the next add expects a refusal
