@@ -11,6 +11,7 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.client.remote import RemoteEngine
 from django_keyspace.protocol.addresses import parse_location
 from django_keyspace.testing import RunningNode, running_node
+from tests.support.aliases import DATABASE, alias_params
 
 
 @pytest.fixture(scope="session")
@@ -27,14 +28,14 @@ def location(request: pytest.FixtureRequest, store_folder: Path) -> str:
         return str(store_folder)
     node: RunningNode = request.getfixturevalue("lasting_node")
     engine = RemoteEngine(parse_location(node.location).endpoints, timeout_ms=60_000)
-    engine.execute("clear", 0, True)
+    engine.execute("batch", [("clear", database, True) for database in (0, DATABASE)])
     engine.close()
     return node.location
 
 
 @pytest.fixture
 def cache(location: str) -> Iterator[KeyspaceCache]:
-    """A cache at that place."""
-    cache = KeyspaceCache(location, {})
+    """A cache at that place. Another one shares its keys if it has the same ``alias_params()``."""
+    cache = KeyspaceCache(location, alias_params())
     yield cache
     cache.shutdown()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import itertools
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +23,7 @@ from django_keyspace.backend.values.codec import Codec, Unreadable
 from django_keyspace.backend.values.read_cache import ReadCache
 from django_keyspace.store.clock import boot_ns
 from django_keyspace.store.records.record import record_of
+from tests.support.aliases import BOTH_KINDS
 from tests.support.outcomes import outcome
 
 
@@ -51,16 +53,16 @@ def warned_outcome(function: Callable[..., object], *arguments: Any) -> tuple[st
 
 @pytest.mark.parametrize("key", KEYS, ids=lambda key: ascii(key)[:12])
 def test_one_key_and_many_keys_are_made_as_django_makes_them(key: Any, store_folder: Path) -> None:
-    cache = KeyspaceCache(str(store_folder), {})
-    single = warned_outcome(cache._key, key, None)
-    if (many := cache._ordinary_keys(["other", key], None)) is not None:
-        assert single == (f"returns {many[1]!r}", [])
-
     class General(KeyspaceCache):
         def make_key(self, key: Any, version: Any = None) -> str:
             return BaseCache.make_key(self, key, version)
 
-    assert single == warned_outcome(General(str(store_folder), {})._key, key, None)
+    for params, version in itertools.product(BOTH_KINDS.values(), (None, 0, 1, "", "beta")):
+        cache = KeyspaceCache(str(store_folder), params)
+        single = warned_outcome(cache._key, key, version)
+        if (many := cache._ordinary_keys(["other", key], version)) is not None:
+            assert single == (f"returns {many[1]!r}", [])
+        assert single == warned_outcome(General(str(store_folder), params)._key, key, version)
 
 
 @pytest.mark.parametrize("number", NUMBERS, ids=repr)

@@ -26,6 +26,7 @@ from django_keyspace.backend.arguments.key_parts import legible_key
 from django_keyspace.backend.memoize import argument_text
 from django_keyspace.exceptions import InvalidArgument, NoConnection, NoSpace, UnknownOutcome
 from tests.multiprocess.fleet import Fleet
+from tests.support.aliases import alias_params
 from tests.support.waiting import await_condition
 
 
@@ -271,7 +272,7 @@ def test_a_claim_with_an_unknown_outcome_leaves_no_lease(store_folder: Path, is_
 def test_a_value_that_arrives_before_the_claim_is_not_computed_again(
     cache: KeyspaceCache, location: str, is_stale: bool
 ) -> None:
-    rival, send = KeyspaceCache(location, {}), cache._send_operation
+    rival, send = KeyspaceCache(location, alias_params()), cache._send_operation
 
     def let_the_rival_finish(name: str, *arguments: Any) -> Any:
         if name == "atomic":
@@ -302,7 +303,7 @@ def test_a_cancelled_clean_up_leaves_no_lease_and_no_placeholder(cache: Keyspace
 def test_a_waiter_whose_claim_is_cut_short_leaves_the_holders_result_alone(
     cache: KeyspaceCache, location: str, error: type[BaseException]
 ) -> None:
-    waiter = KeyspaceCache(location, {})
+    waiter = KeyspaceCache(location, alias_params())
     send, releases = waiter._send_operation, waiter._alias_state.pending._releases
 
     def lose_the_answer(name: str, *arguments: Any) -> Any:
@@ -539,7 +540,7 @@ def test_memoize_with_a_lock_is_single_flight(local: KeyspaceCache) -> None:
 
 
 def test_a_stale_hit_during_the_computation_only_reads(cache: KeyspaceCache, location: str) -> None:
-    visitor, calls = KeyspaceCache(location, {}), []
+    visitor, calls = KeyspaceCache(location, alias_params()), []
     send = visitor._send_operation
     visitor._send_operation = lambda *call: calls.append(call[0]) or send(*call)
     cache.set("report", "old", 300)

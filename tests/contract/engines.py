@@ -30,6 +30,7 @@ from django_keyspace.testing import running_node
 from django_keyspace.testing.cluster import RunningCluster, await_found, running_cluster
 from tests.node.etcd.servers import RealEtcd
 from tests.store.helpers import tiny_pieces
+from tests.support.aliases import DATABASE, KEY_SETTINGS
 from tests.support.certificates import Certificates
 
 DATABASES = 16
@@ -61,7 +62,7 @@ class Place:
     key_bytes_max = STORED_KEY_BYTES_MAX
     options: dict[str, Any] = {"value_bytes_max": VALUE_BYTES_MAX}
 
-    def location(self, database: int = 0) -> str:
+    def location(self, database: int = DATABASE) -> str:
         """The LOCATION of a database."""
         raise NotImplementedError
 
@@ -69,17 +70,16 @@ class Place:
         """The OPTIONS that caches on a database have in any case."""
         return self.options
 
-    def cache(self, database: int = 0, params: dict[str, Any] | None = None, **options: Any) -> KeyspaceCache:
+    def cache(self, database: int = DATABASE, params: dict[str, Any] | None = None, **options: Any) -> KeyspaceCache:
         """A cache on a database.
 
         Arguments:
             database: its number.
-            params: settings beside OPTIONS.
+            params: settings beside OPTIONS. They may replace the tests' prefix and version.
             **options: OPTIONS.
         """
-        return KeyspaceCache(
-            self.location(database), {**(params or {}), "OPTIONS": {**self.options_of(database), **options}}
-        )
+        settings = {**KEY_SETTINGS, **(params or {}), "OPTIONS": {**self.options_of(database), **options}}
+        return KeyspaceCache(self.location(database), settings)
 
     def keyspace_client(self, **options: Any) -> Client:
         """A client of Keyspace's API on this place, with these arguments."""
@@ -106,14 +106,14 @@ class EmbeddedPlace(Place):
         self.folder = folder
         self.engine = EmbeddedEngine(open_store(folder, StoreOptions(value_bytes_max=VALUE_BYTES_MAX)))
 
-    def location(self, database: int = 0) -> str:
+    def location(self, database: int = DATABASE) -> str:
         return str(self.folder)
 
     def options_of(self, database: int) -> dict[str, Any]:
         return {**self.options, "database": database}
 
     def keyspace_client(self, **options: Any) -> Client:
-        return Client(self.folder, **{"durability": "interval", **self.options, **options})
+        return Client(self.folder, **{"database": DATABASE, "durability": "interval", **self.options, **options})
 
 
 class NodePlace(Place):
@@ -128,11 +128,11 @@ class NodePlace(Place):
         security = make_security(uses_tls=uses_tls, secret=options.get("secret"), tls=options.get("tls"))
         self.engine = remote_engine(self.location(), security=security)
 
-    def location(self, database: int = 0) -> str:
+    def location(self, database: int = DATABASE) -> str:
         return f"{self._stem}/{database}"
 
     def keyspace_client(self, **options: Any) -> Client:
-        return Client([self._stem.removeprefix("keyspace://")], **{**self.options, **options})
+        return Client([self._stem.removeprefix("keyspace://")], **{"database": DATABASE, **self.options, **options})
 
 
 class Beside:
@@ -169,7 +169,7 @@ class NodeBesidePlace(Beside, Place):
         self.engine = self._alias_state.engine
         self.await_copy()
 
-    def location(self, database: int = 0) -> str:
+    def location(self, database: int = DATABASE) -> str:
         return f"keyspace+unix://{self._socket}?database={database}"
 
     def empty(self) -> None:
@@ -197,7 +197,9 @@ class ClusterPlace(NodePlace):
             assert await_found(lambda name=name: applied(name) or None), f"{name} has not applied {written} in time"
 
     def keyspace_client(self, **options: Any) -> Client:
-        return Client(self._stem.removeprefix("keyspace://").split(","), **{**self.options, **options})
+        return Client(
+            self._stem.removeprefix("keyspace://").split(","), **{"database": DATABASE, **self.options, **options}
+        )
 
 
 class ClusterBesidePlace(Beside, ClusterPlace):

@@ -13,6 +13,7 @@ from django.utils.safestring import mark_safe
 
 from django_keyspace.exceptions import CannotSerialize, CommandError, InvalidArgument, WrongType
 from tests.contract.faces import Face
+from tests.support.aliases import VERSION
 
 pytestmark = pytest.mark.contract
 covers = pytest.mark.covers
@@ -190,8 +191,10 @@ def test_plain_methods_treat_a_collection_as_a_key_without_a_value(face: Face) -
     with pytest.raises(WrongType):
         face.append("s", "x")
     assert face.has_key("s") and face.keys("*") == ["s"] and face.expire("s", 500) and 400 < face.ttl("s") <= 500
-    assert face.rename("s", "t") and face.incr_version("t") == 2 and face.scard("t", version=2) == 2000
-    assert face.set("t", 1, version=2) and face.get("t", version=2) == 1
+    assert (
+        face.rename("s", "t") and face.incr_version("t") == VERSION + 1 and face.scard("t", version=VERSION + 1) == 2000
+    )
+    assert face.set("t", 1, version=VERSION + 1) and face.get("t", version=VERSION + 1) == 1
 
 
 def test_collections_count_for_max_entries(make_face: Callable[..., Face]) -> None:

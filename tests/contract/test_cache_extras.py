@@ -18,6 +18,7 @@ from django_keyspace.exceptions import (
 )
 from tests.contract.faces import Face
 from tests.contract.records import about, wall_ms
+from tests.support.aliases import DATABASE
 
 pytestmark = pytest.mark.contract
 covers = pytest.mark.covers
@@ -279,7 +280,7 @@ def test_status_and_size(face: Face) -> None:
     face.get("k")
     face.get("missing")
     after = face.status()
-    assert after["records"] == 1 and after["database"] == 0
+    assert after["records"] == 1 and after["database"] == DATABASE
     assert after["counters"]["hits"] == before["counters"]["hits"] + 1
     assert after["counters"]["misses"] == before["counters"]["misses"] + 1
     assert after["outages"] == {}

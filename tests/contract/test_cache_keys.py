@@ -14,6 +14,7 @@ from django_keyspace.backend.methods import member_keys
 from django_keyspace.exceptions import InvalidKey, KeyTooLong
 from tests.contract.engines import Place
 from tests.contract.faces import Face
+from tests.support.aliases import full_key
 
 pytestmark = pytest.mark.contract
 covers = pytest.mark.covers
@@ -84,7 +85,7 @@ def test_bad_keys_are_refused_by_every_method_and_change_nothing(
 @covers("set", "get")
 @pytest.mark.filterwarnings("ignore::django.core.cache.backends.base.CacheKeyWarning")
 def test_the_longest_key_works(face: Face, place: Place) -> None:
-    longest = place.key_bytes_max - len(":1:")
+    longest = place.key_bytes_max - len(full_key(""))
     for key in ("k" * longest, "ü" * (longest // 2)):
         face.set(key, 1)
         assert face.get(key) == 1

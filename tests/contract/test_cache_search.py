@@ -8,6 +8,7 @@ import pytest
 
 from django_keyspace.exceptions import InvalidArgument, InvalidKey, NotSupported, WrongType
 from tests.contract.faces import Face
+from tests.support.aliases import full_key
 
 pytestmark = pytest.mark.contract
 covers = pytest.mark.covers
@@ -43,7 +44,9 @@ def test_match_regex(filled: Face) -> None:
     assert filled.match_regex("1", -1) == ["news:1", "news:10", "sport:1"]
     assert filled.match_regex("^m.ll$") == ["mull", "müll"]
     assert filled.match_regex("^[a-z]+$", version=2) == ["other"]
-    assert filled.match_regex("^:1:|:1:news") == [], "prefix and version are no part of a user's key"
+    assert filled.match_regex(f"^{full_key('')}|{full_key('news')}") == [], (
+        "prefix and version are no part of a user's key"
+    )
 
 
 @covers("match_similar")

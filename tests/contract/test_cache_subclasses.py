@@ -15,6 +15,7 @@ from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.arguments.timeouts import expire_of_backend_timeout
 from django_keyspace.exceptions import NotSupported
 from tests.contract.engines import Place
+from tests.support.aliases import DATABASE, KEY_SETTINGS
 
 tenant = ContextVar("tenant", default="red")
 
@@ -47,7 +48,7 @@ class Relative(KeyspaceCache):
 
 
 def make(kind: type[KeyspaceCache], place: Place, **options: Any) -> Any:
-    return kind(place.location(), {"OPTIONS": {**place.options_of(0), **options}})
+    return kind(place.location(), {**KEY_SETTINGS, "OPTIONS": {**place.options_of(DATABASE), **options}})
 
 
 @pytest.fixture

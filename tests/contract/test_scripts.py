@@ -85,7 +85,7 @@ def test_a_script_sees_the_users_keys(face: Face) -> None:
     assert face.load_script(
         "function f() for k, v in db:each() do db:set(k, v + 1, 'keep') end return db:match_prefix('') end"
     ) == ["f"]
-    face.set("one", 1, version=1)
+    face.set("one", 1)
     face.set("two", 2, 1000, version=2)
     assert face.script("f", time_ms=LONG_MS) == ["one"]
     assert face.script("f", version=2, time_ms=LONG_MS) == ["two"]

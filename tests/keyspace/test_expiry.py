@@ -11,6 +11,7 @@ import pytest
 
 from django_keyspace.keyspace import Client
 from tests.contract.engines import Place
+from tests.support.aliases import DATABASE
 
 pytestmark = pytest.mark.contract
 MINUTE = 60_000
@@ -72,7 +73,7 @@ def test_row(row: Row, client: Client, place: Place) -> None:
     for step in row.steps:
         assert step(client) is not None
     for key, wanted_ms in row.left_ms.items():
-        left_ms = place.engine.execute("ttl", 0, key.encode())
+        left_ms = place.engine.execute("ttl", DATABASE, key.encode())
         if wanted_ms in (FOREVER, GONE):
             assert left_ms == wanted_ms, key
         else:
@@ -102,5 +103,5 @@ def test_expiries_are_per_database(make_client: Callable[..., Client], place: Pl
         client.set("k", "v")
         client.set_expiry("k", 60)
     first.clear_expiries()
-    assert place.engine.execute("ttl", 0, b"k") == FOREVER
+    assert place.engine.execute("ttl", DATABASE, b"k") == FOREVER
     assert place.engine.execute("ttl", 1, b"k") > 0

@@ -26,7 +26,7 @@ SEED_EXAMPLES = """
 
 @pytest.mark.contract
 def test_examples_run(place: Place) -> None:
-    client = place.keyspace_client()
+    client = place.keyspace_client(database=0)  # as on the page
     nodes: Any = [str(endpoint) for endpoint in getattr(place.engine, "endpoints", ())]
     if isinstance(place, EmbeddedPlace):
         nodes = str(place.folder)

@@ -12,6 +12,7 @@ from django_keyspace.keyspace import Client
 from tests.contract.engines import Place
 from tests.keyspace.expectations import rows
 from tests.keyspace.model import FAR_S, Model
+from tests.support.aliases import DATABASE
 
 pytestmark = pytest.mark.contract
 
@@ -93,9 +94,9 @@ def test_client_and_model_answer_alike(program: list[Any], place: Place) -> None
     assert client.list_key_values() == model.values
     for key, value in model.values.items():
         assert client.get(key) == value
-        left_ms = place.engine.execute("ttl", 0, key.encode())
+        left_ms = place.engine.execute("ttl", DATABASE, key.encode())
         assert (left_ms > 0) if key in model.expiries else (left_ms == -1), key
     # An expiry belongs to the name even if the key is missing: create the other keys and check.
     for key in model.expiries - set(model.values):
         client.set(key, "made")
-        assert place.engine.execute("ttl", 0, key.encode()) > 0
+        assert place.engine.execute("ttl", DATABASE, key.encode()) > 0

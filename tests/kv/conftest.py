@@ -16,6 +16,9 @@ from django_keyspace.operations import MODELS_BASE
 from tests.contract.conftest import long_lived as long_lived
 from tests.contract.conftest import place as place
 from tests.contract.engines import Place
+from tests.support.aliases import DATABASE, alias_params
+
+DATABASES = {"default": DATABASE, "other": 1}
 
 
 def settings_of(place: Place) -> dict[str, Any]:
@@ -24,9 +27,9 @@ def settings_of(place: Place) -> dict[str, Any]:
         alias: {
             "BACKEND": "django_keyspace.backend.KeyspaceCache",
             "LOCATION": place.location(database),
-            "OPTIONS": place.options_of(database),
+            **alias_params(**place.options, database=database),
         }
-        for alias, database in (("default", 0), ("other", 1))
+        for alias, database in DATABASES.items()
     }
 
 
@@ -39,7 +42,7 @@ def no_waiting_for_readers(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def alias(place: Place) -> Iterator[Place]:
     """The aliases "default" and "other" are on the engine, and no model has an object there."""
-    for database in (0, 1):
+    for database in DATABASES.values():
         place.engine.execute("clear", MODELS_BASE + database, True)
     with override_settings(CACHES=settings_of(place)):
         yield place
@@ -62,9 +65,9 @@ def embedded_alias(store_folder: Path, settings: Any) -> None:
         alias: {
             "BACKEND": "django_keyspace.backend.KeyspaceCache",
             "LOCATION": str(store_folder),
-            "OPTIONS": {"database": database},
+            **alias_params(database=database),
         }
-        for alias, database in (("default", 0), ("other", 1))
+        for alias, database in DATABASES.items()
     }
 
 

@@ -28,6 +28,7 @@ from django_keyspace import kv
 from django_keyspace.operations import MODELS_BASE
 from tests.contract.engines import Place
 from tests.kv.conftest import settings_of
+from tests.support.aliases import DATABASE
 
 
 class Thing(kv.Model):
@@ -75,7 +76,7 @@ class Things(RuleBasedStateMachine):
 
     @initialize()
     def empty(self) -> None:
-        self.place.engine.execute("clear", MODELS_BASE, True)
+        self.place.engine.execute("clear", MODELS_BASE + DATABASE, True)
 
     # --- rules --------------------------------------------------------------------------------------------------------
 

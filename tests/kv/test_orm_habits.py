@@ -316,7 +316,7 @@ def test_a_composite_primary_key_is_pointed_to_meta_key() -> None:
 
 
 def test_a_model_prefix_separates_sites(settings: Any) -> None:
-    live = settings.CACHES["default"]
+    live = settings.CACHES["default"] | {"KEY_PREFIX": "", "OPTIONS": {}}
     settings.CACHES = {"default": live, "staging": live | {"KEY_PREFIX": "staging"}}
     assert [message.id for message in checks.check_key_prefixes()] == ["keyspace.W110"]
     settings.CACHES = {"default": live, "staging": live | {"KEY_PREFIX": "staging", "OPTIONS": {"model_prefix": "s"}}}

@@ -11,10 +11,10 @@ from django_keyspace.kyoto import KyotoTycoon, TokyoTyrant
 from django_keyspace.store import forget_store, open_store
 from tests.contract.conftest import _PARAMS, _params, long_lived, place  # noqa: F401 - fixtures
 from tests.contract.engines import ENGINES, LONG_LIVED, EmbeddedPlace, Place
+from tests.support.aliases import DATABASE
 
 Make = Callable[..., Any]
-DATABASES_USED = 4
-"""The tables use the databases 0 to 3."""
+DATABASES_USED = (0, 1, 2, 3, DATABASE)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -44,7 +44,7 @@ def kept_place(
 @pytest.fixture
 def emptied_place(kept_place: Place) -> Place:
     """That place, with nothing in the databases that the tables use."""
-    for database in range(DATABASES_USED):
+    for database in DATABASES_USED:
         kept_place.engine.execute("clear", database, True)
     return kept_place
 
@@ -54,7 +54,7 @@ def tycoon(place: Place) -> Make:  # noqa: F811
     """Makes KyotoTycoon clients of one place: ``tycoon(serializer=KT_JSON)``."""
 
     def make(**arguments: Any) -> KyotoTycoon:
-        return KyotoTycoon(place.location(), **arguments)
+        return KyotoTycoon(place.location(), **{"default_db": DATABASE, **arguments})
 
     return make
 
@@ -64,20 +64,20 @@ def tyrant(place: Place) -> Make:  # noqa: F811
     """Makes TokyoTyrant clients of one place."""
 
     def make(**arguments: Any) -> TokyoTyrant:
-        return TokyoTyrant(place.location(), **arguments)
+        return TokyoTyrant(place.location(), **{"default_db": DATABASE, **arguments})
 
     return make
 
 
 @pytest.fixture
 def db(tycoon: Make) -> KyotoTycoon:
-    """A KyotoTycoon client with default arguments."""
+    """A KyotoTycoon client on the tests' database."""
     client: KyotoTycoon = tycoon()
     return client
 
 
 @pytest.fixture
 def tt(tyrant: Make) -> TokyoTyrant:
-    """A TokyoTyrant client with default arguments."""
+    """A TokyoTyrant client on the tests' database."""
     client: TokyoTyrant = tyrant()
     return client

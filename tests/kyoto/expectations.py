@@ -13,6 +13,7 @@ from typing import Any
 from django_keyspace.exceptions import CannotSerialize, InvalidArgument, InvalidKey, MissingKey, NotANumber, WrongType
 from django_keyspace.exceptions import NumberOverflow as Overflow
 from django_keyspace.kyoto import KT_JSON, KT_MSGPACK, KT_NONE, KT_PICKLE, ProtocolError
+from tests.support.aliases import DATABASE
 
 NEVER = 2**40 - 1
 FAR = 4_000_000_000
@@ -82,14 +83,14 @@ RETURNS = rows(
     ("db.get_bulk([])", {}),
     ("db.get_bulk(['x'])", {}),
     ("db.get_bulk(['a'], db=1)", {"a": "2"}, "db.set('a', '1'); db.set('a', '2', db=1)"),
-    ("db.get_bulk_details(['a', 'x', 'a'])", [(0, "a", "1", NEVER)] * 2, "db.set('a', '1')"),
-    ("db.get_bulk_details(['a'])", [(0, "a", "1", FAR)], f"db.set('a', '1', expire_time=-{FAR})"),
+    ("db.get_bulk_details(['a', 'x', 'a'])", [(DATABASE, "a", "1", NEVER)] * 2, "db.set('a', '1')"),
+    ("db.get_bulk_details(['a'])", [(DATABASE, "a", "1", FAR)], f"db.set('a', '1', expire_time=-{FAR})"),
     ("db.get_bulk_details(['x'])", []),
-    ("db.get_bulk_raw([(0, 'a'), (1, 'a')])", {"a": "2"}, "db.set('a', '1'); db.set('a', '2', 1)"),
+    ("db.get_bulk_raw([(0, 'a'), (1, 'a')])", {"a": "2"}, "db.set('a', '1', 0); db.set('a', '2', 1)"),
     (
         "db.get_bulk_raw_details([(1, 'a'), (0, 'a'), (0, 'x')])",
         [(1, "a", "2", NEVER), (0, "a", "1", NEVER)],
-        "db.set('a', '1'); db.set('a', '2', 1)",
+        "db.set('a', '1', 0); db.set('a', '2', 1)",
     ),
     (
         f"db.set_bulk_raw([(0, 'a', '1', None), (1, 'a', '2', -{FAR})])",
@@ -104,7 +105,7 @@ RETURNS = rows(
     ("db.remove_bulk(['a', 'a', 'x'])", 1, "db.set_bulk(a='1', b='2')", "db.keys() == ['b']"),
     ("db.remove_bulk([])", 0),
     ("db.remove_bulk(['a'], no_reply=True)", None, "db.set('a', '1')", "len(db) == 0"),
-    ("db.remove_bulk_raw([(0, 'a'), (1, 'a'), (2, 'a')])", 2, "db.set('a', '1'); db.set('a', '2', 1)"),
+    ("db.remove_bulk_raw([(0, 'a'), (1, 'a'), (2, 'a')])", 2, "db.set('a', '1', 0); db.set('a', '2', 1)"),
     ("db.add('k', 'v')", True, "", "db['k'] == 'v'"),
     ("db.add('k', 'w')", False, "db.set('k', 'v')", "db['k'] == 'v'"),
     ("db.replace('k', 'w')", True, "db.set('k', 'v')", "db['k'] == 'w'"),
@@ -398,7 +399,7 @@ STATUS = rows(
     ],
     *[(f"db.{call}", ProtocolError, "db['k'] = 'old'", "db['k'] == 'old'") for call in ("get('k', 99)", "clear(99)")],
     ("db.set_database(-1)", ProtocolError, "db['k'] = 'old'", "db['k'] == 'old'"),
-    ("db.set_bulk_raw([(0, 'k', 'v', None), (99, 'k', 'v', None)])", ProtocolError, "", "len(db) == 0"),
+    ("db.set_bulk_raw([(0, 'k', 'v', None), (99, 'k', 'v', None)])", ProtocolError, "", "db.count(0) == 0"),
 )
 
 TYRANT = rows(

@@ -34,6 +34,7 @@ from django_keyspace.kyoto.base_client import GET_KEYS_MAX
 from django_keyspace.store import StoreOptions, open_store
 from django_keyspace.store.records.record import Flag, ValueType
 from tests.contract.engines import Place
+from tests.support.aliases import DATABASE
 
 Make = Callable[..., Any]
 ROOT = Path(__file__).resolve().parents[2]
@@ -144,7 +145,7 @@ def test_foreign_pickles_are_never_loaded(serializer: str, tycoon: Make) -> None
     foreign = pickle.dumps(Exploding())
     db = tycoon(serializer=serializer)
     for flags in (0, int(Flag.SIGNED)):
-        db._run_write("set", 0, b"k", (int(ValueType.PICKLE), flags, foreign), None, "always")
+        db._run_write("set", DATABASE, b"k", (int(ValueType.PICKLE), flags, foreign), None, "always")
         with pytest.raises(KeyspaceError):
             db.get("k")
     db.set_bytes("b", foreign)

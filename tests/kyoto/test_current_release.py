@@ -14,6 +14,7 @@ from django_keyspace.backend.values import plain_pickles
 from django_keyspace.exceptions import CannotSerialize, WrongType
 from django_keyspace.kyoto import KT_JSON, KT_PICKLE, KyotoTycoon, ProtocolError, TokyoTyrant
 from django_keyspace.kyoto.cursor import Cursor
+from tests.support.aliases import DATABASE
 
 Make = Callable[..., Any]
 
@@ -74,8 +75,8 @@ def test_stored_forms(db: KyotoTycoon, tycoon: Make) -> None:
     assert documents.add("b", "{}", encode_value=False) and documents["b"] == {}
     assert documents.replace("b", b"2", encode_value=False) and documents["b"] == 2
     assert documents.cas("b", b"2", b"[3]", encode_value=False) and documents["b"] == [3]
-    assert documents.set_bulk_raw([(0, "c", b"4", None)], encode_values=False) == 1
-    assert documents.get_bulk_raw([(0, "c"), (0, "")], decode_values=False) == {"c": b"4"}
+    assert documents.set_bulk_raw([(DATABASE, "c", b"4", None)], encode_values=False) == 1
+    assert documents.get_bulk_raw([(DATABASE, "c"), (DATABASE, "")], decode_values=False) == {"c": b"4"}
     assert documents.get_bulk_details(["c"], decode_values=False)[0][2] == b"4"
     db["d"] = "4"
     assert db.append("d", b"5", encode_value=False) and documents.seize("d", decode_value=False) == b"45"

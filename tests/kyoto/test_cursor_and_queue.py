@@ -45,6 +45,17 @@ def test_reading_can_step(filled: KyotoTycoon) -> None:
     assert cursor.key() == "e"
 
 
+@pytest.mark.parametrize("value", ["", 0, False, None, []], ids=repr)
+def test_a_cursor_steps_over_a_false_value(tycoon: Make, value: Any) -> None:
+    db = tycoon(serializer=KT_JSON)
+    db.set_bulk(dict.fromkeys("abcde", value))
+    assert list(db.cursor()) == [(key, value) for key in "abcde"]
+    cursor = db.cursor()
+    cursor.jump()
+    assert [cursor.value(step=True), cursor.key(step=True), cursor.get(step=True)] == [value, "b", ("c", value)]
+    assert (cursor.seize(), cursor.key()) == (("d", value), "e")
+
+
 def test_iterating_a_cursor(filled: KyotoTycoon) -> None:
     assert list(filled.cursor()) == [("a", "A"), ("b", "B"), ("c", "C"), ("e", "E")]
     with filled.cursor() as cursor:

@@ -12,6 +12,7 @@ from django.utils.safestring import mark_safe
 from django_keyspace.kyoto import KT_BINARY, KT_JSON, KT_MSGPACK, KT_NONE, KyotoTycoon, TokyoTyrant, arguments
 from django_keyspace.kyoto.scripts import plain_argument
 from tests.kyoto.conftest import Make
+from tests.support.aliases import DATABASE
 
 
 class State(str, enum.Enum):  # noqa: UP042 - unlike that of a StrEnum, a member's text is not its value
@@ -32,7 +33,7 @@ def test_a_member_is_stored_as_its_value(tycoon: Make, tyrant: Make, serializer:
     db.cas("cas", None, State.PAID)
     db.set_bulk({"bulk": State.PAID})
     db.set_bulk({"mixed": State.PAID, "number": 1})
-    db.set_bulk_raw([(0, "raw", State.PAID, None)])
+    db.set_bulk_raw([(DATABASE, "raw", State.PAID, None)])
     tt.set("tyrant", State.PAID)
     tt.misc("putlist", data={"misc": State.PAID})
     keys = ["set", "add", "cas", "bulk", "mixed", "raw", "tyrant", "misc"]

@@ -12,6 +12,7 @@ import pytest
 from django_keyspace.exceptions import KeyspaceError
 from tests.contract.engines import Place
 from tests.kyoto.expectations import DEAD, EXPECTATIONS, Row
+from tests.support.aliases import DATABASE
 from tests.support.waiting import await_condition
 
 pytestmark = pytest.mark.contract
@@ -68,7 +69,7 @@ def test_expired_key(row: Row, tycoon: Callable[..., Any], tyrant: Callable[...,
     names = Names(row.options, {"db": tycoon, "tt": tyrant})
     client = names["db"]
     expire = (1, 0, b"v")
-    client._run_write("set", 0, b"k", expire, 1, "always")
+    client._run_write("set", DATABASE, b"k", expire, 1, "always")
     await_condition(lambda: client.get("k") is None)
     check(row, names)
 

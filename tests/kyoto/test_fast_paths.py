@@ -9,6 +9,7 @@ import pytest
 from django_keyspace.kyoto import KyotoTycoon
 from django_keyspace.kyoto.serializers import BinarySerializer
 from django_keyspace.store.records.record import ValueType
+from tests.support.aliases import DATABASE
 from tests.support.outcomes import outcome
 
 
@@ -19,7 +20,7 @@ def test_many_values_are_encoded_as_each_is(value: Any) -> None:
 
 
 def test_get_bulk_leaves_out_what_get_misses(db: KyotoTycoon) -> None:
-    db._run_write("set", 0, b"reserved", (int(ValueType.PLACEHOLDER), 0, b"token"), None, "always")
+    db._run_write("set", DATABASE, b"reserved", (int(ValueType.PLACEHOLDER), 0, b"token"), None, "always")
     db.set("stored", "value")
     keys = ["reserved", "stored", "missing"]
     assert db.get_bulk(keys) == {key: db.get(key) for key in keys if db.get(key) is not None}

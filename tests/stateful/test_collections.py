@@ -13,6 +13,7 @@ import pytest
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import WrongType
 from tests.contract.conftest import long_lived, place, runner  # noqa: F401
+from tests.support.aliases import DATABASE
 
 KEYS = ["a", "b", "c", "d", "e", "f"]
 MAX_BYTES = 2**21
@@ -161,7 +162,7 @@ def test_collections_match_the_model(place: Any, runner: Any, tmp_path: Any, req
         cache = KeyspaceCache(tmp_path / "small", {"OPTIONS": (options := options | {"max_bytes": MAX_BYTES})})
         request.addfinalizer(cache.shutdown)
     else:
-        cache = DjangoRedisCache(place.location(), {"OPTIONS": options | place.options_of(0)})
+        cache = DjangoRedisCache(place.location(), {"OPTIONS": options | place.options_of(DATABASE)})
     for step in range(150):
         form, calls = random.choice(["sync", "async", "batch", "atomic"]), [draw(random) for _ in range(3)]
         after = copy.deepcopy(model)

@@ -9,6 +9,7 @@ import pytest
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.node.process import free_ports
 from tests.contract.conftest import long_lived, place, runner  # noqa: F401
+from tests.support.aliases import DATABASE, KEY_SETTINGS
 from tests.support.waiting import await_condition
 
 
@@ -43,6 +44,7 @@ def closed_port():
 @pytest.fixture
 def make_cache(place):  # noqa: F811
     def make(backend=DjangoRedisCache, **params):
-        return backend(place.location(), params | {"OPTIONS": place.options_of(0) | params.get("OPTIONS", {})})
+        options = place.options_of(DATABASE) | params.get("OPTIONS", {})
+        return backend(place.location(), KEY_SETTINGS | params | {"OPTIONS": options})
 
     return make

@@ -16,6 +16,7 @@ from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import LockLost, NotANumber, NotSupported
 from django_keyspace.node.process import node_environment
 from django_keyspace.testing import running_node
+from tests.support.aliases import full_key
 from tests.support.waiting import await_condition
 
 
@@ -63,7 +64,7 @@ async def test_block_errors_are_instances_of_both_libraries_classes(make_cache):
                 pass
             cache.delete("job")
     error = pickle.loads(pickle.dumps(caught.value))
-    assert isinstance(error, LockLost) and isinstance(error, LockNotOwnedError) and error.lock_name == ":1:job"
+    assert isinstance(error, LockLost) and isinstance(error, LockNotOwnedError) and error.lock_name == full_key("job")
 
 
 def test_redis_py_is_not_required(tmp_path):

@@ -20,9 +20,10 @@ from django_redis.client import DefaultClient
 from django_keyspace.backend import DjangoRedisCache
 from django_keyspace.protocol.redis_patterns import Pattern
 from tests.backend.django_redis.outcomes import outcome
+from tests.support.aliases import KEY_SETTINGS
 
 SETTINGS = [
-    {},
+    {"KEY_PREFIX": "", "VERSION": 1},
     {"KEY_PREFIX": "s[1]*", "VERSION": 2, "TIMEOUT": None},
     {"OPTIONS": {"SERIALIZER": "django_redis.serializers.json.JSONSerializer"}},
     {"KEY_PREFIX": "a:b", "OPTIONS": {"COMPRESSOR": "django_redis.compressors.lzma.LzmaCompressor"}},
@@ -99,7 +100,7 @@ def cache_call(random: Random, all_keys=KEYS, patterns=PATTERNS):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_keys_values_and_expiries(seed, make_cache, redis_url, runner):
     random, params, history = Random(seed), SETTINGS[seed % len(SETTINGS)], []
-    ours, theirs = make_cache(**params), RedisCache(redis_url, params)
+    ours, theirs = make_cache(**params), RedisCache(redis_url, KEY_SETTINGS | params)
     assert ours.clear() is theirs.clear()
     for _ in range(400):
         call = cache_call(random)
@@ -117,7 +118,7 @@ def test_long_keys(seed, make_cache, redis_url, runner):
     random = Random(seed)
     params = SETTINGS[seed % len(SETTINGS)]
     ours = make_cache(**params)
-    theirs = RedisCache(redis_url, params)
+    theirs = RedisCache(redis_url, KEY_SETTINGS | params)
     theirs.clear()
     history = []
     for _ in range(300):
@@ -137,7 +138,7 @@ def test_long_keys(seed, make_cache, redis_url, runner):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_locks(seed, name, make_cache, redis_url, runner):
     random, history = Random(seed), []
-    ours, theirs = make_cache(), RedisCache(redis_url, {})
+    ours, theirs = make_cache(), RedisCache(redis_url, KEY_SETTINGS)
     theirs.clear()
     pairs = [
         [cache.lock(name, None, timeout, blocking=False) for cache in (ours, theirs)] for timeout in (None, 1000, 2000)

@@ -8,6 +8,7 @@ from django_redis.cache import RedisCache
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.exceptions import KeyTooLong
 from tests.backend.django_redis.outcomes import outcome
+from tests.support.aliases import KEY_SETTINGS
 
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 
@@ -35,7 +36,7 @@ def cache(request, make_cache):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_collections_give_the_results_of_django_redis(make_cache, redis_url, runner, is_async):
     ours = make_cache()
-    theirs = RedisCache(redis_url, {})
+    theirs = RedisCache(redis_url, KEY_SETTINGS)
     theirs.clear()
     calls = [
         ("sadd", (ONE, 1, 2, 3)),

@@ -13,6 +13,7 @@ from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.arguments.patterns import parse_glob
 from django_keyspace.exceptions import InvalidArgument, KeyTooLong
 from django_keyspace.protocol.redis_patterns import Pattern
+from tests.support.aliases import KEY_SETTINGS
 
 PIECES = ["a", "b", "7", "é", "*", "*", "**", "?", "[ab]", "[^a]", "[0-9]", "[*]", "\\*", "\\a", "\\\\", "[", "\\"]
 SHORT_KEYS = ["".join(letters) for length in range(3) for letters in product("ab7é*[\\", repeat=length)]
@@ -23,7 +24,7 @@ LONG_KEYS += [f"{'7' * 1100}{end}" for end in SHORT_KEYS[:20]]
 
 @pytest.fixture
 def theirs(redis_url):
-    cache = RedisCache(redis_url, {})
+    cache = RedisCache(redis_url, KEY_SETTINGS)
     cache.clear()
     return cache
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
+from tests.support.aliases import alias_params
 
 PAGE = Path(__file__).parents[3] / "docs" / "operate" / "monitoring.md"
 SITE = """
@@ -85,7 +86,7 @@ def wrap(cache: KeyspaceCache, names: list[str], seen: list[str]) -> None:
 
 @pytest.mark.parametrize("backend", [KeyspaceCache, DjangoRedisCache])
 def test_async_calls_pass_through_wrapped_methods_once(location: str, backend: Any) -> None:
-    cache, seen = backend(location, {}), []
+    cache, seen = backend(location, alias_params()), []
     names = ["set", "add", "get", "get_many", "incr", "touch", "delete"]
     wrap(cache, names, seen)
 

@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 from django_keyspace.backend import KeyspaceCache
+from tests.support.aliases import alias_params
 
 KEYS = [f"k{number:03}" for number in range(400)]
 
@@ -25,7 +26,7 @@ def test_no_value_beyond_the_stop_key_is_read(cache: KeyspaceCache) -> None:
 
 
 def test_writes_between_the_pages_hide_no_other_key(cache: KeyspaceCache, location: str) -> None:
-    other, send, choices = KeyspaceCache(location, {}), cache._send_operation, random.Random(1)
+    other, send, choices = KeyspaceCache(location, alias_params()), cache._send_operation, random.Random(1)
     lasting, changing = KEYS[::2], KEYS[1::2]
     cache.set_many(dict.fromkeys(lasting, 1))
 

@@ -15,6 +15,7 @@ from django_keyspace.client import old_nodes
 from django_keyspace.exceptions import NotSupported, UnknownOperation, ValueTooLarge
 from django_keyspace.operations import Call
 from django_keyspace.store.records.tag_records import tag_key
+from tests.support.aliases import DATABASE, KEY_PREFIX, alias_params, full_key
 
 
 def spy(cache: KeyspaceCache, refusal: type[Exception] | None = None) -> list[str]:
@@ -97,7 +98,7 @@ def test_a_refused_value_leaves_its_tag_for_the_next_attempt(
 
 
 def test_tags_count_towards_the_largest_value(location: str) -> None:
-    cache = KeyspaceCache(location, {"OPTIONS": {"value_bytes_max": 1000}})
+    cache = KeyspaceCache(location, alias_params(value_bytes_max=1000))
     with pytest.raises(ValueTooLarge):
         cache.set("k", b"x" * 990, tags="t")
     assert cache.get("k") is None
@@ -106,10 +107,10 @@ def test_tags_count_towards_the_largest_value(location: str) -> None:
 @pytest.mark.parametrize("location", [pytest.param("node", marks=pytest.mark.node)], indirect=True)
 def test_only_new_tag_records_are_reported_as_changes(cache: KeyspaceCache) -> None:
     def changes(identity: bytes, position: int) -> Call:
-        return tuple(cache._send_operation("changes", 0, identity, position, [], (0, 0, [])))
+        return tuple(cache._send_operation("changes", DATABASE, identity, position, [], (0, 0, [])))
 
     changes(b"", 0)
     cache.set("k", 1, tags="known")
     identity, position, *_ = changes(b"", 0)
     cache.set("k", 2, tags=["known", "new"])
-    assert set(changes(identity, position)[3]) == {b":1:k", tag_key("", "new")}
+    assert set(changes(identity, position)[3]) == {full_key("k").encode(), tag_key(KEY_PREFIX, "new")}

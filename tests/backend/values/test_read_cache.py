@@ -22,6 +22,7 @@ from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.operations import UNCHANGED, Limits, check_call
 from django_keyspace.store.records.record import HEADER_BYTES
 from django_keyspace.testing import running_node
+from tests.support.aliases import DATABASE, alias_params, full_key
 
 PAGE = "<p>text</p>" * 2000
 on_node = pytest.mark.parametrize("location", [pytest.param("node", marks=pytest.mark.node)], indirect=True)
@@ -29,12 +30,15 @@ on_node = pytest.mark.parametrize("location", [pytest.param("node", marks=pytest
 
 @pytest.mark.parametrize("compressor", [None, "zlib"])
 def test_every_read_is_current_and_a_new_object(location: str, compressor: str | None, settings: Any) -> None:
-    cache, writer = KeyspaceCache(location, {}), KeyspaceCache(location, {"OPTIONS": {"compressor": compressor}})
+    cache, writer = (
+        KeyspaceCache(location, alias_params()),
+        KeyspaceCache(location, alias_params(compressor=compressor)),
+    )
     for number in range(3):
         writer.set("k", [PAGE, number])
         cache.get("k").clear()
         assert cache.get("k") == asyncio.run(cache.aget("k")) == cache.get_many(["k"])["k"] == [PAGE, number]
-    assert KeyspaceCache(location, {"OPTIONS": {"serializer": "json"}}).get("k") is None
+    assert KeyspaceCache(location, alias_params(serializer="json")).get("k") is None
     old_key, settings.SECRET_KEY = settings.SECRET_KEY, "another key"
     assert cache.get("k") is None
     settings.SECRET_KEY_FALLBACKS = [old_key]
@@ -112,9 +116,15 @@ def test_decoded_dicts_count_towards_the_limit(store_folder: Path) -> None:
 def test_a_changed_payload_under_a_known_signature_is_refused(cache: KeyspaceCache) -> None:
     cache.set("k", [PAGE])
     assert cache.get("k") == [PAGE]
-    record = cache._send_operation("get", 0, b":1:k")
+    stored_key = full_key("k").encode()
+    record = cache._send_operation("get", DATABASE, stored_key)
     cache._send_operation(
-        "set", 0, b":1:k", (record[0], record[1], record[HEADER_BYTES:].replace(b"text", b"evil")), None, "always"
+        "set",
+        DATABASE,
+        stored_key,
+        (record[0], record[1], record[HEADER_BYTES:].replace(b"text", b"evil")),
+        None,
+        "always",
     )
     assert cache.get("k") is None
 
@@ -155,7 +165,7 @@ def test_a_popular_record_gets_into_a_full_cache_and_survives_a_scan() -> None:
 @pytest.mark.parametrize("consistency", ["safe", "dirty"])
 @pytest.mark.parametrize("value", [PAGE, [PAGE]], ids=["text", "pickle"])
 def test_a_node_does_not_resend_a_held_value(location: str, consistency: str, value: object) -> None:
-    cache = KeyspaceCache(location, {"OPTIONS": {"consistency": consistency}})
+    cache = KeyspaceCache(location, alias_params(consistency=consistency))
     cache.set("k", value)
     do, answers = cache._send_operation, []
     cache._send_operation = cache._read = lambda *call: answers.append(do(*call)) or answers[-1]

@@ -13,6 +13,7 @@ from django.test import override_settings
 from django_keyspace.backend import DjangoRedisCache, KeyspaceCache
 from django_keyspace.backend.writes.destructive_reads import DestructiveReads
 from django_keyspace.exceptions import CommandError, NoConnection, WrongType
+from tests.support.aliases import alias_params
 
 JOBS = [{"job": number} for number in range(3)]
 POPS = {
@@ -48,7 +49,7 @@ WAYS: dict[str, Callable[..., Any]] = {
 
 @pytest.fixture
 def durable(location: str) -> KeyspaceCache:
-    cache = DjangoRedisCache(location, {"OPTIONS": {"evictable": False}})
+    cache = DjangoRedisCache(location, alias_params(evictable=False))
     with newer_process():
         cache.rpush("jobs", *JOBS)
         cache.set("job", JOBS[0], 600)
@@ -169,7 +170,7 @@ def test_an_unreadable_item_can_be_discarded(durable: KeyspaceCache) -> None:
 
 
 def test_a_pop_that_an_outage_prevents_is_not_repeated(location: str, durable: KeyspaceCache) -> None:
-    cache = KeyspaceCache(location, {"OPTIONS": {"evictable": False, "on_error": "miss"}})
+    cache = KeyspaceCache(location, alias_params(evictable=False, on_error="miss"))
     send = cache._send_operation
 
     def fail(*call: object) -> None:

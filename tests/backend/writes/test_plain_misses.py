@@ -13,8 +13,10 @@ from django.utils.safestring import mark_safe
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.tagging import computations
 from django_keyspace.exceptions import KeyspaceError, NoConnection
+from tests.support.aliases import alias_params
 
 LARGE = [{"id": number, "name": f"dish {number}"} for number in range(2000)]
+VERSION_OF_CALL = 3
 
 
 class General(KeyspaceCache):
@@ -53,7 +55,7 @@ class Outcome(NamedTuple):
 Compute = Callable[[KeyspaceCache], Any]
 
 
-def outcome(cache: KeyspaceCache, compute: Compute, timeout: object, failing: str = "") -> Outcome:
+def outcome(cache: KeyspaceCache, compute: Compute, timeout: object, failing: str, version: int | None) -> Outcome:
     """Miss a key, and return all that can be seen of it. The operation ``failing`` meets an outage."""
     computations._is_in_use = False
     operations = []
@@ -74,7 +76,7 @@ def outcome(cache: KeyspaceCache, compute: Compute, timeout: object, failing: st
     hits, misses = counters.hits, counters.misses
     cache._send_operation = noting_send
     try:
-        result = cache.get_or_set("menu", default, timeout)
+        result = cache.get_or_set("menu", default, timeout, version)
     except KeyspaceError as error:
         result = error
     cache._send_operation = send
@@ -84,21 +86,23 @@ def outcome(cache: KeyspaceCache, compute: Compute, timeout: object, failing: st
         status=cache.last_status,
         operations=operations,
         hits_and_misses=(counters.hits - hits, counters.misses - misses),
-        stored=repr(cache.get("menu", "nothing")),
-        has_expiry=bool(cache.ttl("menu")),
+        stored=repr(cache.get("menu", "nothing", version)),
+        has_expiry=bool(cache.ttl("menu", version)),
     )
-    cache.delete("menu")
+    cache.clear(everything=True)
     return seen
 
 
 def compare(location: str, compute: Compute, timeout: object = 60, failing: str = "", **options: Any) -> Outcome:
-    fast = KeyspaceCache(location, {"OPTIONS": options})
-    general = General(location, {"OPTIONS": options})
-    try:
-        seen = outcome(fast, compute, timeout, failing)
-        assert seen == outcome(general, compute, timeout, failing)
-    finally:
-        fast.shutdown()
+    """Compare the paths with the default settings, and then with others and an explicit version."""
+    for params, version in (({"OPTIONS": options}, None), (alias_params(**options), VERSION_OF_CALL)):
+        fast = KeyspaceCache(location, params)
+        general = General(location, params)
+        try:
+            seen = outcome(fast, compute, timeout, failing, version)
+            assert seen == outcome(general, compute, timeout, failing, version)
+        finally:
+            fast.shutdown()
     return seen
 
 
@@ -121,15 +125,16 @@ def test_timeouts(location: str, timeout: object) -> None:
 @pytest.mark.parametrize(
     ("rival", "result"),
     [
-        (lambda cache: cache.set("menu", "theirs"), "theirs"),
-        (lambda cache: cache.set("menu", Unloadable()), "ours"),
-        (lambda cache: cache.sadd("menu", "theirs"), "ours"),
+        (lambda cache, version: cache.set("menu", "theirs", version=version), "theirs"),
+        (lambda cache, version: cache.set("menu", Unloadable(), version=version), "ours"),
+        (lambda cache, version: cache.sadd("menu", "theirs", version=version), "ours"),
     ],
     ids=["readable", "unreadable", "collection"],
 )
-def test_a_rival_that_was_first(location: str, rival: Compute, result: str) -> None:
+def test_a_rival_that_was_first(location: str, rival: Callable[..., object], result: str) -> None:
     def compute(cache: KeyspaceCache) -> str:
-        rival(cache)
+        rival(cache, None)
+        rival(cache, VERSION_OF_CALL)
         return "ours"
 
     assert compare(location, compute).result == repr((str, result))
@@ -150,6 +155,18 @@ def test_the_first_tag_of_a_process_keeps_the_value_out(location: str, compute: 
     fast.get_or_set("menu", lambda: compute(fast))
     assert fast.tags_of("menu") == ["prices"]
     fast.shutdown()
+
+
+def test_a_first_tag_that_the_value_does_not_depend_on(location: str) -> None:
+    def compute() -> str:
+        KeyspaceCache(location, {}).memoize(tags="prices")
+        return "tea"
+
+    cache = KeyspaceCache(location, alias_params())
+    assert cache.get_or_set("menu", compute, 5000, VERSION_OF_CALL) == "tea"
+    assert (cache.get("menu"), cache.get("menu", version=VERSION_OF_CALL)) == (None, "tea")
+    assert 4000 < cache.ttl("menu", VERSION_OF_CALL) <= 5000
+    cache.shutdown()
 
 
 def test_a_limit_of_entries_still_applies(store_folder: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.store.records.tag_records import TAG_PREFIX
+from tests.support.aliases import alias_params
 
 GetOrSet = Callable[..., Any]
 WAYS = pytest.mark.parametrize("way", [{}, {"lock": True}, {"stale_timeout": 60}], ids=["plain", "lock", "stale"])
@@ -38,7 +39,7 @@ class Unloadable:
 def test_the_result_is_a_copy_as_the_serializer_shapes_it(
     location: str, get_or_set: GetOrSet, is_outdated: bool
 ) -> None:
-    cache = KeyspaceCache(location, {"OPTIONS": {"serializer": "json"}})
+    cache = KeyspaceCache(location, alias_params(serializer="json"))
     if is_outdated:
         outdate(cache)
     assert get_or_set(cache, "menu", ("tea", "jam"), tags="dishes") == ["tea", "jam"] == cache.get("menu")
@@ -83,7 +84,7 @@ def test_a_write_during_the_computation_counts(
 def test_an_unreadable_record_that_is_not_evictable_stays(
     location: str, cache: KeyspaceCache, get_or_set: GetOrSet, way: dict[str, Any]
 ) -> None:
-    durable = KeyspaceCache(location, {"OPTIONS": {"serializer": "json", "evictable": False}})
+    durable = KeyspaceCache(location, alias_params(serializer="json", evictable=False))
     durable.set("menu", ["only copy"])
     assert get_or_set(cache, "menu", "new", **way) == "new"
     assert durable.get("menu") == ["only copy"]
@@ -92,7 +93,7 @@ def test_an_unreadable_record_that_is_not_evictable_stays(
 @pytest.mark.parametrize("way", [{}, {"lock": True}], ids=["plain", "lock"])
 @pytest.mark.parametrize("location", [pytest.param("node", marks=pytest.mark.node)], indirect=True)
 def test_a_dirty_read_that_saw_no_tag_replaces_nothing(location: str, way: dict[str, Any]) -> None:
-    cache = KeyspaceCache(location, {"OPTIONS": {"consistency": "dirty"}})
+    cache = KeyspaceCache(location, alias_params(consistency="dirty"))
     cache.set("menu", "current", tags="dishes")
     send = cache._send_operation
 
@@ -146,10 +147,10 @@ class Reversing(KeyspaceCache):
 
 @pytest.mark.parametrize("is_outdated", [False, True])
 def test_a_subclass_sees_the_value_in_both_directions(location: str, get_or_set: GetOrSet, is_outdated: bool) -> None:
-    plain = KeyspaceCache(location, {})
+    plain = KeyspaceCache(location, alias_params())
     if is_outdated:
         outdate(plain)
-    assert get_or_set(Reversing(location, {}), "menu", "tea") == "tea"
+    assert get_or_set(Reversing(location, alias_params()), "menu", "tea") == "tea"
     assert plain.get("menu") == "aet"
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT
 from tests.contract.engines import Place
+from tests.support.aliases import DATABASE
 
 PREFIX = "p"
 VERSION = 7
@@ -67,7 +68,7 @@ def whole_key(key: str, prefix: str, version: int) -> str:
 
 
 class Records:
-    """The first database of a place, seen through caches that no test is about."""
+    """The tests' database of a place, seen through caches that no test is about."""
 
     def __init__(self, place: Place) -> None:
         self.place = place
@@ -78,7 +79,7 @@ class Records:
 
     def put(self, state: State, **options: Any) -> None:
         """Replace all records."""
-        self.place.engine.execute("clear", 0, True)
+        self.place.engine.execute("clear", DATABASE, True)
         for key, (value, timeout) in state.items():
             if not isinstance(value, Hash | Set | Scores | List):
                 version, _, name = key.rpartition(":")
@@ -96,7 +97,7 @@ class Records:
 
     def stored(self, prefix: bytes = b"") -> dict[bytes, bytes]:
         """Return the records as the store has them."""
-        rows, _ = self.place.engine.execute("list", 0, prefix, b"", False, True, 1000, True)
+        rows, _ = self.place.engine.execute("list", DATABASE, prefix, b"", False, True, 1000, True)
         return dict(rows)
 
     def left(self) -> State:

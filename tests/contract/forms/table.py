@@ -19,6 +19,7 @@ from django_keyspace.exceptions import (
 )
 from django_keyspace.operations.status_codes import Status
 from tests.contract.forms.states import About, Hash, List, Record, Scores, Set, State
+from tests.support.aliases import DATABASE
 
 OK, FAILED = Status.SUCCESS, Status.FAILED
 REFUSED = None
@@ -417,7 +418,7 @@ KYOTO = {
     "set_bytes": KyotoRow(TEXT, lambda db, expiry: db.set_bytes("k", b"new", expire_time=expiry), "new", True),
     "mapping": KyotoRow(TEXT, lambda db, expiry: db.__setitem__("k", ("new", expiry)), "new", True),
     "set_bulk": KyotoRow(TEXT, lambda db, expiry: db.set_bulk({"k": "new"}, expire_time=expiry), "new", True),
-    "set_bulk_raw": KyotoRow(TEXT, lambda db, expiry: db.set_bulk_raw([(0, "k", "new", expiry)]), "new", True),
+    "set_bulk_raw": KyotoRow(TEXT, lambda db, expiry: db.set_bulk_raw([(DATABASE, "k", "new", expiry)]), "new", True),
     "touch": KyotoRow(TEXT, lambda db, expiry: db.touch("k", expiry), "old", True),
     "add": KyotoRow(NOTHING, lambda db, expiry: db.add("k", "new", expire_time=expiry), "new"),
     "replace": KyotoRow(TEXT, lambda db, expiry: db.replace("k", "new", expire_time=expiry), "new"),

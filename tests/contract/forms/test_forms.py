@@ -29,6 +29,7 @@ from tests.contract.forms import table
 from tests.contract.forms.states import PREFIX, VERSION, About, Records, State, comparable, typed
 from tests.contract.forms.table import DEFAULT, FAILED, GIVEN, OK, OLD, REFUSED, Later, LockRow, Row, call
 from tests.contract.forms.ways import FORMS, Outcome, OverridingCache, Way, general_ways, make_cache, ways_of
+from tests.support.aliases import DATABASE
 
 pytestmark = pytest.mark.contract
 
@@ -322,7 +323,7 @@ def test_lock(records: Records, ways: list[Way], runner: asyncio.Runner, row: Lo
 
 def _tycoon(records: Records, state: State) -> KyotoTycoon:
     records.put(table.NOTHING)
-    db = KyotoTycoon(records.place.location())
+    db = KyotoTycoon(records.place.location(), default_db=DATABASE)
     for key, (value, timeout) in state.items():
         db.set(key, value, expire_time=timeout)
     return db
@@ -358,5 +359,5 @@ def test_expiry_of_a_tycoon(records: Records, name: str) -> None:
 )
 def test_expiry_that_a_tyrant_leaves(records: Records, made: table.Call, ttl: Any) -> None:
     db = _tycoon(records, table.k(5, GIVEN))
-    getattr(TokyoTyrant(records.place.location()), made.method)(*made.args)
+    getattr(TokyoTyrant(records.place.location(), default_db=DATABASE), made.method)(*made.args)
     assert db.ttl("k") == ttl

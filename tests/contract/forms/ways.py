@@ -16,6 +16,7 @@ from django_keyspace.operations.status_codes import Status
 from tests.contract.engines import Place
 from tests.contract.forms.states import PREFIX, VERSION
 from tests.contract.forms.table import DEFAULT, Call, Later
+from tests.support.aliases import DATABASE
 
 BLOCKS = ("batch", "atomic", "async batch", "async atomic")
 FORMS = ("blocking", "async", *BLOCKS)
@@ -43,7 +44,7 @@ def make_cache(
 ) -> KeyspaceCache:
     """Return a cache with the table's prefix, version and timeout."""
     settings = {"KEY_PREFIX": PREFIX, "VERSION": VERSION, "TIMEOUT": DEFAULT, **(params or {})}
-    return backend(place.location(), {**settings, "OPTIONS": {**place.options_of(0), **options}})
+    return backend(place.location(), {**settings, "OPTIONS": {**place.options_of(DATABASE), **options}})
 
 
 class Way(NamedTuple):

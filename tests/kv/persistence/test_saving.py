@@ -22,6 +22,7 @@ from django_keyspace.operations import MODELS_BASE
 from tests.contract.engines import Place
 from tests.kv.drift import drift, listed
 from tests.kv.samples import Note, Person, Visit
+from tests.support.aliases import DATABASE
 
 Ask = Callable[..., Any]
 
@@ -460,11 +461,11 @@ def test_records_are_not_evictable_and_clear_does_not_reach_them(alias: Place) -
     cache = caches["default"]
     cache.set("key", "value")
     cache.clear()
-    alias.engine.execute("clear", 0, True)
+    alias.engine.execute("clear", DATABASE, True)
     tycoon = KyotoTycoon(alias.location())
     tycoon.clear()
     assert Account.objects.get(pk="ann").email == "a@example.org"
-    records = listed(alias.engine, MODELS_BASE, b"")
+    records = listed(alias.engine, MODELS_BASE + DATABASE, b"")
     assert len(records) == 8  # a record, four entries, the schema, the layout, the fields
     assert {record[1] for record in records.values()} == {0}  # no flag
     assert list(cache.iter_keys("*")) == [] and tycoon.match_prefix("") == [] and tycoon.count() == 0

@@ -21,7 +21,7 @@ def hear() -> str:
     return line.strip()
 
 
-def make_cache(folder: str, **options: Any) -> Any:
+def make_cache(folder: str, params: dict[str, Any] | None = None, **options: Any) -> Any:
     """A cache on an embedded store, as Django would make it."""
     from django.conf import settings
 
@@ -29,4 +29,4 @@ def make_cache(folder: str, **options: Any) -> Any:
         settings.configure(SECRET_KEY="only for the tests of many processes", USE_TZ=True)
     from django_keyspace.backend import KeyspaceCache
 
-    return KeyspaceCache(folder, {"TIMEOUT": None, "OPTIONS": options})
+    return KeyspaceCache(folder, {"TIMEOUT": None, **(params or {}), "OPTIONS": options})

@@ -6,11 +6,12 @@ import time
 from typing import Any
 
 from tests.multiprocess.actors import hear, make_cache, say
+from tests.support.aliases import DATABASE, KEY_SETTINGS
 
 
 def make(location: str) -> Any:
-    """A cache on a store's folder or a node."""
-    return make_cache(location)
+    """A cache on a store's folder or a node, which shares its keys with the fixture ``cache``."""
+    return make_cache(location, KEY_SETTINGS, database=DATABASE)
 
 
 def acquire(location: str, times: int) -> None:
