@@ -58,14 +58,14 @@ def test_the_mark_of_a_new_database_has_no_key(folder: Place, tmp_path: Path, mo
     folder.put("z", "x")
     folder.put("a", "x", database=2)
     mark = tmp_path / "mark"
-    write = record_pages._write
+    write = record_pages._write_batch
 
     def breaks_in_the_second(send: Any, calls: list[Any], *rest: Any) -> Any:
         if any(database == 2 for _, database, *_ in calls):
             raise NoConnection("The node has gone.")
         return write(send, calls, *rest)
 
-    monkeypatch.setattr(record_pages, "_write", breaks_in_the_second)
+    monkeypatch.setattr(record_pages, "_write_batch", breaks_in_the_second)
     assert run("keyspace_copy", folder.location, tmp_path / "new", "--mark", mark).error is not None
     noted = json.loads(mark.read_text())
     assert noted["part"] > 0 and noted["key"] == ""
@@ -95,7 +95,7 @@ def test_interrupted_copy_resumes(folder: Place, tmp_path: Path, monkeypatch: py
         folder.put(f"{number:05}", "x")
     new, mark = tmp_path / "new", tmp_path / "mark"
     words = (folder.location, new, "--mark", mark, "--json")
-    write, left = record_pages._write, [2]
+    write, left = record_pages._write_batch, [2]
 
     def breaks(*arguments: Any) -> Any:
         left[0] -= 1
@@ -103,11 +103,11 @@ def test_interrupted_copy_resumes(folder: Place, tmp_path: Path, monkeypatch: py
             raise NoConnection("The node has gone.")
         return write(*arguments)
 
-    monkeypatch.setattr(record_pages, "_write", breaks)
+    monkeypatch.setattr(record_pages, "_write_batch", breaks)
     ran = run("keyspace_copy", *words)
     assert ran.error is not None and f"--mark {mark}" in ran.error
     written: list[int] = []
-    monkeypatch.setattr(record_pages, "_write", lambda *given: written.append(len(given[1])) or write(*given))
+    monkeypatch.setattr(record_pages, "_write_batch", lambda *given: written.append(len(given[1])) or write(*given))
     ran = run("keyspace_copy", folder.location, new, "--mark", mark, "--prefix", "0")
     assert ran.error is not None and "another copy" in ran.error and not written
     assert run("keyspace_copy", *words).json["records"] == 2_500 and sum(written) == 500

@@ -224,7 +224,7 @@ def test_the_mark_covers_the_first_objects_of_a_merged_model(monkeypatch: pytest
     members.using("new").create(pk=9, email="z")
     for email in "abc":
         members.create(email=email)
-    replace = object_copy.ModelCopy._replace
+    replace = object_copy.ModelCopy._write_block
 
     def replace_once(*arguments: Any) -> Any:
         if members.using("new").count() > 1:
@@ -233,7 +233,7 @@ def test_the_mark_covers_the_first_objects_of_a_merged_model(monkeypatch: pytest
 
     with monkeypatch.context() as patch:
         patch.setattr(object_copy, "_BLOCK_OBJECTS", 1)
-        patch.setattr(object_copy.ModelCopy, "_replace", replace_once)
+        patch.setattr(object_copy.ModelCopy, "_write_block", replace_once)
         assert "has gone" in str(run(*KEEPING).error)
     members.using("new").get(email="a").delete()
     assert "Left out 1 object that" in succeed(*KEEPING)

@@ -64,20 +64,20 @@ class CopyProgress:
         self._keeps_existing = keeps_existing
         self._part = 0
         # Without keeps_existing, a resumed copy writes every difference, as if it were the first.
-        self._passed = earlier if earlier is not None and keeps_existing else Position()
+        self._earlier_position = earlier if earlier is not None and keeps_existing else Position()
         self.existing = Tally()
         self.not_revived = Tally()
 
     def was_passed(self, key: bytes) -> bool:
         """Return whether an earlier run has dealt with a key of the current part, so that it must not be written again."""
-        return Position(self._part, key) <= self._passed
+        return Position(self._part, key) <= self._earlier_position
 
     def was_part_passed(self) -> bool:
         """Like :meth:`was_passed`, for the whole part."""
-        return self._part < self._passed.part
+        return self._part < self._earlier_position.part
 
-    def reach(self, key: bytes) -> None:
-        """Note that the current part is copied up to a key."""
+    def save_position(self, key: bytes) -> None:
+        """Save in the mark file that the current part is copied up to and including a key."""
         # The mark never moves back, because this run may be interrupted too.
         if not self.was_passed(key):
             self._save(Position(self._part, key))
@@ -85,20 +85,20 @@ class CopyProgress:
     def end_part(self) -> None:
         """Note that the current part is done."""
         self._part += 1
-        self.reach(b"")
+        self.save_position(b"")
 
     @contextlib.contextmanager
     def writing_page(self, target: Database, keys: Sequence[bytes]) -> Iterator[None]:
-        """If the target fills up while the block writes these keys, note the first ones, which have arrived."""
+        """If the target fills up while the block writes these keys, save the position after those that have arrived."""
         try:
             yield
         except NoSpace:
             if self._keeps_existing:  # otherwise, a key in the target may still have its old value
-                self._reach_existing(target, keys)
+                self._save_position_of_existing(target, keys)
             raise
 
-    def _reach_existing(self, target: Database, keys: Sequence[bytes]) -> None:
-        present = target.existing(keys)
-        arrived = list(takewhile(present.__contains__, keys))
+    def _save_position_of_existing(self, target: Database, keys: Sequence[bytes]) -> None:
+        existing = target.existing(keys)
+        arrived = list(takewhile(existing.__contains__, keys))
         if arrived:
-            self.reach(arrived[-1])
+            self.save_position(arrived[-1])

@@ -10,9 +10,9 @@ OLD: Final = ".old"
 """The suffix under which the earlier copy is kept otherwise."""
 
 
-def has_far_less(held: int, at_risk: int) -> bool:
-    """Return whether a new store holds too little of what the earlier copy has to be the result of a restore or a move."""
-    return at_risk > 0 and held <= at_risk / 2
+def has_far_less(new_count: int, earlier_count: int) -> bool:
+    """Return whether a new store has at most half the records of the earlier copy: too few for a restore or a move."""
+    return earlier_count > 0 and new_count <= earlier_count / 2
 
 
 def kept_sentence(store: str, noun: str, earlier: str, new: str) -> str:

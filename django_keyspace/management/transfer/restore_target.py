@@ -21,8 +21,8 @@ from django_keyspace.store.files.folder import DATA_FILE, LOCK_FILE, STATE_FILE,
 from django_keyspace.store.files.unfinished_restore import STAGING_FOLDER, has_unfinished_restore
 
 _RUN_LOCK: Final = "restore.lock"
-_OF_MEMBER: Final = ("journal", "snapshots", IDENTITY_FILE + NEW_SUFFIX)
-_LEFTOVERS: Final = (*_OF_MEMBER, STATE_FILE + NEW_SUFFIX, STATE_FILE, LOCK_FILE)
+_MEMBER_FILES: Final = ("journal", "snapshots", IDENTITY_FILE + NEW_SUFFIX)
+_LEFTOVERS: Final = (*_MEMBER_FILES, STATE_FILE + NEW_SUFFIX, STATE_FILE, LOCK_FILE)
 """What an interrupted restore leaves beside its staging folder. A member that has ever run has more files."""
 
 
@@ -45,18 +45,20 @@ def restore_target(data: str) -> Iterator[HostDisk]:
         with run_lock(disk.path(f"{STAGING_FOLDER}/{_RUN_LOCK}"), refusal):
             require_empty(data)  # the lock's last holder may have just finished
             try:
-                _clear(disk, _OF_MEMBER)
+                # Start without the files of an interrupted restore.
+                _remove_files(disk, _MEMBER_FILES)
                 yield disk
             except BaseException:
                 with contextlib.suppress(KeyspaceError):
-                    _clear(disk, _LEFTOVERS if has_unfinished_restore(data) else ())
+                    # If the block has completed the folder before it failed, only the staging files go.
+                    _remove_files(disk, _LEFTOVERS if has_unfinished_restore(data) else ())
                 raise
-            _clear(disk, ())
+            _remove_files(disk, ())
     finally:
-        _remove_mark(disk)
+        _remove_staging_folder(disk)
 
 
-def _clear(disk: HostDisk, names: tuple[str, ...]) -> None:
+def _remove_files(disk: HostDisk, names: tuple[str, ...]) -> None:
     """Empty the staging folder, except for its lock. Then delete these files beside it."""
     for name in disk.list(STAGING_FOLDER):
         if name != _RUN_LOCK:
@@ -65,7 +67,7 @@ def _clear(disk: HostDisk, names: tuple[str, ...]) -> None:
         disk.remove(name)
 
 
-def _remove_mark(disk: HostDisk) -> None:
+def _remove_staging_folder(disk: HostDisk) -> None:
     """Remove the staging folder, unless the next restore needs it to recognize other leftovers."""
     has_leftovers = has_unfinished_restore(disk.root) and any(map(disk.exists, _LEFTOVERS))
     if not has_leftovers:
@@ -90,10 +92,10 @@ def require_empty(data: str) -> None:
         return
     if not names & {IDENTITY_FILE, DATA_FILE, STATE_FILE}:
         raise ConfigurationError(f"{data} is not empty. Nothing was restored. Name a new or empty folder.")
-    what = "is the data folder of a node" if IDENTITY_FILE in names else "holds a store"
+    content = "is the data folder of a node" if IDENTITY_FILE in names else "holds a store"
     raise ConfigurationError(
-        f"{data} {what}. Nothing was restored. {replacement_advice(data)} For a working store, use --location instead, "
-        "with or without --replace."
+        f"{data} {content}. Nothing was restored. {replacement_advice(data)} For a working store, use "
+        "--location instead, with or without --replace."
     )
 
 

@@ -36,24 +36,24 @@ class NoteFile:
         if self.path is None:
             return None
         try:
-            noted = json.loads(self.path.read_text(encoding="utf-8"))
+            data = json.loads(self.path.read_text(encoding="utf-8"))
         except (FileNotFoundError, NotADirectoryError):
             return None
         except PermissionError as error:
             raise CommandError(denied_sentence(self.path, error)) from error
         except (OSError, ValueError) as error:
             raise self.refusal(error) from error
-        if not isinstance(noted, dict):
+        if not isinstance(data, dict):
             raise self.refusal("not a JSON object")
-        return noted
+        return data
 
-    def refusal(self, why: object) -> CommandError:
+    def refusal(self, reason: object) -> CommandError:
         """Return the error for a file that this command did not write."""
         return CommandError(
-            f"{self.path} is no mark of {self._command} ({why!r:.200}). Nothing was changed. Name another file."
+            f"{self.path} is no mark of {self._command} ({reason!r:.200}). Nothing was changed. Name another file."
         )
 
-    def write(self, noted: dict[str, Any]) -> None:
+    def write(self, data: dict[str, Any]) -> None:
         """Replace the saved data.
 
         Raises:
@@ -63,7 +63,7 @@ class NoteFile:
             return
         try:
             with writing(self.path) as stream:
-                stream.write(json.dumps(noted) + "\n")
+                stream.write(json.dumps(data) + "\n")
         except OSError as error:
             raise CommandError(
                 f"The progress file {self.path} cannot be written: {error}. Completed work is kept."

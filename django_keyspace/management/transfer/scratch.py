@@ -23,7 +23,10 @@ def scratch_folder(parent: str | None = None) -> TemporaryDirectory[str]:
 
 @contextlib.contextmanager
 def needing_room(folder: str, purpose: str) -> Iterator[None]:
-    """Report a lack of room as that of a scratch folder's parent, since the folder itself is about to be removed."""
+    """Turn a full disk during the block into an error that names a scratch folder's parent, and suggests ``TMPDIR``.
+
+    The folder itself is about to be removed. ``purpose`` completes the sentence "... has no room to".
+    """
     try:
         yield
     except StorageError as error:
