@@ -73,6 +73,7 @@ def test_each_rule_has_its_metrics_where_the_manual_says(
         "The collector": collected,
         "Folders and nodes": collected & of_nodes,
         "Nodes": of_nodes,
+        "Single nodes": sampled(one_node),
         "Clusters": sampled(three_nodes.leader()),
         # Other tests start such nodes, and read these.
         "Nodes with TLS": {"keyspace_certificate_expiry_timestamp_seconds", "keyspace_certificates_ending"},
@@ -158,6 +159,7 @@ HEALTHY = {
     'keyspace_cluster_setting_info{instance="n2",setting="max_bytes",value="9"}': 1,
     'keyspace_cluster_setting_info{instance="n2",setting="extras",value="lua"}': 1,
     'keyspace_credential_warnings{instance="n1"}': 0,
+    'keyspace_syncs_failing{instance="n1"}': 0,
     'keyspace_certificate_expiry_timestamp_seconds{instance="n1"}': 86_400,
     'keyspace_certificates_ending{instance="n1"}': 0,
     'keyspace_certificate_expiry_timestamp_seconds{instance="older"}': 15 * 86_400,
@@ -173,6 +175,7 @@ HEALTHY = {
         ("KeyspaceVotersDiffer", {'keyspace_cluster_setting_info{instance="n3",setting="max_bytes",value="1"}': 1}),
         ("KeyspaceLearnerNotPromoted", {'keyspace_cluster_voters{instance="n1"}': 1}),
         ("KeyspaceLearnerNotPromoted", {'keyspace_cluster_voters{instance="n1"}': 2}),
+        ("KeyspaceSyncsFailing", {'keyspace_syncs_failing{instance="n1"}': 1}),
         ("KeyspaceCredentialsAtRisk", {'keyspace_credential_warnings{instance="n1"}': 1}),
         ("KeyspaceCertificateEnds", {'keyspace_certificates_ending{instance="n1"}': 1}),
         ("KeyspaceCertificateEnds", {'keyspace_certificate_expiry_timestamp_seconds{instance="older"}': 13 * 86_400}),

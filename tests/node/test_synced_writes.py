@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import sys
 import uuid
@@ -16,10 +17,19 @@ import pytest
 
 from django_keyspace.backend import DurableCache, KeyspaceCache
 from django_keyspace.client.async_connection import LoopConnection
-from django_keyspace.exceptions import DeadlineExceeded, NoConnection, NoSpace, StorageError, UnknownOutcome
+from django_keyspace.exceptions import (
+    DeadlineExceeded,
+    NoConnection,
+    NoSpace,
+    StorageError,
+    UncleanStore,
+    UnknownOutcome,
+)
+from django_keyspace.management.cluster.health import Health
+from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.store.files.folder import CHECKPOINT_FILE, FAILED_SYNC_FILE, STATE_FILE
 from django_keyspace.testing import running_node
-from tests.management.conftest import run
+from tests.management.conftest import Ran, run
 from tests.node.simulated_disk import Disk, running_on_a_disk
 from tests.support.waiting import WAIT_S, await_condition, until
 
@@ -90,7 +100,7 @@ def test_a_write_that_changes_nothing_vouches_for_earlier_ones(disk: Disk) -> No
         logout = threads.submit(records.delete, "session")
         await_condition(lambda: not records.has_key("session"))
         second_logout = threads.submit(lambda: (records.delete("session"), after_a_power_cut(disk)))
-        for _ in range(50):
+        for _ in range(15):  # within the smallest budget
             plain_cache(disk).set("page", 1)
         assert not logout.done() and not second_logout.done()
     assert second_logout.result() == (False, {})
@@ -116,7 +126,7 @@ def test_an_add_is_refused_only_by_a_record_that_is_on_the_disk(disk: Disk) -> N
         threads.submit(records.set, "payment:2", 1)
         await_condition(lambda: records.has_key("payment:2"))
         repeated = threads.submit(lambda: (records.add("payment:2", 1), after_a_power_cut(disk)))
-        for _ in range(50):
+        for _ in range(15):  # within the smallest budget
             plain_cache(disk).set("page", 1)
         assert not repeated.done()
     assert repeated.result() == (False, {"payment:1": 1, "payment:2": 1})
@@ -173,6 +183,52 @@ def test_a_node_returns_to_its_checkpoint_if_the_power_fails_after_a_sync(disk: 
         disk.node.kill()
     disk.cut_power(also_kept=[FAILED_SYNC_FILE])
     assert records.get_many(["before", "during"]) == {"before": 1}
+
+
+def test_a_node_starts_on_a_failing_disk_and_is_critical_until_it_works(disk: Disk) -> None:
+    def check() -> Ran:
+        return run("keyspace_status", "--check", "--location", disk.node.location)
+
+    durable(disk).set("before", 1)
+    with disk.suffering("fail"):
+        with pytest.raises(UnknownOutcome, match="could not sync"):
+            durable(disk).set("during", 2)
+        assert check().code == Health.CRITICAL
+        disk.node.stop()
+        assert "has stopped, but could not sync" in disk.node.errors()
+        disk.node.start()
+        assert durable(disk).get("before") == 1
+        with pytest.raises(StorageError, match="until its disk syncs again"):
+            plain_cache(disk).set("page", 1)
+        assert check().out.startswith("CRITICAL: n1 cannot sync")
+        assert after_a_power_cut(disk) == {"before": 1}
+    await_condition(lambda: check().code == Health.OK, what="the node needs a write to notice that its disk works")
+    assert after_a_power_cut(disk) == {"before": 1, "during": 2}
+
+
+def test_other_programs_advise_a_default_node_after_a_failed_sync(
+    disk: Disk, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    advice = "only a node with the default --durability"
+    durable(disk).set("before", 1)
+    with disk.suffering("fail"):
+        with pytest.raises(UnknownOutcome, match="could not sync"):
+            durable(disk).set("during", 2)
+        disk.node.kill()
+    folder = disk.node.data / STORE_FOLDER
+    reader = DurableCache(str(folder), {})
+    assert reader.get("before") == 1
+    reader.shutdown()
+    assert advice in caplog.text
+
+    shutil.rmtree(folder)
+    disk.copy_after_a_power_cut(folder)
+    (folder / FAILED_SYNC_FILE).touch()
+    with pytest.raises(UncleanStore, match=advice):
+        reader.get("before")
+    assert advice in run("keyspace_salvage", disk.node.data, "--to", tmp_path / "salvaged").out
+    disk.node.start()
+    assert durable(disk).get_many(["before", "during"]) == {"before": 1}
 
 
 def test_a_full_disk_loses_nothing_that_was_acknowledged_and_needs_no_restart(disk: Disk) -> None:

@@ -13,6 +13,7 @@ from django_keyspace.management.base import KeyspaceCommand, Options
 from django_keyspace.management.output.tables import counted
 from django_keyspace.node.data_folder import STORE_FOLDER
 from django_keyspace.protocol.locations import find_folder
+from django_keyspace.store.files.node_folder import default_node_advice
 from django_keyspace.store.repair.salvage import Report, salvage
 
 
@@ -78,6 +79,8 @@ def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
     else:
         yield "Records may be missing or outdated, and atomic blocks may be incomplete."
         yield "Check the data before you rely on it, and discard sessions: ended ones may be back."
+    if report.needs_default_node:
+        yield f"{default_node_advice(source)} Use this copy only if that fails."
     yield f"To use it, move {source} aside and put {target} in its place."
     if report.model_records and not report.exact:
         yield "Then repair the indexes: python manage.py keyspace_check_models --fix"

@@ -1,0 +1,138 @@
+"""The store of a single node on a slow or failing disk."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import lmdb
+import pytest
+
+from django_keyspace.exceptions import StorageError
+from django_keyspace.store import Store
+from django_keyspace.store.environment import Environment
+from django_keyspace.store.files import checkpoint_file, checkpoints, failed_sync, folder
+from tests.store.files.helpers import make, next_id
+from tests.store.helpers import MIB, put
+
+PAGE = bytes(100_000)
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    store = make(tmp_path / "store", max_bytes=512 * MIB, keeps_checkpoint=True)
+    put(store, b"session", kept=True)
+    yield store
+    store._close()
+
+
+class TimedDisk:
+    """Lets each sync take the time that its backlog needs, on a clock of its own."""
+
+    def __init__(self, store: Store, monkeypatch: pytest.MonkeyPatch, bytes_per_s: int) -> None:
+        self.store = store
+        self.bytes_per_s = bytes_per_s
+        self.backlog_bytes = 0
+        self.now_s = 0.0
+        monkeypatch.setattr(Environment, "sync", self.sync)
+        monkeypatch.setattr(checkpoints, "steady_s", lambda: self.now_s)
+
+    def sync(self) -> None:
+        self.now_s += 0.001 + self.backlog_bytes / self.bytes_per_s
+        self.backlog_bytes = 0
+
+    def cache_pages(self, number: int) -> int:
+        """Write to the cache, and return the largest backlog in bytes."""
+        largest_bytes = 0
+        for page in range(number):
+            put(self.store, b"page:%d" % page, PAGE)
+            self.backlog_bytes += len(PAGE)
+            largest_bytes = max(largest_bytes, self.backlog_bytes)
+        return largest_bytes
+
+
+def test_a_slow_disk_limits_the_backlog_once_replies_wait(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = TimedDisk(store, monkeypatch, 4 * MIB)
+    disk.cache_pages(10)
+    store.sync()
+    assert disk.cache_pages(60) == 60 * len(PAGE)
+    store.protect_commits()
+    assert MIB < disk.cache_pages(60) < 2.2 * MIB
+
+
+def test_the_backlog_grows_again_when_the_disk_recovers(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = TimedDisk(store, monkeypatch, MIB // 100)
+    disk.cache_pages(1)
+    store.protect_commits()
+    assert MIB / 2 < disk.cache_pages(20) < 1.1 * MIB
+    disk.bytes_per_s = 500 * MIB
+    assert disk.cache_pages(130) > 5 * MIB
+
+
+def test_a_new_block_of_ids_does_not_make_the_disk_look_fast(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = TimedDisk(store, monkeypatch, 4 * MIB)
+    disk.cache_pages(10)
+    store.protect_commits()
+    next_id(store)
+    assert disk.cache_pages(60) < 4.4 * MIB
+
+
+def fail(*_: Any) -> None:
+    raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+
+def fail_in_lmdb(*_: Any) -> None:
+    error = lmdb.Error("Input/output error")
+    error.code = errno.EIO
+    raise error
+
+
+def fail_data_file(store: Store, patch: pytest.MonkeyPatch) -> None:
+    store.folder.note_failed_sync()
+    patch.setattr(failed_sync, "sync_file", fail)
+
+
+def fail_checkpoint_file(store: Store, patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(checkpoint_file, "sync_data", fail)
+
+
+def fail_state_file(store: Store, patch: pytest.MonkeyPatch) -> None:
+    store.mark_clean()
+    patch.setattr(folder, "sync_file", fail)
+
+
+@pytest.mark.parametrize("break_disk", [fail_data_file, fail_checkpoint_file, fail_state_file])
+def test_refused_writes_are_reported_and_cancel_no_backup(store: Store, break_disk: Any) -> None:
+    for number in range(20):  # more than a copy buffers
+        put(store, b"order:%d" % number, PAGE, kept=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(checkpoints, "BUDGET_BYTES_MAX", MIB)
+        break_disk(store, patch)
+        with pytest.raises(StorageError):
+            for _ in range(3):
+                put(store, b"page", PAGE)
+        with store.copy() as pieces:
+            with pytest.raises(StorageError):
+                put(store, b"page", PAGE)
+            with pytest.raises(StorageError):
+                store._maintenance.tick()
+            assert sum(map(len, pieces)) > 20 * len(PAGE)
+        assert store.are_syncs_failing()
+    store._maintenance.tick()
+    assert not store.are_syncs_failing()
+
+
+def test_with_commit_syncs_count_as_failing_until_a_write_succeeds(tmp_path: Path) -> None:
+    store = make(tmp_path / "store", durability="commit")
+    put(store, b"session", kept=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Store, "_commit", fail_in_lmdb)
+        with pytest.raises(StorageError):
+            put(store, b"session", kept=True)
+    assert store.are_syncs_failing()
+    put(store, b"session", kept=True)
+    assert not store.are_syncs_failing()
+    store._close()
