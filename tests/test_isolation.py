@@ -259,8 +259,8 @@ def test_a_location_that_cannot_be_told_from_the_sites_is_an_error(site_settings
 
 
 def test_the_rollback_reads_objects_only_after_they_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
-    cache, calls, call = caches["default"], [], rollback._call
-    monkeypatch.setattr(rollback, "_call", lambda *arguments: calls.append(arguments[1]) or call(*arguments))
+    cache, calls, call = caches["default"], [], rollback._execute
+    monkeypatch.setattr(rollback, "_execute", lambda *arguments: calls.append(arguments[1]) or call(*arguments))
 
     def write(value: bytes) -> None:
         cache._execute(("set_many", MODELS_BASE, [(b"r", (1, 0, value))], None))
@@ -283,7 +283,7 @@ def test_the_rollback_restores_large_objects_in_requests_of_bounded_size(monkeyp
     for key, size in sizes.items():
         cache._execute(("set_many", MODELS_BASE, [(key, (1, 0, bytes(size)))], None))
     monkeypatch.setattr(rollback, "_BLOCK_BYTES", 1000)
-    assert [list(block) for block in rollback._blocks(rollback.dump_objects()["default"])] == [
+    assert [list(block) for block in rollback._split_into_blocks(rollback.dump_objects()["default"])] == [
         [b"r1", b"r2"],
         [b"r3"],
         [b"r4"],

@@ -38,8 +38,8 @@ def main(arguments: Sequence[str]) -> None:
     Arguments:
         arguments: its name and flags.
     """
-    names_settings = any(word.partition("=")[0] == "--settings" for word in arguments)
-    if not settings.configured and not names_settings:
+    has_settings_flag = any(argument.partition("=")[0] == "--settings" for argument in arguments)
+    if not settings.configured and not has_settings_flag:
         settings.configure(INSTALLED_APPS=["django_keyspace"], USE_TZ=True)
         django.setup()
     utility = _Utility(["python -m django_keyspace.management", *arguments])

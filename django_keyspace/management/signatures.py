@@ -1,4 +1,9 @@
-"""Finds the records that are not signed with the current ``SECRET_KEY``, and re-signs them. Nothing is unpickled."""
+"""Finds the records that are not signed with the current ``SECRET_KEY``, and re-signs them. Nothing is unpickled.
+
+A signature is *outdated* if it was made with a key in ``SECRET_KEY_FALLBACKS``. A signing key's index is 0 for
+``SECRET_KEY``, higher for a fallback key, and None for an unknown key. In a hash or a list, each value, or *item*, has
+its own signature.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ UNKNOWN_KEY_REMEDY: Final = "Add the old key to SECRET_KEY_FALLBACKS, then run m
 _SWEEPS_MAX: Final = 10
 _ATTEMPTS_MAX: Final = 100
 _KEYS_NAMED: Final = 10
-_WITH_ITEMS: Final = (ValueType.HASH, ValueType.LIST)
+_TYPES_WITH_SIGNED_ITEMS: Final = (ValueType.HASH, ValueType.LIST)
 _BUSY: Final = "kept changing: pause its writers, and run the command again"
 
 
@@ -69,23 +74,28 @@ class SignatureCounts:
 
 
 def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
-    """Count the outdated signatures among an alias's non-evictable records. A pure cache is not scanned."""
+    """Count the outdated and unknown signatures of an alias's non-evictable records, for up to ``limit_s`` seconds.
+
+    A folder that does not exist yet, or a database without such records, is not scanned.
+    """
     counts = SignatureCounts()
-    end_s = monotonic() + limit_s
+    deadline_s = monotonic() + limit_s
     database = _database_of(alias)
     if database is None:
         return counts
-    kept_records = database.execute("status")["kept_records_by_database"]
-    if database.number >= len(kept_records) or not kept_records[database.number]:
+    non_evictable_counts = database.execute("status")["kept_records_by_database"]
+    if database.number >= len(non_evictable_counts) or not non_evictable_counts[database.number]:
         return counts
     for rows in database.pages(site_prefix(alias)):
-        if monotonic() > end_s:
+        if monotonic() > deadline_s:
             counts.is_complete = False
             break
-        kept = [(key, record) for key, record in rows if not record[FLAGS_AT] & Flag.EVICTABLE]
-        counts.fallback += len(_outdated(kept, counts))
-        for key, record in kept:
-            if record[TYPE_AT] in _WITH_ITEMS and not _Items(database, key, record).count(counts, end_s):
+        non_evictable_rows = [(key, record) for key, record in rows if not record[FLAGS_AT] & Flag.EVICTABLE]
+        counts.fallback += len(_filter_outdated(non_evictable_rows, counts))
+        for key, record in non_evictable_rows:
+            if record[TYPE_AT] in _TYPES_WITH_SIGNED_ITEMS and not _SignedItems(database, key, record).count(
+                counts, deadline_s
+            ):
                 counts.is_complete = False
     return counts
 
@@ -103,16 +113,17 @@ def resign_store(target: Target, counts: SignatureCounts, *, dry_run: bool = Fal
 
 
 def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run: bool) -> None:
+    """Re-sign the records with a prefix, and the items in their hashes and lists. A dry run only counts them."""
     for page in database.pages(prefix):
-        rows = _outdated(page, counts)
+        outdated_rows = _filter_outdated(page, counts)
         if dry_run:
-            counts.fallback += len(rows)
+            counts.fallback += len(outdated_rows)
         else:
-            _resign_records(database, rows, counts)
+            _resign_records(database, outdated_rows, counts)
         for key, record in page:
-            if record[TYPE_AT] not in _WITH_ITEMS:
+            if record[TYPE_AT] not in _TYPES_WITH_SIGNED_ITEMS:
                 continue
-            items = _Items(database, key, record)
+            items = _SignedItems(database, key, record)
             try:
                 if dry_run:
                     items.count(counts)
@@ -123,34 +134,47 @@ def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run:
 
 
 def _resign_records(database: Database, rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> None:
+    """Re-sign plain records by compare-and-swap, and count them. Those that keep changing are noted as unfinished."""
+
     def advance(records: int) -> None:
         counts.fallback += records
 
     for _ in range(_ATTEMPTS_MAX):
         results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows], advance)
         # A concurrent touch changes the revision and keeps the old signature.
-        changed = [(key, now) for (key, _), (done, now) in zip(rows, results, strict=True) if not done and now]
-        if not (rows := _outdated(changed, counts)):
+        changed_rows = [
+            (key, current_record)
+            for (key, _), (is_swapped, current_record) in zip(rows, results, strict=True)
+            if not is_swapped and current_record
+        ]
+        if not (rows := _filter_outdated(changed_rows, counts)):
             return
     counts.unfinished |= {key: _BUSY for key, _ in rows}
 
 
-class _Items:
-    """The signed values in one hash or list, which counts as one record."""
+class _SignedItems:
+    """The signed items in one hash or list, which counts as one record.
+
+    The collection is read in portions. A cursor of ``b"0"`` marks both the start and the end, as in Redis's ``SCAN``.
+    The *words* of a portion are a list's items, or a hash's fields and items in turn.
+    """
 
     def __init__(self, database: Database, key: bytes, record: bytes) -> None:
         self._database = database
         self._key = key
         self._record = record
         self._type = COLLECTION_TYPES[record[TYPE_AT]]
-        self._signers: set[int | None] = set()
+        self._signing_key_indexes: set[int | None] = set()
 
-    def count(self, counts: SignatureCounts, end_s: float = math.inf) -> bool:
-        """Add the collection to the counts. Returns False if the time ran out."""
+    def count(self, counts: SignatureCounts, deadline_s: float = math.inf) -> bool:
+        """Read the collection, and add it to the counts if it has outdated or unknown signatures.
+
+        Returns False if the monotonic clock passed ``deadline_s`` first.
+        """
         in_time = True
         with contextlib.suppress(CollectionChanged):  # it is gone
             for _, words in portions(self._database, self._key, self._type):
-                in_time = monotonic() <= end_s
+                in_time = monotonic() <= deadline_s
                 if not in_time:
                     break
                 self._note_signers(words)
@@ -169,57 +193,69 @@ class _Items:
         return is_done
 
     def _add_to(self, counts: SignatureCounts, *, is_done: bool) -> None:
-        counts.fallback += is_done and any(self._signers)
-        if None in self._signers and not self._record[FLAGS_AT] & Flag.EVICTABLE:
+        """Count the collection by the signing keys that were noted. It adds to ``fallback`` only if ``is_done``."""
+        counts.fallback += is_done and any(self._signing_key_indexes)
+        if None in self._signing_key_indexes and not self._record[FLAGS_AT] & Flag.EVICTABLE:
             counts.add_unknown(self._key)
 
     def _sweep(self) -> bool:
-        """Re-sign portion by portion. Returns True if that proves that nothing is left."""
+        """Re-sign the outdated items in one pass over the collection. Returns True if certainly none is left."""
         cursor = b"0"
         revisions = set[int]()
-        is_clean = True
+        found_no_outdated = True
         while True:
-            revision, following, words = read_portion(self._database, self._key, self._type, cursor)
+            revision, next_cursor, words = read_portion(self._database, self._key, self._type, cursor)
             revisions.add(revision)
-            if replacements := self._replacements(words):
-                following = self._replace(cursor, replacements)
-                is_clean = False
-            if (cursor := following) == b"0":
+            if replacements := self._resigned_items(words):
+                next_cursor = self._replace_in_portion(cursor, replacements)
+                found_no_outdated = False
+            if (cursor := next_cursor) == b"0":
                 break
-        if self._type == "hash" or (is_clean and len(revisions) == 1):
-            return is_clean
+        # A pass misses nothing in a hash, or in a list that has not changed. A hash that had outdated items is checked
+        # by the next pass.
+        if self._type == "hash" or (found_no_outdated and len(revisions) == 1):
+            return found_no_outdated
         try:  # a change to a list may move items past the cursor, so look at all of them at once
             items = self._database.execute(*collection_call(self._database.number, "lrange", [self._key, b"0", b"-1"]))
         except InvalidArgument:  # too long for one reply
             return False
-        return not self._replacements(items)
+        return not self._resigned_items(items)
 
-    def _replace(self, cursor: bytes, replacements: dict[bytes, bytes]) -> bytes:
-        """Replace items in the portion at a cursor, and return the next cursor. Raises :class:`ConditionFailed`.
+    def _replace_in_portion(self, cursor: bytes, replacements: dict[bytes, bytes]) -> bytes:
+        """Replace items in the portion at a cursor, and return the next cursor.
 
-        The signatures are made beforehand, which leaves other writers little time between the read and the write.
+        The portion is read again, and written only if the collection has not changed since. ``replacements`` maps each
+        old item to its new form. Signing them beforehand leaves other writers little time between the read and the
+        write.
+
+        Raises:
+            ConditionFailed: the collection kept changing.
         """
-        number = self._database.number
+        database = self._database.number
         key = self._key
         for _ in range(_ATTEMPTS_MAX):
-            revision, following, words = read_portion(self._database, key, self._type, cursor)
+            revision, next_cursor, words = read_portion(self._database, key, self._type, cursor)
             if self._type == "hash":
                 pairs = zip(words[::2], words[1::2], strict=True)
                 fields = [word for name, item in pairs if item in replacements for word in (name, replacements[item])]
-                writes = [collection_call(number, "hset", [key, *fields])] if fields else []
+                writes = [collection_call(database, "hset", [key, *fields])] if fields else []
             else:
-                places = ((index, item) for index, item in enumerate(words, int(cursor)) if item in replacements)
-                writes = [collection_call(number, "lset", [key, b"%d" % at, replacements[item]]) for at, item in places]
-            if not writes or self._database.execute("atomic", [(number, ("revision", key, revision))], writes)[0]:
-                return following
+                # A list's cursor is the index of the portion's first item.
+                indexed_items = ((index, item) for index, item in enumerate(words, int(cursor)) if item in replacements)
+                writes = [
+                    collection_call(database, "lset", [key, b"%d" % position, replacements[item]])
+                    for position, item in indexed_items
+                ]
+            if not writes or self._database.execute("atomic", [(database, ("revision", key, revision))], writes)[0]:
+                return next_cursor
         raise ConditionFailed(f"The key {key!r:.100} {_BUSY}.")
 
-    def _replacements(self, words: Words) -> dict[bytes, bytes]:
+    def _resigned_items(self, words: Words) -> dict[bytes, bytes]:
         """Return the re-signed form of each item that a fallback key has signed."""
-        found = {}
+        resigned = {}
         for item, record in self._note_signers(words).items():
-            found[item] = item_of((record[TYPE_AT], record[FLAGS_AT], resigned_payload(record)))
-        return found
+            resigned[item] = item_of((record[TYPE_AT], record[FLAGS_AT], resigned_payload(record)))
+        return resigned
 
     def _note_signers(self, words: Words) -> dict[bytes, bytes]:
         """Note which keys have signed these items. Returns the record in each item that a fallback key has signed."""
@@ -230,13 +266,13 @@ class _Items:
             if record is None or not is_signed(record):
                 continue
             index = signing_key_index(record)
-            self._signers.add(index)
+            self._signing_key_indexes.add(index)
             if index:  # 0 is SECRET_KEY, and None an unknown key
                 outdated[item] = record
         return outdated
 
 
-def _outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:
+def _filter_outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:
     """Return the rows signed with a fallback key, and count those signed with an unknown one."""
     signed = [(key, record, signing_key_index(record)) for key, record in rows if is_signed(record)]
     for key, record, index in signed:

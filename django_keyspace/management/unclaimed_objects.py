@@ -27,60 +27,71 @@ class Unclaimed(NamedTuple):
     remedy: str
 
     def __str__(self) -> str:
-        found = counted(self.objects, "object")
-        return f"CACHES[{self.using!r}] has {found} of {self.prefix} that no model claims. {self.remedy}"
+        objects = counted(self.objects, "object")
+        return f"CACHES[{self.using!r}] has {objects} of {self.prefix} that no model claims. {self.remedy}"
 
 
 def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
-    """Search all aliases, or one that stands in for each model's own. Skips those that cannot be read."""
+    """Yield each ``Meta.prefix`` that has objects in a database, although no model reads them there.
+
+    Aliases that cannot be read are skipped.
+
+    Arguments:
+        using: the one alias to search, which then counts as every model's own; None searches all aliases.
+    """
     configs = valid_configs()
     metas = [model._meta for model in get_models()]
-    known = {
-        (_place(config), meta.under(config.model_prefix).prefix)
+    # The database and the stored prefix of each model.
+    claimed = {
+        (_database_address(config), meta.under(config.model_prefix).prefix)
         for meta in metas
         for alias, config in configs.items()
         if alias in (meta.using, using)
     }
-    by_prefix = {meta.prefix: meta for meta in metas}
+    metas_by_prefix = {meta.prefix: meta for meta in metas}
     for alias, config in configs.items():
         has_store = config.is_remote or os.path.exists(os.path.join(config.location, STATE_FILE))
         if using not in (None, alias) or not has_store:
             continue
-        site = f"{config.model_prefix}:" if config.model_prefix else ""
+        site_prefix = f"{config.model_prefix}:" if config.model_prefix else ""
         database = MODELS_BASE + config.database
         with contextlib.suppress(KeyspaceError):  # the outage of a cache must not stop a deploy
             execute = keyspace_cache(alias)._alias_state.safe_engine.execute
-            for prefix in _stored_prefixes(execute, database, site):
-                is_of_other_site = ":" in prefix and prefix not in by_prefix
-                stored = (_place(config), site + prefix)
-                if is_of_other_site or stored in known:
+            for prefix in _stored_prefixes(execute, database, site_prefix):
+                # Sites that share a database put their model_prefix and a colon before the prefixes of their models.
+                is_of_other_site = ":" in prefix and prefix not in metas_by_prefix
+                stored_model = (_database_address(config), site_prefix + prefix)
+                if is_of_other_site or stored_model in claimed:
                     continue
-                known.add(stored)  # another alias may name the same place
-                total = RangeCount(database, f"r{site}{prefix}\0".encode())
+                claimed.add(stored_model)  # another alias may name the same place
+                # The keys of objects begin with "r": see kv/persistence/key_layout.py.
+                total = RangeCount(database, f"r{site_prefix}{prefix}\0".encode())
                 for call in total:
                     total.take(execute(*call))
-                yield Unclaimed(alias, prefix, total.number, _remedy(alias, prefix, by_prefix.get(prefix)))
+                yield Unclaimed(alias, prefix, total.number, _remedy(alias, prefix, metas_by_prefix.get(prefix)))
 
 
-def _place(config: Config) -> tuple[str, int]:
+def _database_address(config: Config) -> tuple[str, int]:
     return config.location, config.database
 
 
-def _stored_prefixes(execute: Callable[..., Any], database: int, site: str) -> Iterator[str]:
-    start = records = f"r{site}".encode()
+def _stored_prefixes(execute: Callable[..., Any], database: int, site_prefix: str) -> Iterator[str]:
+    """Yield the prefix of each model that has objects under a site's prefix. Reads only one key for each model."""
+    start_key = common_prefix = f"r{site_prefix}".encode()
     while True:
-        keys, _ = execute(*first_key_call(database, records, start))
+        keys, _ = execute(*first_key_call(database, common_prefix, start_key))
         if not keys:
             return
-        prefix, _, _ = keys[0].removeprefix(records).partition(b"\0")
+        prefix, _, _ = keys[0].removeprefix(common_prefix).partition(b"\0")
         yield prefix.decode(errors="replace")
-        start = records + prefix + b"\x01"
+        start_key = common_prefix + prefix + b"\x01"
 
 
-def _remedy(alias: str, prefix: str, moved: Options | None) -> str:
-    if moved is None:
+def _remedy(alias: str, prefix: str, meta: Options | None) -> str:
+    """Return advice for unclaimed objects. ``meta`` is that of a model with their prefix and another alias."""
+    if meta is None:
         return f"If you renamed the class or its app, set Meta.prefix = {prefix!r} and Meta.using = {alias!r}."
     return (
-        f"{moved.label} uses {moved.using!r}. If they are missing there, set Meta.using = {alias!r}, or copy them with "
-        f"keyspace_dump_models {moved.label} --alias {alias} and keyspace_load_models."
+        f"{meta.label} uses {meta.using!r}. If they are missing there, set Meta.using = {alias!r}, or copy them with "
+        f"keyspace_dump_models {meta.label} --alias {alias} and keyspace_load_models."
     )

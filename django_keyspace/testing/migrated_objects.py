@@ -4,6 +4,9 @@ With ``--keepdb`` or ``--reuse-db``, migrations do not run again, but the tempor
 saved in a table of the test database. The table exists only if a migration has created objects.
 
 A fixture may create objects before the test database exists. Migrations see those, but they are never saved.
+
+A *dump* holds the raw records of models, by alias and key: objects, index entries, counters and schema records. The
+table also has a row with its format, unless it is from release 0.3.0.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ _COUNTERS: Final = (b"s", b"t")
 _SCHEMA: Final = b"m"
 _OBJECT: Final = b"r"
 _INDEX_ENTRIES: Final = (b"i", b"u")
-_MARK_ALIAS: Final = ""
-_MARK: Final = {_MARK_ALIAS: {b"format": b"2"}}
+_FORMAT_ALIAS: Final = ""
+_FORMAT_ROW: Final = {_FORMAT_ALIAS: {b"format": b"2"}}
 """A table without this row is from release 0.3.0. It includes the objects of fixtures, so it replaces them, as it did then."""
 
 Dump = dict[str, Records]
@@ -36,67 +39,79 @@ Dump = dict[str, Records]
 @contextlib.contextmanager
 def keeping_migrated_objects(connection: Any) -> Iterator[None]:
     """Around ``create_test_db``: load the saved objects before the migrations run, and save the objects afterwards."""
-    saving = _saving(connection) if connection.alias == DEFAULT_DB_ALIAS else contextlib.nullcontext()
+    saving = _loading_and_saving(connection) if connection.alias == DEFAULT_DB_ALIAS else contextlib.nullcontext()
     with kept(), saving:
         yield
 
 
 @contextlib.contextmanager
-def _saving(connection: Any) -> Iterator[None]:
-    earlier = dump_objects()
+def _loading_and_saving(connection: Any) -> Iterator[None]:
+    """Load the table's objects when the block begins to migrate. Afterwards, save those that migrations have made."""
+    from_fixtures = dump_objects()
     saved: Dump = {}
 
     def load(**kwargs: object) -> None:
         pre_migrate.disconnect(load)  # it is sent once per app
         if TABLE in connection.introspection.table_names():
-            for row in _model().objects.using(connection.alias):
+            for row in _table_model().objects.using(connection.alias):
                 saved.setdefault(row.alias, {})[bytes(row.key)] = bytes(row.record)
-            has_mark = _MARK_ALIAS in saved
-            load_objects(_merged(saved, earlier) if has_mark else saved)
+            has_format_row = _FORMAT_ALIAS in saved
+            # A table of release 0.3.0 includes the objects of fixtures, so it replaces them.
+            load_objects(_merge_dumps(saved, from_fixtures) if has_format_row else saved)
 
     pre_migrate.connect(load)
     try:
         yield
     finally:
         pre_migrate.disconnect(load)
-    if saved and _MARK_ALIAS not in saved:  # a table of release 0.3.0 keeps its format
+    if saved and _FORMAT_ALIAS not in saved:  # a table of release 0.3.0 keeps its format
         _save(connection, dump_objects())
         return
-    made = {
-        alias: _made_by_migrations(records, earlier.get(alias, {}), saved.get(alias, {}))
+    from_migrations = {
+        alias: _made_by_migrations(records, from_fixtures.get(alias, {}), saved.get(alias, {}))
         for alias, records in dump_objects().items()
     }
-    if saved or any(made.values()):
-        _save(connection, made | _MARK)
+    if saved or any(from_migrations.values()):
+        _save(connection, from_migrations | _FORMAT_ROW)
 
 
-def _made_by_migrations(records: Records, earlier: Records, saved: Records) -> Records:
-    """Leave out the earlier objects and their index entries, even if a migration has changed them."""
-    fixture_keys = {key for key in earlier.keys() - saved.keys() if key.startswith(_OBJECT)}
+def _made_by_migrations(records: Records, from_fixtures: Records, saved: Records) -> Records:
+    """Return the records to save: all but the objects of fixtures and their entries, even if a migration changed them.
 
-    def is_made(key: bytes, record: bytes) -> bool:
+    Arguments:
+        records: those of one alias, after the migrations.
+        from_fixtures: its records before the test database was created.
+        saved: its records in the table, from an earlier run.
+    """
+    fixture_keys = {key for key in from_fixtures.keys() - saved.keys() if key.startswith(_OBJECT)}
+
+    def is_from_migration(key: bytes, record: bytes) -> bool:
         if key.startswith(_COUNTERS):
             # Keep a counter only if it was saved before, or if a migration has moved it.
-            return key in saved or record != earlier.get(key)
+            return key in saved or record != from_fixtures.get(key)
         if key.startswith(_INDEX_ENTRIES):
             # An entry goes with its object, whose key values are the entry's payload.
             model_prefix = key[1 : key.index(b"\0") + 1]
             key = _OBJECT + model_prefix + payload_of(record)
         return key not in fixture_keys
 
-    made = {key: record for key, record in records.items() if is_made(key, record)}
-    if all(key.startswith(_SCHEMA) for key in made):  # schema records alone must not create the table
+    from_migrations = {key: record for key, record in records.items() if is_from_migration(key, record)}
+    if all(key.startswith(_SCHEMA) for key in from_migrations):  # schema records alone must not create the table
         return {}
-    return made
+    return from_migrations
 
 
-def _merged(migrated: Dump, earlier: Dump) -> Dump:
-    """Add the earlier records to those of migrations. Raises ConfigurationError if two objects have one key."""
-    merged = {alias: earlier.get(alias, {}) | records for alias, records in migrated.items()}
+def _merge_dumps(saved: Dump, from_fixtures: Dump) -> Dump:
+    """Return the saved records of migrations together with those of fixtures. Of two counters, the higher one wins.
+
+    Raises:
+        ConfigurationError: two different objects have the same key or unique value.
+    """
+    merged = {alias: from_fixtures.get(alias, {}) | records for alias, records in saved.items()}
     for alias, records in merged.items():
-        for key, record in earlier.get(alias, {}).items():
+        for key, record in from_fixtures.get(alias, {}).items():
             if key.startswith(_COUNTERS):
-                records[key] = max(record, records[key], key=lambda each: int(payload_of(each)))
+                records[key] = max(record, records[key], key=lambda counter: int(payload_of(counter)))
             elif key.startswith(_SCHEMA):
                 continue  # the one of the migrations stays
             elif payload_of(record) != payload_of(records[key]):
@@ -109,7 +124,8 @@ def _merged(migrated: Dump, earlier: Dump) -> Dump:
 
 
 def _save(connection: Any, dump: Dump) -> None:
-    model = _model()
+    """Create the table anew, with a row for each record of a dump."""
+    model = _table_model()
     exists = TABLE in connection.introspection.table_names()
     with connection.schema_editor() as editor:
         if exists:
@@ -120,7 +136,9 @@ def _save(connection: Any, dump: Dump) -> None:
     )
 
 
-def _model() -> Any:
+def _table_model() -> Any:
+    """Return a Django model for the table. It has its own registry, so the site's apps and migrations never see it."""
+
     class SavedRecord(models.Model):
         id = models.BigAutoField(primary_key=True)
         alias = models.TextField()

@@ -30,12 +30,12 @@ class IsolatedCachesMixin:
     def setup_test_environment(self, **options: Any) -> None:
         """Set up the environment with temporary stores."""
         super().setup_test_environment(**options)  # type: ignore[misc]
-        self._places = contextlib.ExitStack()
-        self._places.enter_context(isolated_caches())
+        self._isolation_stack = contextlib.ExitStack()
+        self._isolation_stack.enter_context(isolated_caches())
 
     def teardown_test_environment(self, **options: Any) -> None:
         """Remove the temporary stores, and tear down the environment."""
-        self._places.close()
+        self._isolation_stack.close()
         super().teardown_test_environment(**options)  # type: ignore[misc]
 
 

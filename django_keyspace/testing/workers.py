@@ -31,6 +31,13 @@ def _start_worker(
     *args: Any,
     **kwargs: Any,
 ) -> None:
+    """Give a worker process its own stores, run Django's initializer with the other arguments, and load the objects.
+
+    Arguments:
+        root: the folder of the main process's sandbox.
+        overrides_settings: the main process runs inside ``isolated_caches()``, so the worker must too.
+        objects: the records of models in the main process, by alias.
+    """
     # The main process removes the root, since it may terminate its workers.
     folder = root / f"worker-{os.getpid()}"
     stack = contextlib.ExitStack()
@@ -38,6 +45,7 @@ def _start_worker(
     sandboxes.clear()  # a forked worker must not roll back the main process's stores
     stack.enter_context(Sandbox(folder))
     initializer(*args, **kwargs)
+    # A spawned worker has its settings only now that the initializer has set up Django.
     sandboxes[-1].read_settings()
     if overrides_settings:
         from django_keyspace.testing.isolation import isolated_caches

@@ -15,11 +15,11 @@ def add_yes_argument(parser: ArgumentParser) -> None:
     )
 
 
-def confirm(what: str, *, yes: bool) -> None:
-    """Continue only if the user agrees.
+def confirm(warning: str, *, yes: bool) -> None:
+    """Continue only if the user agrees. Without a terminal there is no prompt, but "yes" may still be piped in.
 
     Arguments:
-        what: a sentence that says what will happen.
+        warning: a sentence that says what will happen.
         yes: the user has agreed already, with ``--yes``.
     Raises:
         CommandError: the answer is not yes, or there is none.
@@ -28,13 +28,13 @@ def confirm(what: str, *, yes: bool) -> None:
         return
     has_terminal = sys.stdin is not None and sys.stdin.isatty()
     if has_terminal:  # not on standard output, which a program may be reading
-        sys.stderr.write(f"{what}\nType 'yes' to continue: ")
+        sys.stderr.write(f"{warning}\nType 'yes' to continue: ")
         sys.stderr.flush()
     try:
-        answer = input().strip().lower()
+        reply = input().strip().lower()
     except (EOFError, OSError, RuntimeError):
-        answer = ""
-    if answer != "yes":
+        reply = ""
+    if reply != "yes":
         raise CommandError(
-            "Nothing was changed." if has_terminal else f"{what} Nothing was changed. Add --yes to confirm."
+            "Nothing was changed." if has_terminal else f"{warning} Nothing was changed. Add --yes to confirm."
         )

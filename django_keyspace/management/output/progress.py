@@ -42,16 +42,16 @@ class Progress:
         self._quiet = quiet
         self._is_terminal = stream.isatty()
         self._interval_s = _TERMINAL_INTERVAL_S if self._is_terminal else _LOG_INTERVAL_S
-        self._begun_s = self._shown_s = time.monotonic()
-        self._begun_at = done
-        self._width = 0
+        self._started_at_s = self._drawn_at_s = time.monotonic()
+        self._done_at_start = done
+        self._drawn_width = 0
 
     def __enter__(self) -> Self:
-        self._begun_s = time.monotonic()
+        self._started_at_s = time.monotonic()
         return self
 
     def __exit__(self, *error: object) -> None:
-        if self._width:
+        if self._drawn_width:
             self._draw()
             self._stream.write("", str)
 
@@ -59,13 +59,13 @@ class Progress:
         """Count ``number`` more, and show it if it is time to."""
         self.done += number
         now_s = time.monotonic()
-        if not self._quiet and now_s - self._shown_s >= self._interval_s:
-            self._shown_s = now_s
+        if not self._quiet and now_s - self._drawn_at_s >= self._interval_s:
+            self._drawn_at_s = now_s
             self._draw()
 
     def text(self) -> str:
         """Return the line to show: a bar, the count and the speed."""
-        per_s = (self.done - self._begun_at) / max(time.monotonic() - self._begun_s, 0.001)
+        per_s = (self.done - self._done_at_start) / max(time.monotonic() - self._started_at_s, 0.001)
         if not self._total:
             return f"{self._verb} {self.done:,} {self._noun}, {per_s:,.0f}/s"
         share = min(self.done / self._total, 1.0)
@@ -75,8 +75,8 @@ class Progress:
     def _draw(self) -> None:
         text = self.text()
         if self._is_terminal:
-            self._stream.write("\r" + text.ljust(self._width), str, ending="")
-            self._width = len(text)
+            self._stream.write("\r" + text.ljust(self._drawn_width), str, ending="")
+            self._drawn_width = len(text)
         else:
             self._stream.write(text, str)
         self._stream.flush()

@@ -12,7 +12,7 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Final
 
-_STEPS: Final = ((86_400, "d"), (3_600, "h"), (60, "m"))
+_TIME_UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "m"))
 _FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r")
 """Spreadsheets treat cells with these first characters as formulas."""
 
@@ -32,11 +32,13 @@ def table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     rows = [[plain(cell) for cell in row] for row in rows]
     columns = list(zip(heads, *rows, strict=True))
     widths = [max(map(_width, column)) for column in columns]
-    to_right = [all(_is_figure(cell) for cell in column[1:]) for column in columns]
+    right_aligned = [all(_looks_numeric(cell) for cell in column[1:]) for column in columns]
     lines = []
     for cells in [heads, *rows]:
-        set_cells = [_set(cell, width, right) for cell, width, right in zip(cells, widths, to_right, strict=True)]
-        lines.append("  ".join(set_cells).rstrip())
+        padded_cells = [
+            _pad(cell, width, right) for cell, width, right in zip(cells, widths, right_aligned, strict=True)
+        ]
+        lines.append("  ".join(padded_cells).rstrip())
     return lines
 
 
@@ -50,7 +52,7 @@ def csv_line(cells: Sequence[str]) -> str:
     return out.getvalue()
 
 
-def _set(cell: str, width: int, to_right: bool) -> str:
+def _pad(cell: str, width: int, to_right: bool) -> str:
     blank = " " * (width - _width(cell))
     return blank + cell if to_right else cell + blank
 
@@ -65,7 +67,7 @@ def _width(text: str) -> int:
     )
 
 
-def _is_figure(cell: str) -> bool:
+def _looks_numeric(cell: str) -> bool:
     return not cell.strip("0123456789,.- ")
 
 
@@ -78,7 +80,7 @@ def _is_number(cell: str) -> bool:
 
 
 def size(number_bytes: float) -> str:
-    """``1.5 GiB``."""
+    """Return a number of bytes for display, such as ``1.5 GiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if number_bytes < 1024:
             return f"{number_bytes:.0f} {unit}" if unit == "B" else f"{number_bytes:.1f} {unit}"
@@ -87,10 +89,10 @@ def size(number_bytes: float) -> str:
 
 
 def duration(milliseconds: float) -> str:
-    """``2 h 5 m``: the two largest units; below a minute, seconds."""
+    """Return a duration for display in its two largest units, such as ``2 h 5 m``. Below a minute, it is in seconds."""
     seconds = int(milliseconds // 1000)
     parts: list[str] = []
-    for length_s, unit in _STEPS:
+    for length_s, unit in _TIME_UNITS:
         if seconds >= length_s or parts:
             parts.append(f"{seconds // length_s} {unit}")
             seconds %= length_s
