@@ -187,6 +187,24 @@ def test_large_writes_do_not_let_the_file_outgrow_the_limit(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("operation", ["set_many", "batch"])
+def test_many_small_values_in_a_call_do_not_let_the_file_outgrow_the_limit(
+    make_store: MakeStore, store_folder: Path, operation: str
+) -> None:
+    """The bytes of such a call are few, but each key takes a fresh page."""
+    store = make_store(max_bytes=16 * MIB)
+    draw = Random(1)
+    for _ in range(200):
+        pairs = [(b"%012d" % draw.randrange(10**12), val(b"x" * 200)) for _ in range(325)]
+        if operation == "batch":
+            store.write("batch", [("set", 0, key, value, 600_000, "always") for key, value in pairs])
+        else:
+            store.write("set_many", 0, pairs, 600_000)
+    assert store.counters.evicted and used(store) > 0.8 * 16 * MIB
+    assert (store_folder / "data.mdb").stat().st_blocks * 512 < FILE_SHARE_MAX * 16 * MIB
+
+
+@pytest.mark.slow
 def test_the_first_evictions_of_a_larger_store_stay_small(make_store: MakeStore, store_folder: Path) -> None:
     """Evictions write pages and grow the file. That must not trigger more evictions, which would grow it further."""
     store, value = make_store(max_bytes=32 * MIB), Random(1).randbytes(1_000)
