@@ -189,6 +189,30 @@ def test_sessions_that_the_site_did_not_read_log_nobody_in(site: Site, head: str
     assert SessionStore(cookie).get("user") is None
 
 
+@pytest.mark.parametrize("sessions", [{}, {"KEY_PREFIX": "blog"}, {"KEY_FUNCTION": slashed_key}], ids=str)
+def test_a_key_prefix_for_the_sessions_alias_admits_no_other_session(site: Site, sessions: dict[str, Any]) -> None:
+    site.start(default={"KEY_PREFIX": "shop"})
+    cookies = {"blog:1:": "a" * 32, ":1:": "b" * 32, "": "c" * 32, "site/1/": "d" * 32}
+    for head, cookie in cookies.items():
+        site.client.set(head + SessionStore.cache_key_prefix + cookie, pickle.dumps({"user": 1}))
+    site.switch(KEY_PREFIX="shop" if "KEY_FUNCTION" in sessions else "blog")
+    give_sessions_an_alias(site, **sessions)
+
+    assert "No key of the source has the KEY_PREFIX 'typo'" in site.run("--alias", "sessions", "--key-prefix", "typo")
+    assert caches["sessions"].status()["records"] == 0
+
+    assert "Left out 4: sessions that lack the prefix" in site.run("--alias", "sessions", "--key-prefix", "shop")
+    assert SessionStore(site.session.session_key).get("user") == 7
+    assert [cookie for cookie in cookies.values() if SessionStore(cookie).get("user")] == []
+
+
+def test_the_keys_of_another_alias_do_not_excuse_a_wrong_key_prefix(site: Site) -> None:
+    site.start(default={"KEY_PREFIX": "shop"}, pages={"KEY_PREFIX": "pages"})
+    caches["pages"].set("home", "<p>")
+    site.switch()
+    assert "No key of the source has the KEY_PREFIX 'typo'" in site.run("--key-prefix", "typo")
+
+
 def test_an_alias_of_another_kind_is_written_only_if_named(site: Site) -> None:
     site.start(default={"KEY_PREFIX": "shop"})
     site.client.set(":1:invoice", pickle.dumps("stray"))
