@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.core.cache import caches
@@ -49,6 +50,15 @@ def test_results_are_stored_until_they_expire_or_are_forgotten(app: Any, expires
     assert caches["jobs"].ttl("celery-task-meta-id") == (pytest.approx(expires, rel=0.01) if expires else None)
     app.AsyncResult("id").forget()
     assert caches["jobs"].list_keys() == []
+
+
+def test_several_results_take_the_same_ids_as_one(app: Any) -> None:
+    shared = uuid4()
+    task_ids = ["text", b"bytes", uuid4(), shared, str(shared)]
+    for task_id, number in zip(task_ids, [1, 2, 3, 4, 4], strict=True):
+        app.backend.mark_as_done(task_id, number)
+    assert app.ResultSet(list(map(app.AsyncResult, task_ids))).get(timeout=0.01) == [1, 2, 3, 4, 4]
+    assert [app.AsyncResult(task_id).get(timeout=0.01) for task_id in task_ids] == [1, 2, 3, 4, 4]
 
 
 def run_first_attempt(app: Any) -> None:
