@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -59,6 +60,15 @@ def test_several_results_take_the_same_ids_as_one(app: Any) -> None:
         app.backend.mark_as_done(task_id, number)
     assert app.ResultSet(list(map(app.AsyncResult, task_ids))).get(timeout=0.01) == [1, 2, 3, 4, 4]
     assert [app.AsyncResult(task_id).get(timeout=0.01) for task_id in task_ids] == [1, 2, 3, 4, 4]
+
+
+def test_durations_may_be_decimals(app: Any) -> None:
+    app.conf.result_expires = Decimal("3600.5")
+    result = start_chord(app, 2)
+    with pytest.raises(celery.exceptions.TimeoutError):
+        result.get(timeout=Decimal("0.02"), interval=Decimal("0.001"))
+    app.backend._renew_group(result.parent.id, left_s=1)
+    assert caches["jobs"].ttl(app.backend.get_key_for_group(result.parent.id)) > 3600
 
 
 def run_first_attempt(app: Any) -> None:

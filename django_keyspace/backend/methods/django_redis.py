@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from datetime import datetime, timedelta
 from typing import Any, Final
 
+from django_keyspace._utils.units import plain_number
 from django_keyspace.backend.arguments.patterns import KeyMatcher, parse_glob
 from django_keyspace.backend.arguments.timeouts import (
     Timeout,
@@ -78,6 +79,7 @@ class DjangoRedisMethods(CacheMethods):
 
     def _pexpire_at(self, key: Any, when: datetime | int, version: Any = None) -> Steps[bool]:
         """Let a key expire at a datetime, or at a number of milliseconds since the epoch. Returns True if the key exists."""
+        when = plain_number(when)
         moment = when / 1000 if type(when) is int else when
         return (yield from ops.touch(self._database, self._key(key, version), self._deadline(moment)))
 
