@@ -151,6 +151,9 @@ def read_boot_id() -> str:
 
 SO_COOKIE: Final[int] = 57 if _IS_LINUX and os.uname().machine in ("x86_64", "aarch64") else 0
 """The socket option for a number that no other socket gets, or 0 if there is none."""
+_FLAGS_FIELD: Final = 6
+"""The position of the kernel's flags in ``/proc/self/stat``, after the name."""
+_PF_FORKNOEXEC: Final = 0x40
 _MADV_WIPEONFORK: Final = 18
 _NO_ADVICE: Final = -1
 
@@ -180,6 +183,17 @@ def wiped_on_fork() -> memoryview | None:
     except OSError:
         return memoryview(page).cast("i")
     return None  # an emulator that accepts any advice and ignores it
+
+
+def was_forked() -> bool:
+    """Return whether this process is a fork that has started no other program. False if the system cannot tell."""
+    try:
+        stat = Path("/proc/self/stat").read_bytes()
+    except OSError:
+        return False
+    _, _, after_name = stat.rpartition(b")")  # the name may contain spaces and parentheses
+    flags = int(after_name.split()[_FLAGS_FIELD])
+    return bool(flags & _PF_FORKNOEXEC)
 
 
 def thread_exists(native_id: int | None) -> bool:

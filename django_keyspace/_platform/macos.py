@@ -105,6 +105,10 @@ def wiped_on_fork() -> memoryview | None:
     return None
 
 
+def was_forked() -> bool:
+    return False
+
+
 def thread_exists(native_id: int | None) -> bool:
     return False
 

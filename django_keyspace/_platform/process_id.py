@@ -7,9 +7,13 @@ forked child, even if C code forks without Python's hooks. On other systems, :fu
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
+from typing import Final
 
-from django_keyspace._platform import wiped_on_fork
+from django_keyspace._platform import was_forked, wiped_on_fork
+
+_IMPORTING_PROCESS: Final = os.getpid()
 
 
 def make_process_id(kept: memoryview | None) -> Callable[[], int]:
@@ -29,3 +33,12 @@ def make_process_id(kept: memoryview | None) -> Callable[[], int]:
 
 process_id = make_process_id(wiped_on_fork())
 """Return the id of this process."""
+
+
+def is_child_process() -> bool:
+    """Return whether this process is a fork, or was started by ``multiprocessing``."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and multiprocessing.parent_process() is not None:
+        return True
+    # Only the system knows of a fork that came before the import of this package.
+    return os.getpid() != _IMPORTING_PROCESS or was_forked()

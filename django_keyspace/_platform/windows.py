@@ -382,6 +382,10 @@ def call_with_signals_blocked(start: Callable[[], _T]) -> _T:
     return start()
 
 
+def was_forked() -> bool:
+    return False
+
+
 def thread_exists(native_id: int | None) -> bool:
     return False
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -12,10 +14,13 @@ from typing import Any
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.cache import cache, caches
+from django.core.signals import request_started
 from django.db import models as f
 
 from django_keyspace import kv, tags
 from django_keyspace.backend.outages import pending_deletes
+from django_keyspace.backend.outages.bypass import BypassEngine
+from django_keyspace.backend.per_request import serving
 from django_keyspace.backend.sync_async import shielding
 from django_keyspace.exceptions import DeadlineExceeded, LockTimeout, NoSpace, SessionExpired, UnknownOutcome
 from django_keyspace.testing import running_node
@@ -277,3 +282,34 @@ def test_aliases_on_a_node_that_has_not_answered_only_queue_the_invalidation(
             getattr(caches[alias]._alias_state.pending, sender)()
         assert stale_aliases() == set()
         drop_pending_deletes()
+
+
+@pytest.mark.node
+@pytest.mark.parametrize("on_error", ["raise", "miss"])
+@pytest.mark.parametrize("server", ["neither", "parent", "child"])
+def test_a_child_that_has_served_no_request_invalidates_before_it_ends(
+    settings: Any, monkeypatch: pytest.MonkeyPatch, server: str, on_error: str
+) -> None:
+    def job() -> None:
+        if server == "child":
+            request_started.send(None)
+        lose_answers(monkeypatch, DeadlineExceeded("No answer."))
+        if on_error == "miss":  # as after a call that has timed out
+            monkeypatch.setattr(BypassEngine, "_start_prober", lambda engine: True)
+            cache._alias_state.pending._bypass._available = 0
+        with pytest.raises(UnknownOutcome):
+            ticket.delete()
+
+    with running_node() as node:
+        alias = {"BACKEND": "django_keyspace.backend.KeyspaceCache", "LOCATION": f"keyspace://{node.address}/0"}
+        settings.CACHES = {"default": alias | {"OPTIONS": {"on_error": on_error}}}
+        ticket = Ticket.objects.create()
+        cache.set("page", "old", tags=[ticket])
+        if server == "parent":
+            monkeypatch.setattr(serving, "_serving_process", os.getpid())
+        child = multiprocessing.get_context("fork").Process(target=job)
+        child.start()
+        child.join(WAIT_S)
+        assert child.exitcode == 0
+        # A web server's worker lives on, so it leaves the invalidation to its thread, which this test has disabled.
+        assert cache.get("page") == ("old" if server == "child" else None)
