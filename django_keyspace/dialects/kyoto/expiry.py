@@ -10,7 +10,11 @@ from django_keyspace.store.records.record import deadline_of
 
 
 def expire_of(seconds: int) -> Expire:
-    """Return the ``expire`` of an operation for seconds from now; negative: since the epoch; 0: the end of this second."""
+    """Convert Kyoto's expiration time to the ``expire`` argument of an operation.
+
+    A positive number counts seconds from now, and a negative one seconds since the epoch. 0 means the end of the
+    current second. A very large number means no expiry.
+    """
     if abs(seconds) >= min(NEVER_S, DEADLINE_MS_MAX // 1000):
         return None
     if seconds == 0:

@@ -1,4 +1,8 @@
-"""Blocking pops. The store holds no waiter: the client's connection polls with reads, and pops once a key exists."""
+"""Redis' blocking pops, such as ``BLPOP``.
+
+The store does not track waiting clients. Instead, the client's connection polls with reads, and pops once a key exists.
+The functions here return steps: generators that yield operations for the store, and receive their results.
+"""
 
 from __future__ import annotations
 
@@ -31,43 +35,57 @@ Pop = Callable[[bytes], Steps[Any]]
 
 
 class Waiter:
-    """A blocking pop. As a reply, it tells the connection to pause and then to run :meth:`attempt`.
+    """A blocking pop in progress. As a reply, it tells the connection to pause and then to run :meth:`attempt` again.
 
     Arguments:
-        kind: the type of collection that it waits for.
+        collection_type: the type that it waits for, ``"list"`` or ``"zset"``.
+        keys: the keys as the client sent them, in the order in which they are tried.
+        pop: pops from one key, and returns the command's reply, or None if the key is empty.
         timeout_s: 0 means no timeout.
     """
 
-    def __init__(self, session: Session, kind: str, keys: Sequence[bytes], pop: Pop, timeout_s: float) -> None:
+    def __init__(
+        self, session: Session, collection_type: str, keys: Sequence[bytes], pop: Pop, timeout_s: float
+    ) -> None:
         self._session = session
-        self._kind = kind
+        self._collection_type = collection_type
         self._keys = tuple(keys)
         self._pop = pop
         self._stored_keys = tuple(map(stored_key, keys))
-        self._ends_s = steady_s() + (timeout_s or inf)
+        self._deadline_s = steady_s() + (timeout_s or inf)
         self._pause_s = 0.0
 
     def next_pause_s(self) -> float:
-        """Return how long to pause before the next attempt."""
+        """Return how long to pause before the next attempt.
+
+        The pause doubles up to a limit, and ends by the deadline.
+        """
         self._pause_s = min(max(2 * self._pause_s, PAUSE_S_MIN), PAUSE_S_MAX)
-        return max(min(self._pause_s, self._ends_s - steady_s()), 0)
+        return max(min(self._pause_s, self._deadline_s - steady_s()), 0)
 
     def attempt(self) -> Steps[object]:
-        """Return the command's reply, or this waiter if it has to go on waiting."""
+        """Pop from the first key that has an item, and return the command's reply.
+
+        If no key has one, return this waiter, or a null array once the timeout has passed.
+        """
         session = self._session
-        is_first = not self._pause_s
-        if is_first or (yield from self._has_key()):
+        # The pause is 0 until the connection has asked for one.
+        is_first_attempt = not self._pause_s
+        if is_first_attempt or (yield from self._any_key_exists()):
             records = yield from ops.get_many(session.database, self._stored_keys)
             for key, record in zip(self._keys, records, strict=True):
+                # An item that is popped for a disconnected client would be lost.
                 if session.has_left():
                     return self
                 # As in Redis, a key of another type is an error only at the start.
-                if record is not None and (is_first or COLLECTION_TYPES.get(record[TYPE_AT]) == self._kind):
+                if record is not None and (
+                    is_first_attempt or COLLECTION_TYPES.get(record[TYPE_AT]) == self._collection_type
+                ):
                     if (reply := (yield from self._pop(key))) is not None:
                         return reply
-        return self if steady_s() < self._ends_s else NULL_ARRAY
+        return self if steady_s() < self._deadline_s else NULL_ARRAY
 
-    def _has_key(self) -> Steps[bool]:
+    def _any_key_exists(self) -> Steps[bool]:
         """Return whether one of the keys exists. A listing, unlike other reads, does not count as a cache miss."""
         for key in self._stored_keys:
             rows, _ = yield first_key_call(self._session.database, prefix=key, start_key=key)
@@ -76,28 +94,35 @@ class Waiter:
         return False
 
 
-def _wait(context: Context, kind: str, keys: Sequence[bytes], pop: Pop, timeout: bytes, empty: object) -> Steps[object]:
-    """Start to wait. In a transaction or script, pop at once or return ``empty``."""
+def _pop_or_wait(
+    context: Context, collection_type: str, keys: Sequence[bytes], pop: Pop, timeout: bytes, empty_reply: object
+) -> Steps[object]:
+    """Run the first attempt of a blocking pop, and return its reply or a :class:`Waiter`.
+
+    A transaction or script cannot wait. There, pop at once, or return ``empty_reply`` if all keys are empty.
+    """
     if not is_float(timeout):
         raise ErrorReply("ERR timeout is not a float or out of range")
     if not 0 <= float(timeout) < _TIMEOUT_S_MAX:
         raise ErrorReply(f"ERR timeout is {'negative' if float(timeout) < 0 else 'out of range'}")
     if not context.is_isolated:
-        return (yield from Waiter(cast("Session", context), kind, keys, pop, float(timeout)).attempt())
+        return (yield from Waiter(cast("Session", context), collection_type, keys, pop, float(timeout)).attempt())
     for key in keys:
         if (reply := (yield from pop(key))) is not None:
             return reply
-    return empty
+    return empty_reply
 
 
-def _blocking_pop(name: str, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+def _blocking_pop(pop_command: str, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    """Run ``BLPOP`` or a similar command, by repeating its non-blocking form ``pop_command``, such as ``"lpop"``."""
+
     def pop(key: bytes) -> Steps[object]:
-        found: Any = yield from COMMANDS[name].steps(context, [key, b"1"])
-        return None if found is NULL_ARRAY or not found else [key, *flattened(found)]
+        popped: Any = yield from COMMANDS[pop_command].steps(context, [key, b"1"])
+        return None if popped is NULL_ARRAY or not popped else [key, *flattened(popped)]
 
-    kind = "zset" if name.startswith("z") else "list"
+    collection_type = "zset" if pop_command.startswith("z") else "list"
     *keys, timeout = arguments
-    return _wait(context, kind, keys, pop, timeout, NULL_ARRAY)
+    return _pop_or_wait(context, collection_type, keys, pop, timeout, NULL_ARRAY)
 
 
 for _name, _pop in _POPS.items():
@@ -106,10 +131,13 @@ for _name, _pop in _POPS.items():
 
 @command("blmove", 6, "multistep", (1, 2, 1))
 def blmove(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    source, *rest, timeout = arguments
-    if not {end.lower() for end in rest[1:]} <= {b"left", b"right"}:
+    """``BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout``."""
+    source, *move_arguments, timeout = arguments
+    if not {end.lower() for end in move_arguments[1:]} <= {b"left", b"right"}:
         raise syntax_error()
-    return _wait(context, "list", [source], lambda key: COMMANDS["lmove"].steps(context, [key, *rest]), timeout, None)
+    return _pop_or_wait(
+        context, "list", [source], lambda key: COMMANDS["lmove"].steps(context, [key, *move_arguments]), timeout, None
+    )
 
 
 @command("brpoplpush", 4, "multistep", (1, 2, 1))

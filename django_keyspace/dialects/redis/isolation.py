@@ -25,7 +25,11 @@ from django_keyspace.store.records.record import unchanged
 
 
 class RedisDatabase(OriginalsDatabase):
-    """The host's side of the script library ``redis``."""
+    """The Python side of the Lua library ``redis``, for one run of a script or transaction.
+
+    Commands run on a *view*: a snapshot of the store with this run's own writes on top. ``calls`` collects those
+    writes, which the runner commits at the end. Replies leave this class as Lua values: see ``scripts.reply_to_lua``.
+    """
 
     builtins = frozenset({"exec", "exec_scripts"})
     lua_builtins = frozenset({"exec_scripts"})
@@ -44,23 +48,34 @@ class RedisDatabase(OriginalsDatabase):
     def exec_scripts(
         self, requests: list[list[bytes]], conditions: list[list[Any]], flags: int, sources: dict[bytes, bytes]
     ) -> list[object] | None:
-        """Like :meth:`exec`, with ``EVALSHA`` for the scripts in ``sources``."""
+        """Run a transaction that may contain ``EVALSHA``. Returns its replies, or None if a watched key has changed.
+
+        Arguments:
+            requests: the queued commands, each a name and its arguments.
+            conditions: a pair of database and condition for each watched key.
+            flags: the flags of the records that the commands create.
+            sources: the source of each script, by its digest.
+        """
         self._flags = flags
-        for database, (kind, *arguments) in conditions:
-            if not self._holds(database, (kind.decode(), *arguments)):
+        for database, (condition_name, *arguments) in conditions:
+            if not self._is_unchanged(database, (condition_name.decode(), *arguments)):
                 return None
 
         def run(request: list[bytes]) -> object:
             if request[0] == b"evalsha":
-                return self._evaluate(sources.get(request[1]), request[1:])
-            return self._command(request, keeps_types=True)
+                return self._run_queued_script(sources.get(request[1]), request[1:])
+            return self._run_command(request, keeps_types=True)
 
         return read_budget().collect(run(request) for request in requests)
 
-    def _evaluate(self, source: bytes | None, arguments: list[bytes]) -> object:
-        """Run a script of a transaction. If it fails, only its own writes are undone."""
+    def _run_queued_script(self, source: bytes | None, arguments: list[bytes]) -> object:
+        """Run a script of a transaction, and return its reply. If it fails, only its own writes are undone.
+
+        ``arguments`` are those of ``EVALSHA``. ``source`` is None if the digest is unknown.
+        """
         context = self._command_context
-        database = context.database
+        selected_database = context.database
+        # Sets a savepoint. The first finish() below ends it, and a second one has no effect.
         self.begin()
         try:
             reply = self._run(evaluate(context, None if source is None else source.decode(), arguments))
@@ -68,7 +83,7 @@ class RedisDatabase(OriginalsDatabase):
             reply = error_reply(error)
             self.finish(commits=False)
         self.finish(commits=True)
-        context.database = database  # SELECT in a script ends with the script
+        context.database = selected_database  # SELECT in a script ends with the script
         return reply_to_lua(reply)
 
     def command(self, request: list[bytes]) -> object:
@@ -76,24 +91,33 @@ class RedisDatabase(OriginalsDatabase):
 
         Errors that Redis would not have, such as a key that is too long, are raised.
         """
-        return self._command(request, keeps_types=False)
+        return self._run_command(request, keeps_types=False)
 
-    def _command(self, request: list[bytes], *, keeps_types: bool) -> object:
-        row = find_command(request[0])
+    def _run_command(self, request: list[bytes], *, keeps_types: bool) -> object:
+        """Run one command on the view, and return its reply as a Lua value.
+
+        Errors that Redis also has become error replies. Others are raised, and fail the whole script or transaction.
+
+        Arguments:
+            keeps_types: preserve the types of RESP3, for a reply that goes to a client instead of a script.
+        """
+        command = find_command(request[0])
         try:
-            if row is None:
+            if command is None:
                 name = request[0][:128].decode(errors="replace")
                 raise InvalidArgument(f"Unknown Redis command called from script: {name}")
-            if not row.accepts(request):
+            if not command.accepts(request):
                 raise ErrorReply("ERR Wrong number of args calling Redis command from script")
-            if row.kind in ("session", "server", "control"):
+            # These kinds need a client's connection.
+            if command.kind in ("session", "server", "control"):
                 raise ErrorReply("ERR This Redis command is not allowed from script")
-            return reply_to_lua(self._run(row.steps(self._command_context, request[1:])), keeps_types)
+            return reply_to_lua(self._run(command.steps(self._command_context, request[1:])), keeps_types)
         except (ErrorReply, *VALUE_ERRORS) as error:
             return reply_to_lua(error_reply(error))
 
     def rollback(self) -> None:
         """Discard the writes of a script that has failed."""
+        # Only a script inside a transaction has a savepoint. Otherwise, all collected writes are the script's.
         if not self.finish(commits=False):
             self.calls.clear()
 
@@ -101,23 +125,31 @@ class RedisDatabase(OriginalsDatabase):
         """Return the SHA-1 digest of a string."""
         return sha1(data, usedforsecurity=False).hexdigest()
 
-    def _holds(self, number: int, condition: Sequence[Any]) -> bool:
-        return unchanged(condition[1], self._execute(("get", number, condition[1]))) == condition
+    def _is_unchanged(self, database: int, condition: Sequence[Any]) -> bool:
+        """Return True if a key still has the record from which ``unchanged()`` built the condition."""
+        return unchanged(condition[1], self._execute(("get", database, condition[1]))) == condition
 
     def _execute(self, call: Call) -> Any:
+        """Apply an operation that a command has yielded to the view, and return its result as the store would.
+
+        An operation on one database is the tuple ``(name, database number, *arguments)``.
+        """
         self.check_interrupt()
         match call:
+            # EVALSHA inside a transaction.
             case "script", *_ if self.run_script is not None:
                 return self.run_script(call)
+            # The whole run is atomic, so the operations of a block simply run in order.
             case "batch", calls:
-                return [("ok", self._execute(inner)) for inner in calls]
+                return [("ok", self._execute(inner_call)) for inner_call in calls]
             case "atomic", conditions, calls:
-                holds = all(self._holds(*condition) for condition in conditions)
-                return holds, [self._execute(inner) for inner in calls] if holds else 0
-        name, number, *arguments = call
-        database = self._database(number)
+                conditions_hold = all(self._is_unchanged(*condition) for condition in conditions)
+                return conditions_hold, [self._execute(inner_call) for inner_call in calls] if conditions_hold else 0
+        name, database_number, *arguments = call
+        database = self._database(database_number)
+        # The view hides the database's records at once, and the commit deletes them.
         if name == "clear":
-            self._view.clear(self._environment.databases[number])
+            self._view.clear(self._environment.databases[database_number])
             self.calls.append(call)
             return None
         if name not in WRITES:

@@ -84,7 +84,7 @@ class Session(Context):
         self.address = address
         self.has_left = has_left
         super().__init__(context.database, context.limits, context.now_ms, flags=context.flags)
-        self._first_database = context.database
+        self._initial_database = context.database
         self.id = next(listener.ids)
         self.opened_ms = self.now_ms()
         self.secret = None if self.service is None else self.service.secret
@@ -95,7 +95,7 @@ class Session(Context):
 
     def reset(self) -> None:
         """Return to the state of a new connection."""
-        self.database = self._first_database
+        self.database = self._initial_database
         self.version = 2
         self.name = ""
         self.is_authenticated = self.secret is None
@@ -108,38 +108,52 @@ class Session(Context):
         return "session" if command is None or self.transaction is not None else command.kind
 
     def execute(self, request: RedisRequest) -> Steps[object]:
-        """Run or queue a request, and return its reply, or a ``blocking.Waiter``. Raises :class:`ErrorReply`."""
+        """Run a request, or queue it after ``MULTI``. Raises :class:`ErrorReply`.
+
+        Yields the command's operations for the store, and returns its reply. A blocking pop may return a
+        ``blocking.Waiter``.
+        """
         try:
-            command = self._checked(request)
+            command = self._resolve_command(request)
             self.last_command = command.name
+            # Control commands, such as EXEC and DISCARD, are never queued.
             if self.transaction is not None and command.kind != "control":
                 self.transaction.add(command, request, self.limits)
                 return QUEUED
         except ErrorReply:
+            # As in Redis, one refused command makes EXEC discard the whole transaction.
             if self.transaction is not None:
                 self.transaction.has_failed = True
             raise
         try:
             return (yield from command.steps(self, request[1:]))
         except NeedsIsolation:
+            # The command must read before it writes, and has changed nothing yet. Run it as a transaction of its own.
             replies = yield from run_isolated(self, [request], ())
             return replies and replies[0]
 
-    def _checked(self, request: RedisRequest) -> Command:
+    def _resolve_command(self, request: RedisRequest) -> Command:
+        """Return the command that a request names.
+
+        Raises :class:`ErrorReply` if the client must log in first, the command is unknown, or the number of arguments
+        is wrong.
+        """
         command = find_command(request[0])
         if not self.is_authenticated and (command is None or command.name not in ("auth", "hello", "quit", "reset")):
             self.login_failure = "The client sent a command without a password."
             raise ErrorReply("NOAUTH Authentication required.")
         if command is None:
+            # The error quotes only the start of the request.
             name, *arguments = (word[:128].decode(errors="replace") for word in request[:9])
+            # Disconnect an HTTP client at once, or the lines of its request's body would run as commands.
             if name.lower() in _HTTP_WORDS:
                 self.is_leaving = True
                 message = f"Disconnected {self.address()}, which sent an HTTP request to the Redis port"
                 self.listener.log.log(logging.WARNING, ("http",), message)
             if reason := _REFUSALS.get(name.lower()):
                 raise ErrorReply(f"ERR unknown command '{name}': {reason}")
-            shown = "".join(f"'{argument}' " for argument in arguments)
-            raise ErrorReply(f"ERR unknown command '{name}', with args beginning with: {shown}")
+            quoted_arguments = "".join(f"'{argument}' " for argument in arguments)
+            raise ErrorReply(f"ERR unknown command '{name}', with args beginning with: {quoted_arguments}")
         if not command.accepts(request):
             raise arity_error(command.name)
         return command

@@ -1,4 +1,9 @@
-"""``SORT`` and ``SORT_RO``. Their patterns name keys that depend on stored data, so they always run in isolation."""
+"""``SORT`` and ``SORT_RO``.
+
+A *pattern*, such as ``weight_*``, names another key for each member: the member replaces the star. Those keys depend on
+stored data, so these commands always run in isolation, where all their operations are atomic together. The functions
+that need data are generators, which yield operations for the store and receive their results.
+"""
 
 from __future__ import annotations
 
@@ -32,47 +37,56 @@ class _Options:
     is_descending: bool = False
 
 
-def _options_of(words: Sequence[bytes], may_store: bool) -> _Options:
+def _parse_options(words: Sequence[bytes], may_store: bool) -> _Options:
+    """Parse ``[BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE destination]``.
+
+    ``may_store`` is False for ``SORT_RO``, which has no ``STORE``.
+    """
     options = _Options()
-    rest = list(reversed(words))
-    while rest:
-        word = rest.pop().upper()
+    # Reversed, so that pop() takes the next word.
+    remaining = list(reversed(words))
+    while remaining:
+        word = remaining.pop().upper()
         if word in (b"ASC", b"DESC"):
             options.is_descending = word == b"DESC"
         elif word == b"ALPHA":
             options.is_alpha = True
-        elif word == b"LIMIT" and len(rest) > 1:
-            start = max(integer_of(rest.pop()), 0)
-            count = integer_of(rest.pop())
+        elif word == b"LIMIT" and len(remaining) > 1:
+            start = max(integer_of(remaining.pop()), 0)
+            count = integer_of(remaining.pop())
             options.limit = slice(start, None if count < 0 else start + count)
-        elif word == b"STORE" and rest and may_store:
-            options.store = stored_key(rest.pop())
-        elif word == b"BY" and rest:
-            options.by = rest.pop()
+        elif word == b"STORE" and remaining and may_store:
+            options.store = stored_key(remaining.pop())
+        elif word == b"BY" and remaining:
+            options.by = remaining.pop()
+            # As in Redis, a pattern without a star, such as BY nosort, turns sorting off.
             options.is_sorted &= b"*" in options.by
-        elif word == b"GET" and rest:
-            options.get.append(rest.pop())
+        elif word == b"GET" and remaining:
+            options.get.append(remaining.pop())
         else:
             raise syntax_error()
     return options
 
 
 def _sort(may_store: bool, context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    """``SORT key [options]``: return the sorted values. With ``STORE``, save them as a list and return its length."""
     key = arguments[0]
-    options = _options_of(arguments[1:], may_store)
+    options = _parse_options(arguments[1:], may_store)
     record = yield from context.read_for_update(key)
+    # A missing key counts as an empty list.
     type_name = "list" if record is None else COLLECTION_TYPES.get(record[TYPE_AT])
     if type_name not in _READ_ALL:
         raise WrongType("The value under the key is not a list, set or sorted set.")
-    name, words = _READ_ALL[type_name]
-    members = list((yield collection_call(context.database, name, [key, *words])))
+    read_command, read_arguments = _READ_ALL[type_name]
+    members = list((yield collection_call(context.database, read_command, [key, *read_arguments])))
     if options.is_sorted:
-        members = yield from _sorted(context, members, options)
+        members = yield from _sort_members(context, members, options)
     if options.is_descending:
         members.reverse()
     values = []
     budget = context.reply_budget()
     for member in members[options.limit]:
+        # Each GET adds one value per member. The pattern "#" stands for the member itself.
         for pattern in options.get or [b"#"]:
             value = member if pattern == b"#" else (yield from _look_up(context, pattern, member))
             values.append(budget.spend(value))
@@ -80,34 +94,46 @@ def _sort(may_store: bool, context: Context, arguments: Sequence[bytes]) -> Step
         return values
     yield from ops.delete(context.database, options.store)
     for start in range(0, len(values), MEMBERS_PER_CALL_MAX):
+        # A list cannot hold null, so a missing value is stored as an empty string.
         items = [value or b"" for value in values[start : start + MEMBERS_PER_CALL_MAX]]
         yield collection_call(context.database, "rpush", [options.store, *items], context.flags)
     return len(values)
 
 
-def _sorted(context: Context, members: list[bytes], options: _Options) -> Steps[list[bytes]]:
-    rows: list[tuple[object, bytes]] = []
+def _sort_members(context: Context, members: list[bytes], options: _Options) -> Steps[list[bytes]]:
+    """Return the members in ascending order of their weights, and by their own bytes where weights are equal.
+
+    A weight is the value that the ``BY`` pattern names, or else the member. With ``ALPHA``, weights compare as bytes,
+    and missing ones come first. Otherwise they compare as numbers, and a missing one is 0.
+    """
+    weighted_members: list[tuple[object, bytes]] = []
     budget = context.reply_budget()
     for member in members:
         weight = budget.spend((yield from _look_up(context, options.by, member))) if options.by else member
         if options.is_alpha:
-            rows.append(((weight is not None, weight), member))
+            weighted_members.append(((weight is not None, weight), member))
         else:
-            rows.append((score_of(weight.lstrip(), _NOT_A_NUMBER) if weight else 0.0, member))
-    return [member for _, member in sorted(rows)]
+            weighted_members.append((score_of(weight.lstrip(), _NOT_A_NUMBER) if weight else 0.0, member))
+    return [member for _, member in sorted(weighted_members)]
 
 
 def _look_up(context: Context, pattern: bytes, member: bytes) -> Steps[bytes | None]:
-    """Return the string that ``prefix*suffix`` names for a member, or the hash field that ``prefix*suffix->field`` does."""
+    """Return the value that a pattern names for a member, or None if it is missing or has another type.
+
+    For the member ``7``, ``weight_*`` names the string ``weight_7``. ``user_*->age`` names the field ``age`` of the
+    hash ``user_7``.
+    """
     prefix, star, rest = pattern.partition(b"*")
-    suffix, _, name = rest.partition(b"->")
-    key = stored_key(prefix + member + (suffix if name else rest))
+    suffix, _, field_name = rest.partition(b"->")
+    key = stored_key(prefix + member + (suffix if field_name else rest))
     if not star or not key:
         return None
     record = yield from ops.get(context.database, key)
-    if record is None or COLLECTION_TYPES.get(record[TYPE_AT]) != ("hash" if name else None):
+    if record is None or COLLECTION_TYPES.get(record[TYPE_AT]) != ("hash" if field_name else None):
         return None
-    return (yield collection_call(context.database, "hget", [key, name])) if name else context.data_of(record)
+    return (
+        (yield collection_call(context.database, "hget", [key, field_name])) if field_name else context.data_of(record)
+    )
 
 
 command("sort", -2, "change", ONE_KEY)(partial(_sort, True))

@@ -1,4 +1,11 @@
-"""Redis' commands on strings and counters."""
+"""Redis' commands on strings and counters.
+
+Each command's function takes the client's context and the arguments after the command's name. It is a generator that
+yields operations for the store, receives their results, and returns the reply.
+
+A command that writes depending on what it has read must run *in isolation*, where all its operations are atomic
+together. Elsewhere it raises ``NeedsIsolation``, and the caller runs it again in isolation.
+"""
 
 from __future__ import annotations
 
@@ -53,11 +60,12 @@ def strlen(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("getrange", 4, "read", ONE_KEY)
 def getrange(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    """``GETRANGE key start end``: return a substring that includes both ends. Negative indexes count from the end."""
     begin, end = map(integer_of, arguments[1:])
     data = (yield from get(context, arguments)) or b""
     if end < begin < 0:
         return b""
-    begin, end = (max(place + len(data), 0) if place < 0 else place for place in (begin, end))
+    begin, end = (max(index + len(data), 0) if index < 0 else index for index in (begin, end))
     return data[begin : end + 1]
 
 
@@ -69,34 +77,46 @@ def expire_of(unit: bytes, text: bytes, name: str) -> Expire:
     return ("at", number) if unit.endswith(b"AT") else number
 
 
-def _options(words: Sequence[bytes], *allowed: bytes) -> tuple[set[bytes], tuple[bytes, bytes] | None]:
-    """Parse the options of ``SET`` or ``GETEX``. Returns their names, and the expiry option with its argument."""
+def _parse_options(words: Sequence[bytes], *allowed: bytes) -> tuple[set[bytes], tuple[bytes, bytes] | None]:
+    """Parse the options of ``SET`` or ``GETEX``: an expiry such as ``EX 10``, and the ``allowed`` flags.
+
+    Returns their names in uppercase, and the expiry option with its argument, or None. For example, ``nx ex 10`` gives
+    ``({b"NX", b"EX"}, (b"EX", b"10"))``.
+    """
     names: set[bytes] = set()
     expiry = None
-    rest = iter(words)
-    for name in map(bytes.upper, rest):
+    remaining = iter(words)
+    for name in map(bytes.upper, remaining):
         names.add(name)
-        if name in _EXPIRY_OPTIONS and (time := next(rest, None)) is not None:
-            expiry = name, time
+        if name in _EXPIRY_OPTIONS and (time_text := next(remaining, None)) is not None:
+            expiry = name, time_text
         elif name not in allowed:
             raise syntax_error()
     if len(names) > 1:
+        # All other options set the expiry, including KEEPTTL and PERSIST.
         expiry_names = names - {b"NX", b"XX", b"GET"}
         if names >= {b"NX", b"XX"} or len(expiry_names) > 1:  # options that contradict each other
             raise syntax_error()
     return names, expiry
 
 
-def _swap_string(context: Context, key: bytes, write: Call) -> Steps[bytes | None]:
-    """Apply a write, and return the string that the key had before. For a collection, ``length`` fails and undoes it."""
+def _write_and_get_old_string(context: Context, key: bytes, write: Call) -> Steps[bytes | None]:
+    """Apply a write atomically, and return the string that the key had before, or None.
+
+    If the key holds a collection, the operation ``length`` raises ``WrongType``, so that the write is not applied.
+    """
     _, results = yield from ops.atomic((), (("length", context.database, key), ("get", context.database, key), write))
     return context.data_of(results[1])
 
 
 @command("set", -3, "write", ONE_KEY)
 def set_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    """``SET key value [NX|XX] [GET] [EX|PX|EXAT|PXAT time | KEEPTTL]``.
+
+    Returns ``OK``, or null if ``NX`` or ``XX`` prevents the write. With ``GET``, returns the old string instead.
+    """
     key, data, *words = arguments
-    options, expiry = _options(words, b"NX", b"XX", b"GET", b"KEEPTTL")
+    options, expiry = _parse_options(words, b"NX", b"XX", b"GET", b"KEEPTTL")
     expire: Expire = None
     if expiry:
         expire = expire_of(*expiry, "set")
@@ -109,7 +129,7 @@ def set_(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
         presence = "present"
     call = ("set", context.database, key, value_of(data, context.flags), expire, presence)
     if b"GET" in options:
-        return (yield from _swap_string(context, key, call))
+        return (yield from _write_and_get_old_string(context, key, call))
     return OK if (yield call) else None
 
 
@@ -133,7 +153,7 @@ command("setex", 4, "write", ONE_KEY)(partial(_set_with_expiry, "setex", b"EX"))
 command("psetex", 4, "write", ONE_KEY)(partial(_set_with_expiry, "psetex", b"PX"))
 
 
-def _pairs(context: Context, arguments: Sequence[bytes], name: str) -> tuple[tuple[bytes, Value], ...]:
+def _parse_pairs(context: Context, arguments: Sequence[bytes], name: str) -> tuple[tuple[bytes, Value], ...]:
     if len(arguments) % 2:
         raise arity_error(name)
     return tuple(
@@ -143,28 +163,30 @@ def _pairs(context: Context, arguments: Sequence[bytes], name: str) -> tuple[tup
 
 @command("mset", -3, "write", (1, -1, 2))
 def mset(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    yield from ops.set_many(context.database, _pairs(context, arguments, "mset"), None)
+    yield from ops.set_many(context.database, _parse_pairs(context, arguments, "mset"), None)
     return OK
 
 
 @command("msetnx", -3, "write", (1, -1, 2))
 def msetnx(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    pairs = _pairs(context, arguments, "msetnx")
+    """``MSETNX key value ...``: set all keys if none of them exists. Returns 1 if it did."""
+    pairs = _parse_pairs(context, arguments, "msetnx")
     database = context.database
     conditions = tuple((database, ("absent", key)) for key, _ in pairs)
-    is_done, _ = yield from ops.atomic(conditions, (("set_many", database, pairs, None),))
-    return int(is_done)
+    were_all_absent, _ = yield from ops.atomic(conditions, (("set_many", database, pairs, None),))
+    return int(were_all_absent)
 
 
 @command("getdel", 2, "write", ONE_KEY)
 def getdel(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return (yield from _swap_string(context, arguments[0], ("delete", context.database, arguments[0])))
+    return (yield from _write_and_get_old_string(context, arguments[0], ("delete", context.database, arguments[0])))
 
 
 @command("getex", -2, "change", ONE_KEY)
 def getex(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    """``GETEX key [EX|PX|EXAT|PXAT time | PERSIST]``: return a string, and set or remove its expiry."""
     key, *words = arguments
-    options, expiry = _options(words, b"PERSIST")
+    options, expiry = _parse_options(words, b"PERSIST")
     if not options:
         return (yield from get(context, arguments))
     try:
@@ -173,13 +195,13 @@ def getex(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
         if (yield from ops.length(context.database, key)) is not None:  # Redis checks the key before the expiry
             raise
         return None
-    return (yield from _swap_string(context, key, ("touch", context.database, key, expire)))
+    return (yield from _write_and_get_old_string(context, key, ("touch", context.database, key, expire)))
 
 
 # --- Commands that modify a value
 
 
-def _replacing(context: Context, record: bytes | None, value: Value) -> Value:
+def _with_inherited_flags(context: Context, record: bytes | None, value: Value) -> Value:
     """Return a modified value, which stays protected from eviction if the old one was."""
     value_type, _, payload = value
     if record is None:
@@ -192,12 +214,14 @@ def _modify(context: Context, key: bytes, default: bytes, change: Callable[[byte
     """Replace a string, or ``default`` for a missing key, by ``change(string)``. Returns the new payload."""
     record = yield from context.read_for_update(key)
     old = context.data_of(record)
-    value = _replacing(context, record, change(default if old is None else old))
+    value = _with_inherited_flags(context, record, change(default if old is None else old))
     yield from ops.set(context.database, key, value, KEEP, "always")
     return value[2]
 
 
-def _add(context: Context, key: bytes, delta: int) -> Steps[object]:
+def _increment(context: Context, key: bytes, delta: int) -> Steps[object]:
+    """Add ``delta`` to the integer under a key, and return the sum. A missing key counts from 0."""
+
     def add(old: bytes) -> Value:
         number = integer_of(old) + delta
         if not INT64_MIN <= number <= INT64_MAX:
@@ -212,17 +236,17 @@ def _add(context: Context, key: bytes, delta: int) -> Steps[object]:
 
 @command("incr", 2, "change", ONE_KEY)
 def incr(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return _add(context, arguments[0], 1)
+    return _increment(context, arguments[0], 1)
 
 
 @command("decr", 2, "change", ONE_KEY)
 def decr(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return _add(context, arguments[0], -1)
+    return _increment(context, arguments[0], -1)
 
 
 @command("incrby", 3, "change", ONE_KEY)
 def incrby(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
-    return _add(context, arguments[0], integer_of(arguments[1]))
+    return _increment(context, arguments[0], integer_of(arguments[1]))
 
 
 @command("decrby", 3, "change", ONE_KEY)
@@ -230,23 +254,28 @@ def decrby(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     delta = -integer_of(arguments[1])
     if delta > INT64_MAX:
         raise ErrorReply("ERR decrement would overflow")
-    return _add(context, arguments[0], delta)
+    return _increment(context, arguments[0], delta)
 
 
 @command("incrbyfloat", 3, "multistep", ONE_KEY)
 def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    """``INCRBYFLOAT key delta``: add to a number, and return the sum as text.
+
+    The sum is computed here, with Redis' precision, and stored if no other client has changed the key meanwhile.
+    """
     key, delta = arguments
     database = context.database
     record = yield from ops.get(database, key)
     old = context.data_of(record)
     total = add_floats(b"0" if old is None else old, delta)
-    write = ("set", database, key, _replacing(context, record, float_value(total)), KEEP, "always")
+    write = ("set", database, key, _with_inherited_flags(context, record, float_value(total)), KEEP, "always")
     if (yield from ops.atomic(((database, unchanged(key, record)),), (write,)))[0]:
         return total
     try:
         # Retries would starve on a busy counter. The store's own addition never conflicts, but has only double precision.
         return float_text(repr((yield from ops.incr_float(database, key, float(delta), 0.0, None, context.flags))))
     except VALUE_ERRORS:
+        # The store cannot add to this value. In isolation, the conditional write above cannot conflict.
         raise NeedsIsolation from None
 
 
@@ -262,11 +291,16 @@ def append(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
 
 @command("setrange", 4, "change", ONE_KEY)
 def setrange(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
+    """``SETRANGE key offset part``: overwrite a part of a string, and return its new length.
+
+    A string that ends before ``offset`` is padded with zero bytes.
+    """
     key = arguments[0]
     offset = integer_of(arguments[1])
     part = arguments[2]
     if offset < 0:
         raise ErrorReply("ERR offset is out of range")
+    # Nothing is written, so a missing key is not created.
     if not part:
         return (yield from strlen(context, [key]))
     if offset + len(part) > context.limits.value_bytes_max:

@@ -1,7 +1,11 @@
 """``MULTI``, ``EXEC`` and ``WATCH``.
 
+A command runs as *steps*: a generator that yields operations for the store, receives their results, and returns the
+reply. ``WATCH`` records a *condition* for each key: that its record is still the same.
+
 Most transactions become one ``atomic`` operation. If a command has to read before it writes, or fails on the value that it
-finds, that operation changes nothing, and the transaction runs in ``isolation.py`` instead.
+finds, that operation changes nothing. The transaction then runs *in isolation* instead: ``isolation.py`` runs its
+commands on a snapshot, as it runs a script, and their writes are committed together.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ ISOLATED_TIME_MS: Final = 8_000
 
 Conditions = Sequence[tuple[int, tuple[object, ...]]]
 Queued = tuple[Command, RedisRequest]
+"""A queued command: its row in the table, called ``spec``, and the words that the client sent."""
 
 
 class Transaction:
@@ -43,14 +48,14 @@ class Transaction:
         self.has_failed = False
         self._size_bytes = 0
 
-    def add(self, row: Command, request: RedisRequest, limits: Limits) -> None:
+    def add(self, spec: Command, request: RedisRequest, limits: Limits) -> None:
         """Queue a command. Raises :class:`ErrorReply`."""
-        if row.kind == "server" and row.name not in EVALS:
-            raise ErrorReply(f"ERR Command '{row.name}' not allowed inside a transaction")
+        if spec.kind == "server" and spec.name not in EVALS:
+            raise ErrorReply(f"ERR Command '{spec.name}' not allowed inside a transaction")
         self._size_bytes += sum(map(len, request[1:]))
         if len(self.queue) >= BATCH_OPERATIONS_MAX or self._size_bytes > 2 * limits.value_bytes_max:
             raise ErrorReply("ERR the transaction is too large and will be discarded. Split it into smaller ones.")
-        self.queue.append((row, request))
+        self.queue.append((spec, request))
 
 
 @command("multi", 1, "control")
@@ -72,17 +77,20 @@ def discard(session: Session, arguments: Sequence[bytes]) -> object:
 
 @command("watch", -2, "control", ALL_KEYS)
 def watch(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
+    """``WATCH key ...``: make the next ``EXEC`` fail if one of the keys changes before then."""
     if session.transaction is not None:
         raise ErrorReply("ERR WATCH inside MULTI is not allowed")
     try:
         records = yield from ops.get_many(session.database, tuple(arguments))
     except ValueTooLarge:
+        # The values together do not fit in one reply, so read them one at a time.
         if len(arguments) == 1:
             raise
         for key in arguments:
             yield from watch(session, [key])
         return OK
     for key, record in zip(arguments, records, strict=True):
+        # Watching a key again must not hide a change since the first time.
         session.watched.setdefault((session.database, key), unchanged(key, record))
     return OK
 
@@ -95,6 +103,10 @@ def unwatch(session: Session, arguments: Sequence[bytes]) -> object:
 
 @command("exec", 1, "control")
 def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
+    """``EXEC``: run the queued commands atomically.
+
+    Returns their replies, or a null array if a watched key has changed.
+    """
     transaction = session.transaction
     if transaction is None:
         raise ErrorReply("ERR EXEC without MULTI")
@@ -103,102 +115,123 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     session.watched = {}
     if transaction.has_failed:
         raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
-    for row, request in transaction.queue:
-        if row.name == "script" and request[1].upper() == b"LOAD":  # for an EVALSHA that follows
-            _finish(row.steps(session, request[1:]), None)
-    on_data = [(row, request) for row, request in transaction.queue if row.kind != "session"]
+    for spec, request in transaction.queue:
+        if spec.name == "script" and request[1].upper() == b"LOAD":  # for an EVALSHA that follows
+            _resume_command(spec.steps(session, request[1:]), None)
+    # Commands of the kind "session", such as CLIENT SETNAME, need no store. They run here afterwards.
+    data_commands = [(spec, request) for spec, request in transaction.queue if spec.kind != "session"]
     try:
-        replies = yield from _run(session, on_data, conditions)
+        replies = yield from _run_transaction(session, data_commands, conditions)
     except InvalidArgument as error:
         raise ErrorReply(f"EXECABORT Transaction discarded because of: {error}") from error
     if replies is None:
         return NULL_ARRAY
     # The connection's state changes only now, when the transaction is known to have run.
-    for index, (row, request) in enumerate(transaction.queue):
-        if row.kind == "session":
-            replies.insert(index, _finish(row.steps(session, request[1:]), None))
-        elif row.name == "select":
-            _finish(row.steps(session, request[1:]), None)
+    for index, (spec, request) in enumerate(transaction.queue):
+        if spec.kind == "session":
+            replies.insert(index, _resume_command(spec.steps(session, request[1:]), None))
+        elif spec.name == "select":
+            # It has its reply already, but ran on a copy of the session's context.
+            _resume_command(spec.steps(session, request[1:]), None)
     return replies
 
 
-def _run(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
-    """Return the replies, or None if a watched key has changed."""
-    if any(row.name in EVALS for row, _ in queue):
+def _run_transaction(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
+    """Run queued commands as one operation if possible, and otherwise in isolation.
+
+    Returns the replies, or None if a watched key has changed.
+    """
+    if any(spec.name in EVALS for spec, _ in queue):
         return (yield from _run_with_scripts(session, queue, conditions))
-    isolated = run_isolated(session, [request for _, request in queue], conditions)
+    # A generator: nothing runs unless one of the fallbacks below yields from it.
+    isolated_steps = run_isolated(session, [request for _, request in queue], conditions)
     try:
         return (yield from _run_as_one_operation(session, queue, conditions))
     except NeedsIsolation:
-        return (yield from isolated)
+        return (yield from isolated_steps)
     except ValueTooLarge as error:
         # Retry reads in isolation: STRLEN and EXISTS read whole values for a small reply. Writes must not run again,
         # because a 0.2.0 leader has applied them.
-        if any(row.kind != "read" for row, _ in queue):
+        if any(spec.kind != "read" for spec, _ in queue):
             raise
         try:
-            return (yield from isolated)
+            return (yield from isolated_steps)
         except (ScriptLimit, ValueTooLarge):
             raise error from None
 
 
 def _run_with_scripts(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
-    """Like :func:`run_isolated`. Each script becomes ``EVALSHA``, so that its source is sent once."""
+    """Run a transaction that contains scripts in isolation. Returns the replies, or None if a watched key has changed.
+
+    Each ``EVAL`` becomes ``EVALSHA``, so that a repeated script's source is sent once. An unknown digest gets no
+    source, and fails as its own command when the transaction runs.
+    """
     scripts = session.listener.scripts
     requests = []
     sources: dict[bytes, str] = {}
-    for row, request in queue:
-        if row.name in EVALS:
-            digest = scripts.put(request[1]) if row.name == "eval" else request[1]
+    for spec, request in queue:
+        if spec.name in EVALS:
+            digest = scripts.put(request[1]) if spec.name == "eval" else request[1]
             if (source := scripts.get(digest)) is not None:
                 sources[digest] = source
-        requests.append([b"evalsha", digest, *request[2:]] if row.name in EVALS else request)
+        requests.append([b"evalsha", digest, *request[2:]] if spec.name in EVALS else request)
     try:
-        return (yield from _isolated(session, "exec_scripts", (requests, conditions, session.flags, sources)))
+        return (yield from _call_isolation(session, "exec_scripts", (requests, conditions, session.flags, sources)))
     except UnknownScript:
+        # The leader is too old to have the function exec_scripts.
         raise InvalidArgument("scripts in a transaction need django-keyspace 0.4.0. Upgrade all nodes.") from None
 
 
 def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Conditions) -> Steps[list[object] | None]:
-    """Return the replies, or None if a watched key has changed. Raises :class:`NeedsIsolation`."""
+    """Collect the single operation of each command, and apply them all in one ``atomic`` operation.
+
+    Returns the replies, or None if a watched key has changed. Raises :class:`NeedsIsolation`, with nothing changed, if
+    a command needs several operations or fails on a stored value.
+    """
+    # A copy, so that a queued SELECT affects later commands, but not yet the session.
     context = Context(session.database, session.limits, session.now_ms, flags=session.flags)
     replies: list[object] = [None] * len(queue)
-    waiting: dict[int, Steps[object]] = {}
+    steps_by_index: dict[int, Steps[object]] = {}
     calls: list[Call] = []
-    for index, (row, request) in enumerate(queue):
-        if row.kind == "multistep":
+    for index, (spec, request) in enumerate(queue):
+        if spec.kind == "multistep":
             raise NeedsIsolation
-        steps = row.steps(context, request[1:])
+        steps = spec.steps(context, request[1:])
         try:
             calls.append(next(steps))
-            waiting[index] = steps
-        except StopIteration as end:
-            replies[index] = end.value
+            steps_by_index[index] = steps
+        except StopIteration as stop:
+            # The command needs no operation, such as PING.
+            replies[index] = stop.value
         except ErrorReply as error:
             replies[index] = error
     if not calls and not conditions:
         return replies
     try:
-        is_done, results = yield from ops.atomic(conditions, tuple(calls))
+        conditions_hold, results = yield from ops.atomic(conditions, tuple(calls))
     except VALUE_ERRORS:
+        # The error has undone the whole block. In isolation, it fails only its own command, as in Redis.
         raise NeedsIsolation from None
-    if not is_done:
+    if not conditions_hold:
         return None
     budget = context.reply_budget()
     try:
-        for (index, steps), result in zip(waiting.items(), results, strict=True):
-            replies[index] = budget.spend(_finish(steps, result))
+        for (index, steps), result in zip(steps_by_index.items(), results, strict=True):
+            replies[index] = budget.spend(_resume_command(steps, result))
     except ValueTooLarge:  # the values were stored compressed
         raise dropped_reply() from None
     return replies
 
 
-def _finish(steps: Steps[object], result: object) -> object:
-    """Pass a command the result of its only operation, and return its reply."""
+def _resume_command(steps: Steps[object], result: object) -> object:
+    """Pass a command the result of its only operation, and return its reply or its error.
+
+    For a command without an operation, pass steps that have not started, and None.
+    """
     try:
         call = steps.send(result)
-    except StopIteration as end:
-        return end.value
+    except StopIteration as stop:
+        return stop.value
     except (ErrorReply, KeyspaceError) as error:
         return error_reply(error)
     raise RuntimeError(f"A command with a second operation ({call[0]}) must be of the kind 'multistep'.")
@@ -210,10 +243,14 @@ def run_isolated(
     """Run commands atomically in ``isolation.py``. Returns their replies, or None if a condition does not hold."""
     # Nodes of 0.2.0 take no flags, and write evictable records.
     arguments = (requests, conditions) if context.flags == EVICTABLE else (requests, conditions, context.flags)
-    return _isolated(context, "exec", arguments)
+    return _call_isolation(context, "exec", arguments)
 
 
-def _isolated(context: Context, function: str, arguments: Sequence[object]) -> Steps[list[object] | None]:
-    answer = yield script_call(context.database, function, arguments, library=LIBRARY, time_ms=ISOLATED_TIME_MS)
-    replies = script_result(answer, text=False)
+def _call_isolation(context: Context, method_name: str, arguments: Sequence[object]) -> Steps[list[object] | None]:
+    """Call a method of ``isolation.RedisDatabase`` as a script.
+
+    Returns the replies, or None if a watched key has changed.
+    """
+    result = yield script_call(context.database, method_name, arguments, library=LIBRARY, time_ms=ISOLATED_TIME_MS)
+    replies = script_result(result, text=False)
     return None if replies is None else [reply_from_lua(reply) for reply in replies]
