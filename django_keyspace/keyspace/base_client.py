@@ -1,5 +1,9 @@
 """The base class of the Keyspace client: batches, paging, results and statuses.
 
+As in the original, a failed method returns None, and ``client.result`` holds the statuses and rows of the last call.
+Each command has a *kind*: a write, a safe read, or a dirty read, which may be stale. A *call* is an operation for the
+store, as the tuple ``(name, *arguments)``.
+
 ``django_keyspace/keyspace/__init__.py`` has the commands themselves. Source: the original's Python API documentation.
 """
 
@@ -34,7 +38,7 @@ _SUCCESS: Final = Statuses(Status.SUCCESS)
 
 
 class _Batch:
-    """The commands between begin() and submit()."""
+    """The commands between ``begin()`` and ``submit()``. ``kind`` is empty until the first one is queued."""
 
     __slots__ = ("calls", "kind")
 
@@ -47,44 +51,49 @@ class _Batch:
 def command(
     kind: str, convert: Callable[[Any, bytes], R]
 ) -> Callable[[Callable[Concatenate[C, P], Call]], Callable[Concatenate[C, P], R | None]]:
-    """Turn a method that returns an operation into a command that runs or queues it.
+    """Turn a method that builds a call into a client method that runs the call, or queues it if a batch is open.
+
+    The new method updates ``client.result``. It returns the command's value, or None if it was queued or has failed.
 
     Arguments:
-        kind: commands of different kinds cannot be in one batch.
+        kind: ``WRITE``, ``SAFE`` or ``DIRTY``. Commands of different kinds cannot be in one batch.
         convert: converts the bytes of the command's value to the method's return value.
     """
 
     def decorate(
-        build: Callable[Concatenate[C, P], Call],
+        build_call: Callable[Concatenate[C, P], Call],
     ) -> Callable[Concatenate[C, P], R | None]:
-        @functools.wraps(build)
+        @functools.wraps(build_call)
         def method(self: C, /, *args: P.args, **kwargs: P.kwargs) -> R | None:
             try:
-                call = build(self, *args, **kwargs)
+                call = build_call(self, *args, **kwargs)
                 batch = self._batch
                 if batch is not None:
                     if batch.kind != kind:
-                        self._begin_kind(batch, kind)
+                        self._set_batch_kind(batch, kind)
                     batch.calls.append(call)
-                    self.result = self._queued
+                    self.result = self._queued_result
                     return None
-                answer = self._executes[kind](*call)
-                payload = OUTCOMES[call[0]](call, answer, self._limit_bytes)
+                reply = self._executors[kind](*call)
+                # Raises for a reply that the original counts as a failure, such as a missing key.
+                payload = OUTCOMES[call[0]](call, reply, self._limit_bytes)
             except KeyspaceError as error:
-                self._fail(error)
+                self._record_failure(error)
                 return None
-            self._succeed((call, answer), self._read_command, kind)
+            self._record_success((call, reply), self._command_row, kind)
             return convert(self, payload)
 
-        signature = inspect.signature(build)
-        shown: Any = method
-        shown.__signature__ = signature.replace(return_annotation=_SHOWN[convert])
+        # help() and the manual must show what the client method returns, not the call that it builds.
+        signature = inspect.signature(build_call)
+        untyped_method: Any = method
+        untyped_method.__signature__ = signature.replace(return_annotation=_RETURN_ANNOTATIONS[convert])
         return method
 
     return decorate
 
 
 def zero(client: BaseClient, payload: bytes) -> int:
+    """Return 0, as the original does after a successful write."""
     return _OK
 
 
@@ -96,7 +105,7 @@ def integer(client: BaseClient, payload: bytes) -> int:
     return int(payload)
 
 
-_SHOWN: Final[dict[Any, str]] = {zero: "int | None", text: "str | bytes | None", integer: "int | None"}
+_RETURN_ANNOTATIONS: Final[dict[Any, str]] = {zero: "int | None", text: "str | bytes | None", integer: "int | None"}
 
 
 class BaseClient:
@@ -120,11 +129,12 @@ class BaseClient:
         options: dict[str, Any],
     ) -> None:
         self._master = Master(nodes, options)
-        databases = self._master.limits.databases
-        if type(database) is not int or not 0 <= database < databases:
-            raise ConfigurationError(f"There is no database {database!r}: there are {databases}, numbered from 0.")
+        database_count = self._master.limits.databases
+        if type(database) is not int or not 0 <= database < database_count:
+            raise ConfigurationError(f"There is no database {database!r}: there are {database_count}, numbered from 0.")
         self.result: Result | None = None
-        self._executes: dict[str, Callable[..., Any]] = {
+        # The function that runs a call, for each kind of command.
+        self._executors: dict[str, Callable[..., Any]] = {
             WRITE: functools.partial(execute_write, self._master.execute, self._master.limits.value_bytes_max),
             SAFE: self._master.execute,
             DIRTY: self._master.execute_dirty,
@@ -133,55 +143,66 @@ class BaseClient:
         self._limit_bytes = self._limits.value_bytes_max
         self._database = database
         self._text: Callable[[bytes], Text] = to_text if decode else bytes
-        self._raises = bool(raise_errors)
+        self._raises_errors = bool(raise_errors)
         self._batch: _Batch | None = None
-        self._connectivity = self._timeout = Status.SUCCESS
-        self._queued = Result(_SUCCESS, Status.SUCCESS, Status.SUCCESS)
+        # These two statuses outlast a call: one that is refused before it is sent reports the previous ones.
+        self._connectivity_status = self._timeout_status = Status.SUCCESS
+        # Shared by all queued commands, which have no rows.
+        self._queued_result = Result(_SUCCESS, Status.SUCCESS, Status.SUCCESS)
 
-    def _read_command(self, row: tuple[Call, Any]) -> Row:
-        """Return status, key and value of a command and its answer."""
-        call, answer = row
+    def _command_row(self, call_and_reply: tuple[Call, Any]) -> Row:
+        """Return the status, key and value that ``result`` shows for a command.
+
+        The reply may be the command's error.
+        """
+        call, reply = call_and_reply
         if is_pair(call):
+            # A batch may hold a set as just its key and value.
             call = ("set", self._database, *call, None, "always")
         key = self._text(key_of(call))
         try:
-            if isinstance(answer, KeyspaceError):
-                raise answer
-            return Status.SUCCESS, key, self._text(OUTCOMES[call[0]](call, answer, self._limit_bytes))
+            if isinstance(reply, KeyspaceError):
+                raise reply
+            return Status.SUCCESS, key, self._text(OUTCOMES[call[0]](call, reply, self._limit_bytes))
         except KeyspaceError as error:
             return status_of_error(error), key, None
 
-    def _read_row(self, row: bytes | tuple[bytes, bytes]) -> Row:
+    def _listing_row(self, row: bytes | tuple[bytes, bytes]) -> Row:
         """Return status, key and value of a row of a listing."""
         if isinstance(row, bytes):
             return Status.SUCCESS, self._text(row), self._text(b"")
         return Status.SUCCESS, self._text(row[0]), self._text(row[1])
 
-    def _succeed(self, row: Any, read: Callable[[Any], Row], kind: str) -> None:
-        self._answered(kind)
-        self.result = Result(_SUCCESS, self._connectivity, self._timeout, (row,), read)
+    def _record_success(self, row: Any, convert_row: Callable[[Any], Row], kind: str) -> None:
+        """Record a result with one row.
 
-    def _answered(self, kind: str) -> None:
+        ``convert_row`` makes its status, key and value when the caller asks for them.
+        """
+        self._update_statuses(kind)
+        self.result = Result(_SUCCESS, self._connectivity_status, self._timeout_status, (row,), convert_row)
+
+    def _update_statuses(self, kind: str) -> None:
         """Update the statuses after a reply. Only a dirty read can succeed without a leader."""
-        self._timeout = Status.SUCCESS
+        self._timeout_status = Status.SUCCESS
         has_leader = kind != DIRTY or self._master.has_leader
-        self._connectivity = Status.SUCCESS if has_leader else Status.NOMASTER
+        self._connectivity_status = Status.SUCCESS if has_leader else Status.NOMASTER
 
-    def _fail(self, error: KeyspaceError) -> None:
+    def _record_failure(self, error: KeyspaceError) -> None:
         """Record an error in the result, and raise it if the client is set to raise."""
         statuses = statuses_of_error(error)
+        # They are None for an invalid argument, which says nothing about the connection.
         if statuses.connectivity is not None and statuses.timeout is not None:
-            self._connectivity = statuses.connectivity
-            self._timeout = statuses.timeout
-        self.result = Result(statuses, self._connectivity, self._timeout, error=error)
-        if self._raises:
+            self._connectivity_status = statuses.connectivity
+            self._timeout_status = statuses.timeout
+        self.result = Result(statuses, self._connectivity_status, self._timeout_status, error=error)
+        if self._raises_errors:
             raise error
 
-    def _checked(self, *call: Any) -> Call:
+    def _validate_call(self, *call: Any) -> Call:
         check_call(call, self._limits)
         return call
 
-    def _begin_kind(self, batch: _Batch, kind: str) -> None:
+    def _set_batch_kind(self, batch: _Batch, kind: str) -> None:
         """Set the batch's kind from its first command. Raises :class:`InvalidArgument` if it holds another kind."""
         if batch.calls:
             raise InvalidArgument(
@@ -191,10 +212,13 @@ class BaseClient:
 
     # ------------------------------------------------------------------------------------------- listings
 
-    def _range(
+    def _validate_range(
         self, prefix: Text, start_key: Text, count: int, skip: bool, forward: bool
     ) -> tuple[tuple[int, bytes, bytes, bool], bool]:
-        """Validate a range. Returns its database, prefix, start, skip and direction."""
+        """Validate the arguments of a listing or count.
+
+        Returns ``(database, prefix, start_key, skip)``, and ``forward``.
+        """
         if self._batch is not None:
             raise InvalidArgument(
                 "A batch cannot contain listings or counts. The batch is unchanged. Submit or cancel it first."
@@ -206,36 +230,41 @@ class BaseClient:
     def _list(
         self, kind: str, prefix: Text, start_key: Text, count: int, skip: bool, forward: bool, with_values: bool
     ) -> list[Any] | None:
-        """Return the rows of a listing: keys, or pairs of key and value. None on failure."""
-        found: list[Any] = []
-        execute = self._executes[kind]
+        """Read a listing page by page, and record it in ``result``.
+
+        Returns the keys, or pairs of key and value if ``with_values`` is true. Returns None on failure.
+        """
+        rows: list[Any] = []
+        execute = self._executors[kind]
         try:
-            range_, is_forward = self._range(prefix, start_key, count, skip, forward)
-            scan = RangeScan(*range_, forward=is_forward, limit=count or None, with_values=with_values)
+            key_range, is_forward = self._validate_range(prefix, start_key, count, skip, forward)
+            scan = RangeScan(*key_range, forward=is_forward, limit=count or None, with_values=with_values)
             for call in scan:
                 page = scan.take(execute(*call))
                 if with_values:
                     page = [(key, plain_payload(record, self._limit_bytes)) for key, record in page]
-                found += page
+                rows += page
         except KeyspaceError as error:
-            self._fail(error)
+            self._record_failure(error)
             return None
-        self._answered(kind)
-        self.result = Result(_SUCCESS, self._connectivity, self._timeout, found, self._read_row)
-        return found
+        self._update_statuses(kind)
+        self.result = Result(_SUCCESS, self._connectivity_status, self._timeout_status, rows, self._listing_row)
+        return rows
 
     def _count(self, kind: str, prefix: Text, start_key: Text, count: int, skip: bool, forward: bool) -> int | None:
-        """Return the number of rows of a listing. None on failure."""
+        """Return the number of keys in a range, and record it in ``result``. Returns None on failure."""
         try:
-            range_, is_forward = self._range(prefix, start_key, count, skip, forward)
-            total = RangeCount(*range_, forward=is_forward, limit=count or None)
-            for call in total:
-                total.take(self._executes[kind](*call))
+            key_range, is_forward = self._validate_range(prefix, start_key, count, skip, forward)
+            counter = RangeCount(*key_range, forward=is_forward, limit=count or None)
+            for call in counter:
+                counter.take(self._executors[kind](*call))
         except KeyspaceError as error:
-            self._fail(error)
+            self._record_failure(error)
             return None
-        self._succeed(total.number, lambda found: (Status.SUCCESS, self._text(b""), self._text(b"%d" % found)), kind)
-        return total.number
+        self._record_success(
+            counter.number, lambda number: (Status.SUCCESS, self._text(b""), self._text(b"%d" % number)), kind
+        )
+        return counter.number
 
     # ------------------------------------------------------------------------------------------- batches
 
@@ -250,9 +279,9 @@ class BaseClient:
             0, or ``KEYSPACE_API_ERROR`` if a batch is already open. That batch stays open.
         """
         if self._batch is not None:
-            return self._misused("A batch is already open. Submit or cancel it first.")
+            return self._report_misuse("A batch is already open. Submit or cancel it first.")
         self._batch = _Batch()
-        self.result = self._queued
+        self.result = self._queued_result
         return _OK
 
     def submit(self) -> int:
@@ -265,40 +294,46 @@ class BaseClient:
         """
         batch, self._batch = self._batch, None
         if batch is None:
-            return self._misused("There is no batch to submit. Call begin() first.")
-        answers, error = submit(self._executes[batch.kind or SAFE], batch.calls, batch.kind != WRITE, self._database)
+            return self._report_misuse("There is no batch to submit. Call begin() first.")
+        # An empty batch has no kind, and sends nothing.
+        replies, error = submit(self._executors[batch.kind or SAFE], batch.calls, batch.kind != WRITE, self._database)
         if error is None:
-            self._answered(batch.kind)
-            statuses = Statuses(Status.SUCCESS, Status.SUCCESS, self._connectivity, self._timeout)
+            self._update_statuses(batch.kind)
+            statuses = Statuses(Status.SUCCESS, Status.SUCCESS, self._connectivity_status, self._timeout_status)
         else:
             statuses = statuses_of_error(error)
-            partial = any(answer is not error for answer in answers)
-            statuses = statuses._replace(transport=Status.PARTIAL if partial else Status.FAILURE)
-        self._connectivity = self._connectivity if statuses.connectivity is None else statuses.connectivity
-        self._timeout = self._timeout if statuses.timeout is None else statuses.timeout
+            # The error that stopped the batch stands in for the reply of each command that got none.
+            is_partial = any(reply is not error for reply in replies)
+            statuses = statuses._replace(transport=Status.PARTIAL if is_partial else Status.FAILURE)
+        # None means that the previous status still applies.
+        self._connectivity_status = (
+            self._connectivity_status if statuses.connectivity is None else statuses.connectivity
+        )
+        self._timeout_status = self._timeout_status if statuses.timeout is None else statuses.timeout
         calls = batch.calls
         self.result = Result(
             statuses,
-            self._connectivity,
-            self._timeout,
+            self._connectivity_status,
+            self._timeout_status,
+            # The rows are only indexes, so that a reply is not converted until the caller reads it.
             range(len(calls)),
-            lambda row: self._read_command((calls[row], answers[row])),
+            lambda index: self._command_row((calls[index], replies[index])),
             error=error,
             of_batch=True,
         )
-        if error is not None and self._raises:
+        if error is not None and self._raises_errors:
             raise error
         return int(statuses.transport)
 
     def cancel(self) -> int:
         """Discard the batch without sending it. Returns 0, or ``KEYSPACE_API_ERROR`` without a batch."""
         if self._batch is None:
-            return self._misused("There is no batch to cancel. Call begin() first.")
+            return self._report_misuse("There is no batch to cancel. Call begin() first.")
         self._batch = None
         return _OK
 
-    def _misused(self, sentence: str) -> int:
-        self._fail(InvalidArgument(sentence))
+    def _report_misuse(self, message: str) -> int:
+        self._record_failure(InvalidArgument(message))
         return _API_ERROR
 
 

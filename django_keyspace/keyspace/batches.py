@@ -1,4 +1,7 @@
-"""Splits a batch of Keyspace commands into operations of bounded size.
+"""Splits a batch of Keyspace commands into *pieces* of bounded size, and sends each piece as one operation.
+
+A command is a *call*, the tuple ``(name, database, *arguments)``. To save time, a ``set`` may instead be just a *pair*,
+``(key, value)``. A value is ``(type, flags, payload)``.
 
 A batch is not atomic. If a piece's reply is lost, that piece may or may not have been applied, and later pieces are not sent.
 No command is applied twice.
@@ -25,8 +28,10 @@ from django_keyspace.protocol.frames import OK
 
 PIECE_CALLS: Final = 2_000
 PIECE_BYTES: Final = 4 * 1024 * 1024
-_RETURNS: Final = frozenset(name for name, row in OPERATIONS.items() if row.writes and row.bounds.returns == "records")
-"""Writes whose answers contain the old value, which may be large."""
+_WRITES_RETURNING_RECORDS: Final = frozenset(
+    name for name, row in OPERATIONS.items() if row.writes and row.bounds.returns == "records"
+)
+"""Writes whose replies contain the old value, which may be large."""
 _COMPRESSED_BYTES_MIN: Final = 8
 """No compressed payload is shorter."""
 
@@ -47,14 +52,14 @@ def submit(
     Returns:
         The result or error of each command, and the error that stopped the batch, if any.
     """
-    answers: list[Any] = []
+    results: list[Any] = []
     try:
-        for piece in _pieces(execute, calls, reads):
-            _do(execute, piece, reads, database, answers)
+        for piece in _split_into_pieces(execute, calls, reads):
+            _run_piece(execute, piece, reads, database, results)
     except KeyspaceError as error:
-        answers += [error] * (len(calls) - len(answers))
-        return answers, error
-    return answers, None
+        results += [error] * (len(calls) - len(results))
+        return results, error
+    return results, None
 
 
 def is_pair(call: Call) -> bool:
@@ -62,14 +67,18 @@ def is_pair(call: Call) -> bool:
     return type(call[0]) is bytes
 
 
-def _pieces(execute: Execute, calls: Sequence[Call], reads: bool) -> Iterator[Sequence[Call]]:
+def _split_into_pieces(execute: Execute, calls: Sequence[Call], reads: bool) -> Iterator[Sequence[Call]]:
+    """Yield the pieces of a batch in order.
+
+    All are limited in their number of calls, and pieces of writes also in bytes.
+    """
     names = {call[0] if type(call[0]) is str else "" for call in calls}  # pairs have no name
-    for begin in range(0, len(calls), PIECE_CALLS):
-        piece = calls[begin : begin + PIECE_CALLS]
+    for start in range(0, len(calls), PIECE_CALLS):
+        piece = calls[start : start + PIECE_CALLS]
         if reads:
             yield piece
         else:
-            yield from _fitting(piece, _sizes(execute, piece, names))
+            yield from _split_by_size(piece, _estimate_sizes(execute, piece, names))
 
 
 def _sent_bytes(call: Call) -> int:
@@ -79,59 +88,75 @@ def _sent_bytes(call: Call) -> int:
     return len(payload)
 
 
-def _sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence[int]:
-    """Estimate the bytes that each write sends and receives."""
+def _estimate_sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) -> Sequence[int]:
+    """Estimate the bytes that each write of a piece sends and receives.
+
+    ``names`` holds the names of all operations in the batch, with ``""`` for pairs. Some writes, such as ``remove``,
+    return the stored record. For those, this asks the store for the current lengths.
+    """
     if names == {""}:
+        # Fast path: only pairs, which need no function call each.
         sizes = [len(payload) for _, (_, _, payload) in piece]
     else:
         sizes = [_sent_bytes(call) for call in piece]
-    if names & _RETURNS:
-        returning = [index for index, call in enumerate(piece) if call[0] in _RETURNS]
-        lengths = [("length", piece[index][1], key_of(piece[index])) for index in returning]
-        for index, (_, length) in zip(returning, execute("batch", lengths) if lengths else (), strict=True):
+    if names & _WRITES_RETURNING_RECORDS:
+        returning_indexes = [index for index, call in enumerate(piece) if call[0] in _WRITES_RETURNING_RECORDS]
+        length_calls = [("length", piece[index][1], key_of(piece[index])) for index in returning_indexes]
+        for index, (_, length) in zip(
+            returning_indexes, execute("batch", length_calls) if length_calls else (), strict=True
+        ):
             length = length if type(length) is int else 0  # a missing key, or the error for a collection
             sizes[index] += length
             match piece[index]:
                 case "cas", _, (_, _, _, expected), _, _ if _COMPRESSED_BYTES_MIN <= length < len(expected):
-                    # Perhaps compressed: send it alone, so that execute_write() can compare it.
+                    # A stored value that is shorter than the expected one may be its compressed form.
+                    # execute_write() compares those only for a cas that is sent alone, which this size ensures.
                     sizes[index] += PIECE_BYTES
     return sizes
 
 
-def _fitting(piece: Sequence[Call], sizes: Sequence[int]) -> Iterator[Sequence[Call]]:
+def _split_by_size(piece: Sequence[Call], sizes: Sequence[int]) -> Iterator[Sequence[Call]]:
     """Split a piece into parts that are small enough."""
     if len(piece) > 1 and sum(sizes) > PIECE_BYTES:
         half = len(piece) // 2
-        yield from _fitting(piece[:half], sizes[:half])
-        yield from _fitting(piece[half:], sizes[half:])
+        yield from _split_by_size(piece[:half], sizes[:half])
+        yield from _split_by_size(piece[half:], sizes[half:])
     else:
         yield piece
 
 
-def _do(execute: Execute, piece: Sequence[Call], reads: bool, database: int, answers: list[Any]) -> None:
-    """Run a piece, and append its answers. Raises if any part was not answered."""
+def _run_piece(execute: Execute, piece: Sequence[Call], reads: bool, database: int, results: list[Any]) -> None:
+    """Run a piece, and append the result or error of each command to ``results``.
+
+    If the piece is refused as a whole, its halves are tried in turn where that may help, so that one command does not
+    fail the others. Other errors, such as a lost connection, are raised and stop the batch.
+    """
     try:
         if reads:
             _, read_database, _ = piece[0]
-            answers += execute("get_many", read_database, [key for _, _, key in piece])
+            results += execute("get_many", read_database, [key for _, _, key in piece])
         else:
-            answers += _write(execute, piece, database)
+            results += _run_writes(execute, piece, database)
         return
     except (LocalError, NoSpace) as error:
         if len(piece) == 1 or not _may_help_to_split(piece, error):
-            answers += [error] * len(piece)
+            results += [error] * len(piece)
             return
     half = len(piece) // 2
-    _do(execute, piece[:half], reads, database, answers)
-    _do(execute, piece[half:], reads, database, answers)
+    _run_piece(execute, piece[:half], reads, database, results)
+    _run_piece(execute, piece[half:], reads, database, results)
 
 
 def _may_help_to_split(piece: Sequence[Call], error: KeyspaceError) -> bool:
-    """Return True if a piece that had no effect can be split. Raises UnknownOutcome if it may have had an effect."""
+    """Return True if parts of a refused piece may succeed.
+
+    Raises :class:`UnknownOutcome` if it may have had an effect.
+    """
     if isinstance(error, NoSpace):
+        # A full store still accepts writes that need no space, such as deletes.
         all_need_space = all(is_pair(call) or OPERATIONS[call[0]].grows for call in piece)
         return not all_need_space
-    if isinstance(error, ValueTooLarge) and any(call[0] in _RETURNS for call in piece):
+    if isinstance(error, ValueTooLarge) and any(call[0] in _WRITES_RETURNING_RECORDS for call in piece):
         raise UnknownOutcome(
             f"The reply to {len(piece)} commands was too large. They may have been applied. Use smaller batches."
         ) from error
@@ -139,26 +164,32 @@ def _may_help_to_split(piece: Sequence[Call], error: KeyspaceError) -> bool:
     return isinstance(error, InvalidArgument)
 
 
-def _write(execute: Execute, piece: Sequence[Call], database: int) -> list[Any]:
-    """Run writes in order, merging consecutive sets into one operation."""
+def _run_writes(execute: Execute, piece: Sequence[Call], database: int) -> list[Any]:
+    """Run writes in order, and return the result or error of each.
+
+    Consecutive sets are merged into one ``set_many``, whose result counts for each of them.
+    """
+    # Fast path: the piece holds only pairs.
     if {type(call[0]) for call in piece} == {bytes}:
         return [execute("set_many", database, piece, None)] * len(piece)
-    runs: list[tuple[Call, int]] = []
+    # Each operation to send, and the number of commands that it stands for.
+    operations: list[tuple[Call, int]] = []
     for is_set, group in groupby(piece, key=_is_set):
         calls = list(group)
         if is_set:
+            # A full call is ("set", database, key, value, ...).
             pairs = [call if is_pair(call) else call[2:4] for call in calls]
-            runs.append((("set_many", database, pairs, None), len(calls)))
+            operations.append((("set_many", database, pairs, None), len(calls)))
         else:
-            runs += [(call, 1) for call in calls]
-    if len(runs) == 1:
-        call, length = runs[0]
-        return [execute(*call)] * length
-    answers: list[Any] = []
-    results = execute("batch", [call for call, _ in runs])
-    for (_, length), (word, result) in zip(runs, results, strict=True):
-        answers += [result if word == OK else error_from_code(word, result)] * length
-    return answers
+            operations += [(call, 1) for call in calls]
+    if len(operations) == 1:
+        call, command_count = operations[0]
+        return [execute(*call)] * command_count
+    results: list[Any] = []
+    replies = execute("batch", [call for call, _ in operations])
+    for (_, command_count), (status, result) in zip(operations, replies, strict=True):
+        results += [result if status == OK else error_from_code(status, result)] * command_count
+    return results
 
 
 def _is_set(call: Call) -> bool:

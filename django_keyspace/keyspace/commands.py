@@ -1,8 +1,11 @@
 """Converts the arguments, results and errors of Keyspace commands.
 
 The original has only byte strings. Here a ``str`` is stored as text and ``bytes`` as bytes, so that caches and Kyoto clients
-read the same values. Numbers that those have written are read as text. The commands follow the original's Python API
-documentation.
+read the same values. Numbers that those have written are read as text. Such values are *plain*, unlike the pickles and
+other serialized objects of a cache, which this API cannot return.
+
+A *call* is an operation for the store, as the tuple ``(name, database, *arguments)``. The commands follow the
+original's Python API documentation.
 """
 
 from __future__ import annotations
@@ -111,41 +114,54 @@ def _is_plain(record: bytes) -> bool:
     return record[TYPE_AT] in _PLAIN_TYPES and not record[FLAGS_AT] & _SIGNED
 
 
-def _sparing_objects(execute: Callable[..., Any], calls: Sequence[Call]) -> list[Call]:
-    """Turn each ``remove`` of a value that this API cannot return into a read, which then fails without deleting it."""
+def _protect_unreadable_values(execute: Callable[..., Any], calls: Sequence[Call]) -> list[Call]:
+    """Return the calls, with each ``remove`` of a value that is not plain replaced by a ``get``.
+
+    ``remove`` deletes a value and returns it. If this API cannot return it, the command must fail without deleting it,
+    which the ``get`` achieves. This reads the values first.
+    """
     removes = [call for call in calls if call[0] == "remove"]
     if not removes:
         return list(calls)
-    written: set[bytes] = set()  # what is stored under these keys now may not be what the remove finds
+    # If another call writes a key, the remove may find a different value from the one that is stored now.
+    written_keys: set[bytes] = set()
     for call in calls:
         if call[0] != "remove":
-            written.update(named_keys(call) or ())
+            written_keys.update(named_keys(call) or ())
     keys = [key for _, _, key in removes]
     _, database, _ = removes[0]
+    # The extra key at the end keeps this read out of the cache's hit ratio.
     records = zip(keys, execute("get_many", database, [*keys, UNCOUNTED_KEY]), strict=False)
-    spared = {key for key, record in records if record and not _is_plain(record)} - written
-    changed = []
+    protected_keys = {key for key, record in records if record and not _is_plain(record)} - written_keys
+    safe_calls = []
     for call in calls:
-        is_spared = call[0] == "remove" and call[2] in spared
-        changed.append(("get", *call[1:]) if is_spared else call)
-    return changed
+        is_protected = call[0] == "remove" and call[2] in protected_keys
+        safe_calls.append(("get", *call[1:]) if is_protected else call)
+    return safe_calls
 
 
 def execute_write(execute: Callable[..., Any], limit_bytes: int, name: str, *arguments: Any) -> Any:
-    """Execute a write. The store compares stored bytes, so a ``cas`` on a value that a cache has compressed is compared here."""
+    """Execute a write, and return its result. Values that a cache has stored need extra steps:
+
+    - A ``remove``, alone or in a batch, must not delete a value that it cannot return.
+    - The store compares stored bytes, so a ``cas`` fails on a compressed value even if it matches. Such a value is
+      compared here, and then swapped on condition that the record is unchanged.
+    """
     if name == "remove":
-        return execute(*_sparing_objects(execute, [(name, *arguments)])[0])
+        return execute(*_protect_unreadable_values(execute, [(name, *arguments)])[0])
     if name == "batch":
-        return execute(name, _sparing_objects(execute, arguments[0]))
-    answer = execute(name, *arguments)
+        return execute(name, _protect_unreadable_values(execute, arguments[0]))
+    result = execute(name, *arguments)
     if name == "cas":
-        database, (_, key, _, test), *rest = arguments
-        while not answer[0] and _holds(answer[1], test, limit_bytes):
-            answer = execute("cas", database, unchanged(key, answer[1]), *rest)
-    return answer
+        database, (_, key, _, expected), *value_and_expiry = arguments
+        # The result of a cas is (whether it swapped, the record that it found).
+        while not result[0] and _has_payload(result[1], expected, limit_bytes):
+            result = execute("cas", database, unchanged(key, result[1]), *value_and_expiry)
+    return result
 
 
-def _holds(record: bytes | None, payload: bytes, limit_bytes: int) -> bool:
+def _has_payload(record: bytes | None, payload: bytes, limit_bytes: int) -> bool:
+    """Return True if a record exists, is plain, and has this payload once it is decompressed."""
     return record is not None and _is_plain(record) and plain_payload(record, limit_bytes) == payload
 
 
@@ -154,22 +170,23 @@ def missing(key: bytes) -> MissingKey:
     return MissingKey(f"The key {to_text(key)!r:.80} does not exist. Nothing was changed.")
 
 
-def _present(call: Call, answer: Any, limit_bytes: int) -> bytes:
-    """Convert a result that says whether the key existed."""
-    if answer is False:
+def _require_existing_key(call: Call, result: Any, limit_bytes: int) -> bytes:
+    """Raise :class:`MissingKey` if the result says that the key did not exist. The command has no value."""
+    if result is False:
         raise missing(call[2])
     return b""
 
 
-def _old_value(call: Call, answer: Any, limit_bytes: int) -> bytes:
-    """Convert a result that is the old record, or None."""
-    if answer is None:
+def _old_value(call: Call, result: Any, limit_bytes: int) -> bytes:
+    """Return the value of the record in the result. Raises :class:`MissingKey` if there was none."""
+    if result is None:
         raise missing(call[2])
-    return plain_payload(answer, limit_bytes)
+    return plain_payload(result, limit_bytes)
 
 
-def _swapped(call: Call, answer: Any, limit_bytes: int) -> bytes:
-    swapped, record = answer
+def _new_value(call: Call, result: Any, limit_bytes: int) -> bytes:
+    """Return the value that a ``cas`` has stored. Raises if the key was missing, or had another value."""
+    swapped, record = result
     if swapped:
         value: Value = call[3]
         _, _, payload = value
@@ -179,26 +196,26 @@ def _swapped(call: Call, answer: Any, limit_bytes: int) -> bytes:
     raise ConditionFailed("The stored value does not match the test value. Nothing was changed.")
 
 
-def _number(call: Call, answer: Any, limit_bytes: int) -> bytes:
-    return b"%d" % answer
+def _number_text(call: Call, result: Any, limit_bytes: int) -> bytes:
+    return b"%d" % result
 
 
-def _done(call: Call, answer: Any, limit_bytes: int) -> bytes:
+def _no_value(call: Call, result: Any, limit_bytes: int) -> bytes:
     return b""
 
 
 OUTCOMES: Final[dict[str, Callable[[Call, Any, int], bytes]]] = {
     "get": _old_value,
-    "set": _done,
-    "cas": _swapped,
-    "incr": _number,
-    "rename": _present,
-    "delete": _present,
+    "set": _no_value,
+    "cas": _new_value,
+    "incr": _number_text,
+    "rename": _require_existing_key,
+    "delete": _require_existing_key,
     "remove": _old_value,
-    "prune": _done,
-    "set_expiry": _done,
-    "remove_expiry": _done,
-    "clear_expiries": _done,
+    "prune": _no_value,
+    "set_expiry": _no_value,
+    "remove_expiry": _no_value,
+    "clear_expiries": _no_value,
 }
 """For each operation, a function that converts its result to the command's value or error."""
 
