@@ -61,6 +61,17 @@ def test_many_workers(tmp_path: Path) -> None:
     assert min(found["Node, `request`"].values()) > 0
 
 
+def test_calls_beside_a_computing_thread(tmp_path: Path) -> None:
+    times_ms = run("computing_calls.py", tmp_path, "--only=folder")
+    assert all(row["folder"] > 0 for row in times_ms.values())
+
+
+def test_workers_that_compute(tmp_path: Path) -> None:
+    results = run("computing_workers.py", tmp_path, "--only=folder", "--servers=gunicorn", *SHORT)
+    assert results["gthread"]["folder"]["requests_per_s"] > 0
+    assert 0 <= results["gthread"]["folder"]["locked_share"] <= 1
+
+
 def test_a_whole_site(tmp_path: Path) -> None:
     found = run("whole_site.py", tmp_path, "--only=request", "--servers=gunicorn", *SHORT)
     assert min(found["gunicorn"]["request"].values()) > 0
