@@ -96,7 +96,7 @@ def test_frozen_time_counts_while_it_is_frozen_and_is_not_stored(
             put(store, b"k", b"v", 300_000)
             assert got(store, b"k") == b"v"
             assert abs(store.read("ttl", 0, b"k") - 300_000) < 10_000
-            assert not store.sweep_is_due()
+            assert store.sweep_progress() is None
             shift_ms[0] += 330_000
             assert got(store, b"k") is None
             assert store.write("set", 0, b"k", (1, 4, b"new"), 1_000, "absent") is True

@@ -66,6 +66,8 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
             else:
                 found = cursor.next()
                 visits_left -= 1
+            if context.is_out_of_time():
+                visits_left = 0
     txn.delete(PROGRESS_KEY)
     return None
 

@@ -437,7 +437,7 @@ def test_upkeep_of_a_store_that_is_not_open_does_nothing(store_folder: Path) -> 
     store.sync()
     store.mark_clean()
     store.shutdown()
-    assert (store.check_readers(), store.sweep_is_due(), store.reopen_if_replaced()) == (0, False, False)
+    assert (store.check_readers(), store.sweep_progress(), store.reopen_if_replaced()) == (0, None, False)
     assert not store_folder.exists()
 
 

@@ -141,6 +141,7 @@ def test_an_earlier_release_refuses_a_store_until_its_dropped_records_are_delete
     store.folder._boot = None
     assert got(store, b"cached") is None
     assert ask(old, "store.read('get', 0, b'cached')") == "ForeignStore"
-    assert store.recover_slice() is None
+    while store.recover_slice():
+        pass
     assert ask(old, "store.read('exists', 0, b'cached'), store.read('exists', 0, b'kept')") == "(False, True)"
     store.shutdown()

@@ -48,6 +48,12 @@ def store(tmp_path: Path) -> Iterator[Store]:
     store.shutdown()
 
 
+@pytest.fixture(autouse=True)
+def slices_have_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the number of records end a slice, even on a busy machine."""
+    monkeypatch.setattr("django_keyspace.store.store.UPKEEP_STEP_S", 600)
+
+
 def stored(store: Store) -> int:
     return int(store.read("status")["records"])
 
@@ -75,6 +81,11 @@ def test_recovery_resumes_after_a_kill(store: Store) -> None:
     progress = store.recover_slice(100)
     store._close()
     assert stored(store) == 501 and store.recovery_progress() == progress and got(store, CACHED[200]) is None
+
+
+def test_a_slice_ends_when_it_is_out_of_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_keyspace.store.store.UPKEEP_STEP_S", 0)
+    assert store.recover_slice() and stored(store) == 600
 
 
 def test_second_power_cut_drops_records_cached_during_recovery(store: Store) -> None:

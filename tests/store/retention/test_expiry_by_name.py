@@ -112,7 +112,7 @@ def test_upkeep_deletes_records_whose_expiry_has_fired(store: Store) -> None:
         store.write("set_expiry", 0, key, expiry)
 
     def upkeep() -> bool:
-        if store.sweep_is_due():
+        if store.sweep_progress():
             store.write("sweep", 100)
         return store.read("status")["expiries"] == 1
 
@@ -130,9 +130,9 @@ def test_a_sweep_ends_in_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> 
     now_ms, boot_ms = clock.wall_ms() + 2 * DAY_MS, clock.boot_ms() + 2 * DAY_MS
     monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
     monkeypatch.setattr(clock, "boot_ms", lambda: boot_ms)
-    assert store.sweep_is_due()
+    assert store.sweep_progress()
     assert [store.write("sweep", 3) for _ in range(4)] == [(1, True), (0, True), (0, False), (0, False)]
-    assert not store.sweep_is_due()
+    assert store.sweep_progress() is None
     assert store.read("status")["expiries"] == 0 and not flags(store) & META_OVERLAY
 
 
@@ -146,9 +146,9 @@ def test_a_process_with_fewer_databases_leaves_the_expiries_of_the_others(tmp_pa
     few.write("set_expiry", 1, b"k", 1)
 
     def upkeep() -> bool:
-        if few.sweep_is_due():
+        if few.sweep_progress():
             few.write("sweep", 100)
-        return few.read("status")["expiries"] == 1 and not few.sweep_is_due()
+        return few.read("status")["expiries"] == 1 and few.sweep_progress() is None
 
     await_condition(upkeep)
     few.shutdown()

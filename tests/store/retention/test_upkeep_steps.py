@@ -1,0 +1,87 @@
+"""A step of the upkeep ends when it is out of time, and the steps together still finish the work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from django_keyspace.store import Store, maintenance
+from tests.store.clocks import Clocks
+from tests.store.helpers import page_rows, put, small_options, tiny_steps
+
+KEYS = [b"%d" % number for number in range(30)]
+
+
+@pytest.fixture
+def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
+    return Clocks(monkeypatch)
+
+
+@pytest.fixture
+def store(tmp_path: Path, clocks: Clocks, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    """A store whose steps are out of time at once, as beside a thread that is in long calls into C."""
+    monkeypatch.setattr("django_keyspace.store.store.UPKEEP_STEP_S", 0)
+    monkeypatch.setattr(maintenance, "TICK_S", 600)
+    store = Store(str(tmp_path / "store"), small_options())
+    store._maintenance.start = lambda: True
+    store._maintenance.sleep = lambda pause_s: False
+    yield store
+    store.shutdown()
+
+
+@pytest.fixture(params=["timeout", "expiry of the key"])
+def expired_store(store: Store, clocks: Clocks, request: pytest.FixtureRequest) -> Store:
+    for key in KEYS:
+        if request.param == "timeout":
+            put(store, key, expire=1000)
+        else:
+            put(store, key)
+            store.write("set_expiry", 0, key, 1000)
+    clocks.advance(60_000)
+    return store
+
+
+def count_records(store: Store) -> int:
+    return store.read_transaction("test", lambda txn, environment: txn.stat(environment.databases[0])["entries"])
+
+
+def test_a_sweep_pauses_between_its_steps_until_nothing_is_due(expired_store: Store) -> None:
+    records_at_pauses = []
+    expired_store._maintenance.sleep = lambda pause_s: records_at_pauses.append(count_records(expired_store))
+    expired_store._maintenance._sweep()
+    assert records_at_pauses == list(range(len(KEYS) - 1, 0, -1))
+    assert (count_records(expired_store), expired_store.counters.expired) == (0, len(KEYS))
+
+
+def test_a_sweep_ends_when_another_process_takes_over(expired_store: Store) -> None:
+    def sweep_elsewhere(pause_s: float) -> bool:
+        expired_store.write("sweep", 1)
+        return False
+
+    expired_store._maintenance.sleep = sweep_elsewhere
+    expired_store._maintenance._sweep()
+    assert count_records(expired_store) == len(KEYS) - 2
+
+
+def test_the_logged_operation_has_no_time_limit(expired_store: Store) -> None:
+    assert expired_store.write("sweep", 100) == (len(KEYS), False)
+
+
+def test_a_sweep_leaves_the_pieces_of_a_large_value_to_later_steps(store: Store, clocks: Clocks) -> None:
+    put(store, b"page", bytes(40_000), expire=1000)
+    clocks.advance(60_000)
+    store._maintenance._sweep()
+    assert count_records(store) == 0 and len(page_rows(store)) > 10
+    store._maintenance._free_leftovers()
+    assert page_rows(store) == []
+
+
+def test_freeing_pauses_after_each_row(store: Store) -> None:
+    put(store, b"page", bytes(40_000))
+    with tiny_steps():
+        store.write("delete", 0, b"page")
+    pauses_s = []
+    store.free_leftovers(lambda pause_s: pauses_s.append(pause_s) or True)
+    assert len(pauses_s) >= 9 and page_rows(store) == []
