@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
+from decimal import Decimal
 from typing import Any, Final
 
 from django_keyspace._utils.interrupts import reraise_interrupt
@@ -11,7 +12,7 @@ from django_keyspace._utils.quoting import shown
 from django_keyspace.exceptions import InvalidArgument
 from django_keyspace.kv.aggregates import Aggregate
 from django_keyspace.kv.errors import QueryError
-from django_keyspace.kv.queries import limits
+from django_keyspace.kv.queries import decimals, limits
 from django_keyspace.kv.queries.terms import Term
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
@@ -23,6 +24,16 @@ _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "%": operator.mod,
     "**": limits.power,
 }
+_DECIMAL_OPERATORS: Final[dict[str, Callable[[Any, Any], Decimal]]] = {
+    "+": decimals.WIDE.add,
+    "-": decimals.WIDE.subtract,
+    "*": decimals.WIDE.multiply,
+    "/": decimals.divide,
+    "//": decimals.WIDE.divide_int,
+    "%": decimals.WIDE.remainder,
+    "**": decimals.power,
+}
+"""For a decimal with a decimal or an integer. Python's own operators would round the result to 28 digits."""
 
 
 class Expression(limits.Tree):
@@ -153,8 +164,10 @@ class Combined(Expression):
         left, right = self.left.evaluate(values), self.right.evaluate(values)
         if left is None or right is None:
             return None
+        is_decimal = {type(left), type(right)} in ({Decimal}, {Decimal, int})
+        operators = _DECIMAL_OPERATORS if is_decimal else _OPERATORS
         try:
-            return _OPERATORS[self.sign](left, right)
+            return operators[self.sign](left, right)
         except (TypeError, ValueError, ArithmeticError) as error:
             reraise_interrupt(error)
             raise QueryError(
