@@ -169,8 +169,8 @@ def _run_writes(execute: Execute, piece: Sequence[Call], database: int) -> list[
 
     Consecutive sets are merged into one ``set_many``, whose result counts for each of them.
     """
-    # Fast path: the piece holds only pairs.
     if {type(call[0]) for call in piece} == {bytes}:
+        # Fast path: the piece holds only pairs.
         return [execute("set_many", database, piece, None)] * len(piece)
     # Each operation to send, and the number of commands that it stands for.
     operations: list[tuple[Call, int]] = []

@@ -66,25 +66,32 @@ _FAMILIES: Final[tuple[tuple[type[KeyspaceError], type[KyotoTycoonError]], ...]]
 """kt's class for each branch of the exception tree. The first match wins."""
 
 
-def _combined(cls: type[KeyspaceError], family: type[KyotoTycoonError] | None = None) -> type[KeyspaceError]:
-    """Return a subclass of both ``cls`` and the matching class of kt."""
-    if family is None:
-        family = next(kt for branch, kt in _FAMILIES if issubclass(cls, branch))
-    if issubclass(cls, family):
-        return cls
-    if issubclass(family, cls):
-        return family
-    name = f"{'Script' if family is ScriptError else 'Kyoto'}{cls.__name__}"
-    made = globals().get(name)
-    if not isinstance(made, type) or not issubclass(made, cls):
-        facts = {"__doc__": cls.__doc__, "__module__": __name__, "code": cls.code}
-        made = globals()[name] = type(name, (family, cls), facts)
-    return made
+def _combined_class(
+    error_class: type[KeyspaceError], kt_class: type[KyotoTycoonError] | None = None
+) -> type[KeyspaceError]:
+    """Return a class that inherits from both an error class of this package and one of kt, such as ``KyotoNotANumber``.
+
+    If ``kt_class`` is None, use the one for the error's branch of the exception tree. If one of the two classes already
+    inherits from the other, no new class is needed.
+    """
+    if kt_class is None:
+        kt_class = next(candidate for branch, candidate in _FAMILIES if issubclass(error_class, branch))
+    if issubclass(error_class, kt_class):
+        return error_class
+    if issubclass(kt_class, error_class):
+        return kt_class
+    name = f"{'Script' if kt_class is ScriptError else 'Kyoto'}{error_class.__name__}"
+    # Each combined class is a global of this module, where pickle finds it by its name.
+    combined = globals().get(name)
+    if not isinstance(combined, type) or not issubclass(combined, error_class):
+        attributes = {"__doc__": error_class.__doc__, "__module__": __name__, "code": error_class.code}
+        combined = globals()[name] = type(name, (kt_class, error_class), attributes)
+    return combined
 
 
 for _cls in [*ERRORS_BY_CODE.values(), Unresponsive]:
-    _combined(_cls)
-    _combined(_cls, ScriptError)
+    _combined_class(_cls)
+    _combined_class(_cls, ScriptError)
 
 
 def as_kt_error(error: KeyspaceError, family: type[KyotoTycoonError] | None = None) -> KeyspaceError:
@@ -96,7 +103,7 @@ def as_kt_error(error: KeyspaceError, family: type[KyotoTycoonError] | None = No
     """
     if isinstance(error, family or KyotoTycoonError):
         return error
-    made = _combined(type(error), family)(*error.args)
-    made.__cause__ = error.__cause__
-    made.__traceback__ = error.__traceback__
-    return made
+    kt_error = _combined_class(type(error), family)(*error.args)
+    kt_error.__cause__ = error.__cause__
+    kt_error.__traceback__ = error.__traceback__
+    return kt_error

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _INTEGER: Final = int(ValueType.INTEGER)
 _SUFFIX_BYTES: Final = 13
 _SEARCH_ROWS: Final = 200
-_TAKEN_MAX: Final = 10_000
+_POP_ITEMS_MAX: Final = 10_000
 """The most items that one atomic operation pops."""
 
 
@@ -50,10 +50,10 @@ class Queue:
         self._prefix = self._key + b"\t"
         self._database = client._database(db)
 
-    def _do(self, conditions: Sequence[Sequence[Any]], calls: Sequence[Call]) -> bool:
+    def _apply_if(self, conditions: Sequence[Sequence[Any]], calls: Sequence[Call]) -> bool:
         """Apply calls atomically if the conditions hold. Returns True if they did."""
-        located = [(self._database, condition) for condition in conditions]
-        return bool(self._client._run_write("atomic", located, list(calls))[0])
+        database_conditions = [(self._database, condition) for condition in conditions]
+        return bool(self._client._run_write("atomic", database_conditions, list(calls))[0])
 
     # ------------------------------------------------------------------------------------------- adding
 
@@ -63,28 +63,33 @@ class Queue:
 
     def extend(self, items: Iterable[Any]) -> int:
         """Append items atomically. Returns how many."""
-        added = list(items)
-        if added:
-            self._add(added)
-        return len(added)
+        new_items = list(items)
+        if new_items:
+            self._add(new_items)
+        return len(new_items)
 
     def _add(self, items: list[Any]) -> int:
-        """Append items. Returns the last sequence number."""
-        encoded = self._client._serializer.encode_many(items)
+        """Append items, and advance the counter in the same atomic block. Returns the sequence number of the last item.
+
+        If another producer has changed the counter meanwhile, number the items again and retry.
+        """
+        encoded_items = self._client._serializer.encode_many(items)
         while True:
-            record = self._client._run_read("get", self._database, self._key)
-            last, condition = self._counter(record)
-            pairs = [(self._prefix + b"%012d" % number, value) for number, value in enumerate(encoded, last + 1)]
-            new = last + len(pairs)
+            counter_record = self._client._run_read("get", self._database, self._key)
+            last_number, counter_is_unchanged = self._parse_counter(counter_record)
+            pairs = [
+                (self._prefix + b"%012d" % number, value) for number, value in enumerate(encoded_items, last_number + 1)
+            ]
+            new_last_number = last_number + len(pairs)
             flags = 0
             expire = None
-            value = (_INTEGER, flags, b"%d" % new)
+            value = (_INTEGER, flags, b"%d" % new_last_number)
             set_counter = ("set", self._database, self._key, value, expire, "always")
             set_items = ("set_many", self._database, pairs, expire)
-            if self._do([condition], [set_counter, set_items]):
-                return new
+            if self._apply_if([counter_is_unchanged], [set_counter, set_items]):
+                return new_last_number
 
-    def _counter(self, record: bytes | None) -> tuple[int, tuple[Any, ...]]:
+    def _parse_counter(self, record: bytes | None) -> tuple[int, tuple[Any, ...]]:
         """Return the number of the last item, and the condition that no item is added meanwhile."""
         if record is None:
             return 0, ("absent", self._key)
@@ -97,49 +102,54 @@ class Queue:
 
     def pop(self, n: int = 1) -> Any:
         """Remove and return the first item, or None. If ``n`` is above 1, return a list of up to ``n`` items."""
-        return self._take(n, forward=True)
+        return self._pop(n, forward=True)
 
     def rpop(self, n: int = 1) -> Any:
         """Like :meth:`pop`, but from the end, last item first."""
-        return self._take(n, forward=False)
+        return self._pop(n, forward=False)
 
     def peek(self, n: int = 1) -> Any:
         """Return the item that :meth:`pop` would return, and leave it in the queue."""
-        rows = self._rows(check_positive("n", n), forward=True)
-        return self._answer(n, self._items(rows))
+        rows = self._read_rows(check_positive("n", n), forward=True)
+        return self._one_or_list(n, self._decode_items(rows))
 
     def rpeek(self, n: int = 1) -> Any:
         """Return the item that :meth:`rpop` would return, and leave it in the queue."""
-        rows = self._rows(check_positive("n", n), forward=False)
-        return self._answer(n, self._items(rows))
+        rows = self._read_rows(check_positive("n", n), forward=False)
+        return self._one_or_list(n, self._decode_items(rows))
 
-    def _take(self, n: int, forward: bool) -> Any:
-        left = check_positive("n", n)
-        taken: list[Any] = []
-        while left:
-            rows = self._rows(min(left, _TAKEN_MAX), forward)
-            items = self._items(rows)  # decode before deleting, so that an unreadable item stays
+    def _pop(self, n: int, forward: bool) -> Any:
+        """Remove and return up to ``n`` items from the front, or from the end if ``forward`` is false.
+
+        If another consumer takes one of the items first, nothing is deleted, and the items are read again.
+        """
+        remaining = check_positive("n", n)
+        popped: list[Any] = []
+        while remaining:
+            rows = self._read_rows(min(remaining, _POP_ITEMS_MAX), forward)
+            items = self._decode_items(rows)  # decode before deleting, so that an unreadable item stays
             if not rows:
                 break
-            if self._delete(rows):
-                taken += items
-                left -= len(rows)
-        return self._answer(n, taken)
+            if self._delete_if_unchanged(rows):
+                popped += items
+                remaining -= len(rows)
+        return self._one_or_list(n, popped)
 
-    def _delete(self, rows: list[Row]) -> bool:
+    def _delete_if_unchanged(self, rows: list[Row]) -> bool:
         """Delete items, if all of them are still there."""
         conditions = [unchanged(key, record) for key, record in rows]
-        return self._do(conditions, [("delete_many", self._database, [key for key, _ in rows])])
+        return self._apply_if(conditions, [("delete_many", self._database, [key for key, _ in rows])])
 
-    def _answer(self, n: int, items: list[Any]) -> Any:
+    def _one_or_list(self, n: int, items: list[Any]) -> Any:
+        """Return the list of items if the caller asked for several. Otherwise return the only item, or None."""
         if n > 1:
             return items
         return items[0] if items else None
 
-    def _items(self, rows: list[Row]) -> list[Any]:
+    def _decode_items(self, rows: list[Row]) -> list[Any]:
         return [self._client._decode(record) for _, record in rows]
 
-    def _rows(self, limit: int, forward: bool) -> list[Row]:
+    def _read_rows(self, limit: int, forward: bool) -> list[Row]:
         """Return the keys and records of the first or last items."""
         pages = self._client._pages(self._database, self._prefix, limit=limit, with_values=True, forward=forward)
         return [row for page in pages for row in page]
@@ -154,7 +164,7 @@ class Queue:
 
     def __bool__(self) -> bool:
         """Return True if there are items."""
-        return bool(self._rows(1, forward=True))
+        return bool(self._read_rows(1, forward=True))
 
     def remove(self, data: Any, n: int | None = None) -> int:
         """Delete the first ``n`` items that equal ``data``, or all of them. Returns how many."""
@@ -173,29 +183,31 @@ class Queue:
         for call in scan:
             page = scan.take(self._client._run_read(*call))
             matches = (row for row in page if self._client._same_value(row[1], data))
+            # Repeats if another consumer has taken some matches: later ones of this page then make up the number.
             while True:
-                wanted = None if limit is None else limit - removed
-                rows = list(islice(matches, wanted))
+                remaining = None if limit is None else limit - removed
+                rows = list(islice(matches, remaining))
                 if not rows:
                     break
-                if self._delete(rows):
+                if self._delete_if_unchanged(rows):
                     removed += len(rows)
                 else:  # another consumer has taken one of them, so delete the others one by one
-                    removed += sum(self._delete([row]) for row in rows)
+                    removed += sum(self._delete_if_unchanged([row]) for row in rows)
             if removed == limit:
                 break
         return removed
 
     def clear(self) -> int:
         """Delete all items, and restart the numbering. Returns how many items there were."""
+        # Retry if a producer changes the counter between the read and the write.
         while True:
             record = self._client._run_read("get", self._database, self._key)
-            _, condition = self._counter(record)
-            done, results = self._client._run_write(
+            _, condition = self._parse_counter(record)
+            was_cleared, results = self._client._run_write(
                 "atomic",
                 [(self._database, condition)],
                 [("prune", self._database, self._prefix), ("delete", self._database, self._key)],
             )
-            if done:
+            if was_cleared:
                 pruned, _ = results
                 return int(pruned)

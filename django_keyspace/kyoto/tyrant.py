@@ -16,8 +16,8 @@ from django_keyspace.kyoto.arguments import (
     encode_argument,
     encode_key,
     encode_prefix,
-    integer,
-    real,
+    to_float,
+    to_integer,
 )
 from django_keyspace.kyoto.base_client import Client
 from django_keyspace.kyoto.locations import HOST_DEFAULT, PORT_DEFAULT
@@ -40,7 +40,7 @@ REFUSED: Final = (9999, "miscellaneous error")
 
 
 class Pairs(dict[Any, Any]):
-    """A dict that iterates over its ``(key, value)`` pairs: both ``for key, value in found`` and ``found[key]`` work."""
+    """A dict that iterates over its items, so that both ``for key, value in pairs`` and ``pairs[key]`` work."""
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.items())
@@ -60,7 +60,7 @@ class _ClientEncoding(Encoding):
         serializer = self._client._serializer
         if serializer.value_type in (ValueType.JSON, ValueType.MSGPACK):
             return serializer.encode_stored(data)
-        return text_type_of(data), 0, serializer.checked(data)
+        return text_type_of(data), 0, serializer.check_size(data)
 
     def decode(self, record: bytes) -> bytes:
         return stored_form(record, self.value_bytes_max)[1]
@@ -103,66 +103,67 @@ class TokyoTyrant(Client):
         """The status of this client's last call for one record: a code and its text; None before the first."""
         return self._error
 
-    def _noted(self, done: bool, otherwise: tuple[int, str] = NO_RECORD) -> bool:
-        self._error = SUCCESS if done else otherwise
-        return done
+    def _record_status(self, succeeded: bool, failure_status: tuple[int, str] = NO_RECORD) -> bool:
+        """Set :attr:`error` to success or to ``failure_status``, and return ``succeeded``."""
+        self._error = SUCCESS if succeeded else failure_status
+        return succeeded
 
     # ------------------------------------------------------------------------------------------- one record
 
     def get(self, key: Any) -> Any:
         """Return the value under a key, or None."""
         record = self._get_record(self._default_db, key)
-        return self._decode(record) if self._noted(record is not None) and record is not None else None
+        return self._decode(record) if self._record_status(record is not None) and record is not None else None
 
     def get_bytes(self, key: Any) -> bytes | None:
         """Return the serialized form of the value under a key, or None."""
         stored = self._get_bytes(self._default_db, key)
-        self._noted(stored is not None)
+        self._record_status(stored is not None)
         return stored
 
     def set(self, key: Any, value: Any, no_reply: bool = False) -> bool | None:
         """Store a value. Returns True, or None with ``no_reply``."""
-        self._noted(self._set(self._default_db, key, self._encode(value), None))
+        self._record_status(self._set(self._default_db, key, self._encode(value), None))
         return None if no_reply else True
 
     def set_bytes(self, key: Any, value: Any) -> bool:
         """Store an already serialized value. Returns True."""
-        return self._noted(self._set(self._default_db, key, self._serializer.encode_stored(value), None))
+        return self._record_status(self._set(self._default_db, key, self._serializer.encode_stored(value), None))
 
     def add(self, key: Any, value: Any, encode_value: bool = True) -> bool:
         """Store a value if the key is missing. Returns whether it was stored."""
         encoded = self._value(value, encode_value)
-        return self._noted(self._set(self._default_db, key, encoded, None, "absent"), EXISTS)
+        return self._record_status(self._set(self._default_db, key, encoded, None, "absent"), EXISTS)
 
     def append(self, key: Any, value: Any, encode_value: bool = True) -> bool:
         """Append to a value, or create it. Returns True."""
-        return self._noted(self._append(self._default_db, key, self._value(value, encode_value)))
+        return self._record_status(self._append(self._default_db, key, self._value(value, encode_value)))
 
     def addshl(self, key: Any, value: Any, width: int, encode_value: bool = True) -> bool:
         """Append to a value and keep its last ``width`` bytes. A missing key gets the whole value. Returns True."""
-        width = check_positive("width", width, least=0)
-        return self._noted(self._append(self._default_db, key, self._value(value, encode_value), KEEP, width))
+        width = check_positive("width", width, minimum=0)
+        return self._record_status(self._append(self._default_db, key, self._value(value, encode_value), KEEP, width))
 
     def remove(self, key: Any) -> int:
         """Delete a key. Returns 1 if it existed, otherwise 0."""
-        return int(self._noted(self._remove(self._default_db, key)))
+        return int(self._record_status(self._remove(self._default_db, key)))
 
     def seize(self, key: Any, decode_value: bool = True) -> Any:
         """Atomically delete a key and return its value, or None."""
         value = self._seize(self._default_db, key, decode_value)
-        self._noted(value is not None)
+        self._record_status(value is not None)
         return value
 
     pop = seize
 
     def exists(self, key: Any) -> bool:
         """Return True if the key is present."""
-        return self._noted(self._exists(self._default_db, key))
+        return self._record_status(self._exists(self._default_db, key))
 
     def length(self, key: Any) -> int | None:
         """Return the size of the serialized value in bytes, or None."""
         length = self._length(self._default_db, key)
-        self._noted(length is not None)
+        self._record_status(length is not None)
         return length
 
     def get_part(self, key: Any, start: int | None = None, end: int | None = None, decode_value: bool = True) -> Any:
@@ -176,33 +177,37 @@ class TokyoTyrant(Client):
         With ``KT_BINARY``, ``start`` and ``end`` count characters, and the part is text. Otherwise they count bytes of
         the stored form, and the part is bytes.
         """
-        begin = 0 if start is None else max(check_positive("start", start, least=-(2**63)), 0)
-        length = -1 if end is None else check_positive("end", end, least=-(2**63))
+        offset = 0 if start is None else max(check_positive("start", start, minimum=-(2**63)), 0)
+        length = -1 if end is None else check_positive("end", end, minimum=-(2**63))
         record = self._get_record(self._default_db, key)
-        if not self._noted(record is not None) or record is None:
+        if not self._record_status(record is not None) or record is None:
             return False
         is_text = decode_value and self._serializer.name == KT_BINARY
-        whole = self._decode(record) if is_text else stored_form(record, self._serializer.limit_bytes)[1]
-        if not self._noted(begin < len(whole), REFUSED):
+        value = self._decode(record) if is_text else stored_form(record, self._serializer.limit_bytes)[1]
+        if not self._record_status(offset < len(value), REFUSED):
             return False
-        return whole[begin:] if length < 0 else whole[begin : begin + length]
+        return value[offset:] if length < 0 else value[offset : offset + length]
 
     def incr(self, key: Any, n: int = 1) -> int | None:
         """Add to an integer, and return the sum. A missing key counts from 0.
 
         Returns None, and changes nothing, if the value is not an integer or the sum would exceed 64 bits.
         """
-        total: int | None = self._counted("incr", key, integer("n", checked_integer("n", n)), 0)
+        total: int | None = self._increment("incr", key, to_integer("n", checked_integer("n", n)), 0)
         return total
 
     def incr_double(self, key: Any, n: float = 1.0) -> float | None:
         """Like :meth:`incr`, for floats."""
-        total: float | None = self._counted("incr_float", key, real("n", n), 0.0)
+        total: float | None = self._increment("incr_float", key, to_float("n", n), 0.0)
         return total
 
-    def _counted(self, name: str, key: Any, number: Any, default: Any) -> Any:
+    def _increment(self, operation: str, key: Any, delta: Any, default: Any) -> Any:
+        """Run ``incr`` or ``incr_float``, and set :attr:`error`.
+
+        Returns the sum, or None if the value cannot be added to.
+        """
         try:
-            total = self._run_write(name, self._default_db, encode_key(key), number, default, None, 0)
+            total = self._run_write(operation, self._default_db, encode_key(key), delta, default, None, 0)
         except (NotANumber, NumberOverflow):
             self._error = REFUSED
             return None
@@ -319,10 +324,10 @@ class TokyoTyrant(Client):
         """Like :meth:`get_range`, but return ``(key, value)`` pairs."""
         decode = self._decode if decode_values else self._stored
         limit = check_limit("max_keys", max_keys) or None
-        first = encode_prefix("start", start)
-        end = None if stop is None else encode_prefix("stop", stop)
-        scan = RangeScan(self._default_db, start=first, limit=limit, with_values=True)
-        return [(self._user_key(key), decode(record)) for key, record in self._steps(records.collect(scan, end))]
+        start_key = encode_prefix("start", start)
+        stop_key = None if stop is None else encode_prefix("stop", stop)
+        scan = RangeScan(self._default_db, start=start_key, limit=limit, with_values=True)
+        return [(self._user_key(key), decode(record)) for key, record in self._steps(records.collect(scan, stop_key))]
 
     def get_range(self, start: Any, stop: Any = None, max_keys: int = 0, decode_values: bool = True) -> dict[Any, Any]:
         """Return the records from ``start`` up to but excluding ``stop``, in key order.
@@ -389,23 +394,26 @@ class TokyoTyrant(Client):
         """
         if lock_records and lock_all:
             raise InvalidArgument("Give lock_records or lock_all, not both. Nothing was changed.")
-        full = b"" if key is None else encode_prefix("key", key)
+        encoded_key = b"" if key is None else encode_prefix("key", key)
         argument = plain_argument(self._serializer, value, encode_value)
-        answer = run_tokyo(self, self._default_db, name, full, argument)
+        result = run_tokyo(self, self._default_db, name, encoded_key, argument)
         if as_list:
-            lines = answer.rstrip(b"\n").split(b"\n") if answer else []  # scripts end each line, the last one too
-            return [self._part(line, decode_value) for line in lines]
+            lines = result.rstrip(b"\n").split(b"\n") if result else []  # scripts end each line, the last one too
+            return [self._decode_result(line, decode_value) for line in lines]
         if as_dict:
-            pairs = (line.partition(b"\t") for line in answer.split(b"\n") if line)
-            return {self._user_key(word): self._part(rest, decode_value) for word, _, rest in pairs}
+            pairs = (line.partition(b"\t") for line in result.split(b"\n") if line)
+            return {
+                self._user_key(line_key): self._decode_result(line_value, decode_value)
+                for line_key, _, line_value in pairs
+            }
         if as_int:
-            return as_integer(answer)
-        if answer in (b"true", b"false"):
-            return answer == b"true"
-        return self._part(answer, decode_value)
+            return as_integer(result)
+        if result in (b"true", b"false"):
+            return result == b"true"
+        return self._decode_result(result, decode_value)
 
-    def _part(self, answer: bytes, decode_value: bool) -> Any:
-        return self._serializer.loaded(answer) if decode_value else answer
+    def _decode_result(self, data: bytes, decode_value: bool) -> Any:
+        return self._serializer.deserialize(data) if decode_value else data
 
     def setdup(self, key: Any, value: Any, encode_value: bool = True) -> bool:
         """Return False: a key cannot have duplicate values."""
@@ -447,22 +455,24 @@ class TokyoTyrant(Client):
         Returns:
             A list of bytes; None if the command failed, or does not exist.
         """
-        arguments = [encode_argument(word) for word in (*(keys or ()), *(args or ()))]
+        arguments = [encode_argument(argument) for argument in (*(keys or ()), *(args or ()))]
         for key, value in (data or {}).items():
-            arguments += [encode_key(key), self._serializer.checked(self._serializer.dumped(value))]
+            arguments += [encode_key(key), self._serializer.check_size(self._serializer.serialize(value))]
+        # Stays set unless the command succeeds, also if it raises.
         self._error = REFUSED
         # On the wire, putcat takes one pair. Here it takes any number, like ``data``.
-        runs = pairs_of(arguments) if cmd == "putcat" and arguments else [arguments]
+        argument_lists = pairs_of(arguments) if cmd == "putcat" and arguments else [arguments]
         try:
-            for words in runs:
-                answer = self._steps(self._misc.run(cmd, list(words)))
+            for command_arguments in argument_lists:
+                results = self._steps(self._misc.run(cmd, list(command_arguments)))
         except (Refused, WrongType):
             return None
         self._error = SUCCESS
         if decode_values and cmd != "error":
-            values = slice(1, None, 2) if cmd in ("getlist", "range", "regex", "iternext") else slice(None)
-            answer[values] = map(self._serializer.loaded, answer[values])
-        return answer
+            # These commands return keys and values in turn. The others return only values.
+            value_positions = slice(1, None, 2) if cmd in ("getlist", "range", "regex", "iternext") else slice(None)
+            results[value_positions] = map(self._serializer.deserialize, results[value_positions])
+        return results
 
     def status(self) -> dict[str, Any]:
         """Return the database's statistics as a dict."""

@@ -202,8 +202,8 @@ def client(session: Session, arguments: Sequence[bytes]) -> object:
     if subcommand == b"LIST":
         now_ms = session.now_ms()
         return Verbatim("".join(_client_info_line(connected, now_ms) for connected in session.listener.sessions))
-    # These switches are accepted, but have no effect.
     if subcommand in (b"NO-EVICT", b"NO-TOUCH") and len(rest) == 1:
+        # These switches are accepted, but have no effect.
         return OK
     raise _unknown_subcommand_error("client", subcommand)
 

@@ -136,8 +136,8 @@ class RedisDatabase(OriginalsDatabase):
         """
         self.check_interrupt()
         match call:
-            # EVALSHA inside a transaction.
             case "script", *_ if self.run_script is not None:
+                # EVALSHA inside a transaction.
                 return self.run_script(call)
             # The whole run is atomic, so the operations of a block simply run in order.
             case "batch", calls:
@@ -147,8 +147,8 @@ class RedisDatabase(OriginalsDatabase):
                 return conditions_hold, [self._execute(inner_call) for inner_call in calls] if conditions_hold else 0
         name, database_number, *arguments = call
         database = self._database(database_number)
-        # The view hides the database's records at once, and the commit deletes them.
         if name == "clear":
+            # The view hides the database's records at once, and the commit deletes them.
             self._view.clear(self._environment.databases[database_number])
             self.calls.append(call)
             return None

@@ -300,8 +300,8 @@ def setrange(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     part = arguments[2]
     if offset < 0:
         raise ErrorReply("ERR offset is out of range")
-    # Nothing is written, so a missing key is not created.
     if not part:
+        # Nothing is written, so a missing key is not created.
         return (yield from strlen(context, [key]))
     if offset + len(part) > context.limits.value_bytes_max:
         raise ErrorReply("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
