@@ -48,7 +48,7 @@ class Queue:
                 f"The name of a queue can have at most {KEY_BYTES_MAX - _SUFFIX_BYTES:,} bytes, not {len(self._key):,}."
             )
         self._prefix = self._key + b"\t"
-        self._database = client._database(db)
+        self._database = client._resolve_database(db)
 
     def _apply_if(self, conditions: Sequence[Sequence[Any]], calls: Sequence[Call]) -> bool:
         """Apply calls atomically if the conditions hold. Returns True if they did."""
@@ -182,7 +182,7 @@ class Queue:
         scan = RangeScan(self._database, self._prefix, forward=forward, with_values=True, page_rows=_SEARCH_ROWS)
         for call in scan:
             page = scan.take(self._client._run_read(*call))
-            matches = (row for row in page if self._client._same_value(row[1], data))
+            matches = (row for row in page if self._client._holds_value(row[1], data))
             # Repeats if another consumer has taken some matches: later ones of this page then make up the number.
             while True:
                 remaining = None if limit is None else limit - removed

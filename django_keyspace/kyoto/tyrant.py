@@ -132,17 +132,19 @@ class TokyoTyrant(Client):
 
     def add(self, key: Any, value: Any, encode_value: bool = True) -> bool:
         """Store a value if the key is missing. Returns whether it was stored."""
-        encoded = self._value(value, encode_value)
+        encoded = self._encode_value(value, encode_value)
         return self._record_status(self._set(self._default_db, key, encoded, None, "absent"), EXISTS)
 
     def append(self, key: Any, value: Any, encode_value: bool = True) -> bool:
         """Append to a value, or create it. Returns True."""
-        return self._record_status(self._append(self._default_db, key, self._value(value, encode_value)))
+        return self._record_status(self._append(self._default_db, key, self._encode_value(value, encode_value)))
 
     def addshl(self, key: Any, value: Any, width: int, encode_value: bool = True) -> bool:
         """Append to a value and keep its last ``width`` bytes. A missing key gets the whole value. Returns True."""
         width = check_positive("width", width, minimum=0)
-        return self._record_status(self._append(self._default_db, key, self._value(value, encode_value), KEEP, width))
+        return self._record_status(
+            self._append(self._default_db, key, self._encode_value(value, encode_value), KEEP, width)
+        )
 
     def remove(self, key: Any) -> int:
         """Delete a key. Returns 1 if it existed, otherwise 0."""
@@ -322,12 +324,14 @@ class TokyoTyrant(Client):
         self, start: Any = "", stop: Any = None, max_keys: int = 0, decode_values: bool = True
     ) -> list[tuple[Any, Any]]:
         """Like :meth:`get_range`, but return ``(key, value)`` pairs."""
-        decode = self._decode if decode_values else self._stored
+        decode = self._decode if decode_values else self._serialized_value
         limit = check_limit("max_keys", max_keys) or None
         start_key = encode_prefix("start", start)
         stop_key = None if stop is None else encode_prefix("stop", stop)
         scan = RangeScan(self._default_db, start=start_key, limit=limit, with_values=True)
-        return [(self._user_key(key), decode(record)) for key, record in self._steps(records.collect(scan, stop_key))]
+        return [
+            (self._user_key(key), decode(record)) for key, record in self._run_steps(records.collect(scan, stop_key))
+        ]
 
     def get_range(self, start: Any, stop: Any = None, max_keys: int = 0, decode_values: bool = True) -> dict[Any, Any]:
         """Return the records from ``start`` up to but excluding ``stop``, in key order.
@@ -464,7 +468,7 @@ class TokyoTyrant(Client):
         argument_lists = pairs_of(arguments) if cmd == "putcat" and arguments else [arguments]
         try:
             for command_arguments in argument_lists:
-                results = self._steps(self._misc.run(cmd, list(command_arguments)))
+                results = self._run_steps(self._misc.run(cmd, list(command_arguments)))
         except (Refused, WrongType):
             return None
         self._error = SUCCESS

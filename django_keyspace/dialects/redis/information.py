@@ -1,6 +1,8 @@
 """Redis commands about the connection and the server, such as ``AUTH``, ``CLIENT`` and ``INFO``.
 
-Each command's function takes the client's session and the arguments after the command's name, and returns the reply.
+Each command's function takes the client's session and the arguments after the command's name. It returns the reply,
+or a generator that first yields operations for the store.
+
 ``session.service`` is the node that serves the client. It is None for the client that runs inside a site's process.
 ``session.listener`` holds the state that all clients share.
 """

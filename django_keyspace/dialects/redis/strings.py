@@ -1,7 +1,7 @@
 """Redis' commands on strings and counters.
 
-Each command's function takes the client's context and the arguments after the command's name. It is a generator that
-yields operations for the store, receives their results, and returns the reply.
+Each command's function takes the client's context and the arguments after the command's name. It returns a generator
+that yields operations for the store, receives their results, and returns the reply.
 
 A command that writes depending on what it has read must run *in isolation*, where all its operations are atomic
 together. Elsewhere it raises ``NeedsIsolation``, and the caller runs it again in isolation.
