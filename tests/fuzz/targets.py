@@ -248,7 +248,7 @@ class Service:
         self.connections: set[ClientConnection] = set()
         self.connections_max, self.draining = 10, False
         self.unflushed: set[ClientConnection] = set()
-        self.unauthenticated, self.outputs = UnauthenticatedConnections(), OutputBudget(monotonic)
+        self.unauthenticated, self.output_budget = UnauthenticatedConnections(), OutputBudget(monotonic)
         self.admission = WriteAdmission(self)
 
     def members(self) -> dict[str, Any]:
@@ -262,7 +262,7 @@ class Service:
         ready = list(self.unflushed)
         self.unflushed.clear()
         for connection in ready:
-            connection.group_done()
+            connection.make_progress()
 
 
 class Faults(logging.Handler):

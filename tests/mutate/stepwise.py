@@ -37,7 +37,7 @@ def wait_for_a_refused_hold(original: Any) -> Any:
                 yield write_many
         finally:
             with suppress(NoConnection):
-                orderer._call(begun.result)
+                orderer._call_on_loop(begun.result)
 
     return exclusive
 

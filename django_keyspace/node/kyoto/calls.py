@@ -28,7 +28,7 @@ Cursors = dict[bytes, CursorState]
 """The cursors of a connection, by the ids that the client chose."""
 CURSORS_MAX: Final = 1_000
 Function = Callable[["RpcCall"], Steps[Pairs]]
-_KEYS: Final = b"_"
+_KEY_PREFIX: Final = b"_"
 _NO_RECORD: Final = "There is no record under this key."
 
 
@@ -56,20 +56,21 @@ class RpcCall:
     @property
     def existing_key(self) -> bytes:
         """The key to look up. Raises :class:`Refused` for the empty key, which never exists."""
-        return _present(self.get(b"key") or None)
+        return _require_record(self.get(b"key") or None)
 
     def number(self, name: bytes, default: int | None = None) -> int | None:
-        """Return an integer argument. Raises :class:`InvalidArgument`."""
+        """Return a 64-bit integer argument, or ``default`` if it is missing. Raises :class:`InvalidArgument`."""
         text = self.arguments.get(name)
         if text is None:
             return default
         try:
-            found = int(text) if len(text) <= 20 and b"_" not in text else None
+            # int() would accept underscores between digits.
+            value = int(text) if len(text) <= 20 and b"_" not in text else None
         except ValueError:
-            found = None
-        if found is None or not INT64_MIN <= found <= INT64_MAX:
+            value = None
+        if value is None or not INT64_MIN <= value <= INT64_MAX:
             raise InvalidArgument(f"{name.decode()} must be a whole number, not {text!r:.40}. Nothing was changed.")
-        return found
+        return value
 
     def real(self, text: bytes) -> float:
         """Parse a finite float. Raises :class:`InvalidArgument`."""
@@ -104,7 +105,7 @@ class RpcCall:
     @property
     def pairs(self) -> list[tuple[bytes, bytes]]:
         """The arguments that begin with an underscore, without it."""
-        return [(name[1:], value) for name, value in self.arguments.items() if name.startswith(_KEYS)]
+        return [(name[1:], value) for name, value in self.arguments.items() if name.startswith(_KEY_PREFIX)]
 
     def bounded(self, steps: Steps[T]) -> Steps[T]:
         """Run steps that gather keys or records, up to the reply limit."""
@@ -120,10 +121,11 @@ def _expiry(record: bytes) -> Pairs:
     return {} if seconds == NEVER_S else {b"xt": b"%d" % seconds}
 
 
-def _present(found: T | None) -> T:
-    if found is None or found is False:
+def _require_record(result: T | None) -> T:
+    """Return an operation's result. Raises :class:`Refused` for None or False, which mean that there is no record."""
+    if result is None or result is False:
         raise Refused(_NO_RECORD)
-    return found
+    return result
 
 
 # --- The server
@@ -134,7 +136,7 @@ def _echo(call: RpcCall) -> Steps[Pairs]:
     yield  # never reached: makes this a generator, as its caller expects
 
 
-def _nothing(call: RpcCall) -> Steps[Pairs]:
+def _no_op(call: RpcCall) -> Steps[Pairs]:
     """No-op: only checks that the database exists."""
     call.database  # noqa: B018 - raises if there is none
     return {}
@@ -142,17 +144,17 @@ def _nothing(call: RpcCall) -> Steps[Pairs]:
 
 
 def _report(call: RpcCall) -> Steps[Pairs]:
-    return _encoded(kyoto_report.report((yield from ops.status())))
+    return _encode_names(kyoto_report.report((yield from ops.status())))
 
 
 def _status(call: RpcCall) -> Steps[Pairs]:
     database = call.database
-    number = yield from count_keys(database)
-    return _encoded(kyoto_report.status((yield from ops.status()), database, number))
+    key_count = yield from count_keys(database)
+    return _encode_names(kyoto_report.status((yield from ops.status()), database, key_count))
 
 
-def _encoded(facts: dict[str, bytes]) -> Pairs:
-    return {name.encode(): value for name, value in facts.items()}
+def _encode_names(fields: dict[str, bytes]) -> Pairs:
+    return {name.encode(): value for name, value in fields.items()}
 
 
 def _clear(call: RpcCall) -> Steps[Pairs]:
@@ -161,14 +163,16 @@ def _clear(call: RpcCall) -> Steps[Pairs]:
 
 
 def _play_script(call: RpcCall) -> Steps[Pairs]:
-    found = yield from run_script(call.get(b"name"), dict(call.pairs))
-    return {_KEYS + key: value for key, value in found.items()}
+    results = yield from run_script(call.get(b"name"), dict(call.pairs))
+    return {_KEY_PREFIX + key: value for key, value in results.items()}
 
 
 # --- One record
 
 
 def _store(presence: ops.Presence, refusal: str) -> Function:
+    """Return the call that stores a value always, or only if the key is absent or present. Otherwise it is refused."""
+
     def store(call: RpcCall) -> Steps[Pairs]:
         value = call.encoding.encode(call.get(b"value"))
         if not (yield from ops.set(call.database, call.get(b"key"), value, call.expire, presence)):
@@ -184,6 +188,10 @@ def _append(call: RpcCall) -> Steps[Pairs]:
 
 
 def _increment(call: RpcCall) -> Steps[Pairs]:
+    """Add ``num`` to an integer.
+
+    ``orig`` is the number that a missing key counts from, ``try`` to require the key, or ``set`` to store ``num``.
+    """
     orig = call.arguments.get(b"orig", b"0")
     key = call.get(b"key")
     delta = call.number(b"num")
@@ -195,6 +203,7 @@ def _increment(call: RpcCall) -> Steps[Pairs]:
 
 
 def _increment_double(call: RpcCall) -> Steps[Pairs]:
+    """Like :func:`_increment`, for a float."""
     orig = call.arguments.get(b"orig", b"0")
     key = call.get(b"key")
     delta = call.real(call.get(b"num"))
@@ -204,6 +213,7 @@ def _increment_double(call: RpcCall) -> Steps[Pairs]:
 
 
 def _cas(call: RpcCall) -> Steps[Pairs]:
+    """Replace the value with ``nval`` if it equals ``oval``. A missing argument stands for a missing record."""
     old = call.arguments.get(b"oval")
     new = call.arguments.get(b"nval")
 
@@ -217,21 +227,21 @@ def _cas(call: RpcCall) -> Steps[Pairs]:
 
 
 def _remove(call: RpcCall) -> Steps[Pairs]:
-    _present((yield from ops.delete(call.database, call.existing_key)))
+    _require_record((yield from ops.delete(call.database, call.existing_key)))
     return {}
 
 
 def _get(call: RpcCall) -> Steps[Pairs]:
-    return call.row(_present((yield from ops.get(call.database, call.existing_key))))
+    return call.row(_require_record((yield from ops.get(call.database, call.existing_key))))
 
 
 def _check(call: RpcCall) -> Steps[Pairs]:
-    record = _present((yield from ops.get(call.database, call.existing_key)))
+    record = _require_record((yield from ops.get(call.database, call.existing_key)))
     return {b"vsiz": b"%d" % len(call.encoding.decode(record)), **_expiry(record)}
 
 
 def _seize(call: RpcCall) -> Steps[Pairs]:
-    return call.row(_present((yield from ops.remove(call.database, call.existing_key))))
+    return call.row(_require_record((yield from ops.remove(call.database, call.existing_key))))
 
 
 # --- Many records
@@ -252,27 +262,29 @@ def _remove_bulk(call: RpcCall) -> Steps[Pairs]:
 
 def _get_bulk(call: RpcCall) -> Steps[Pairs]:
     rows = yield from call.bounded(records.get_many(call.database, [key for key, _ in call.pairs]))
-    values = call.encoding.reply_budget().collect((_KEYS + key, call.encoding.decode(record)) for key, record in rows)
+    values = call.encoding.reply_budget().collect(
+        (_KEY_PREFIX + key, call.encoding.decode(record)) for key, record in rows
+    )
     return {b"num": b"%d" % len(rows), **dict(values)}
 
 
-def _numbered(keys: Sequence[bytes]) -> Pairs:
-    return {b"num": b"%d" % len(keys), **{_KEYS + key: b"%d" % place for place, key in enumerate(keys)}}
+def _numbered_keys(keys: Sequence[bytes]) -> Pairs:
+    return {b"num": b"%d" % len(keys), **{_KEY_PREFIX + key: b"%d" % position for position, key in enumerate(keys)}}
 
 
 def _match_prefix(call: RpcCall) -> Steps[Pairs]:
     scan = RangeScan(call.database, call.get(b"prefix"), limit=call.limit)
-    return _numbered((yield from call.bounded(records.collect(scan))))
+    return _numbered_keys((yield from call.bounded(records.collect(scan))))
 
 
 def _match_regex(call: RpcCall) -> Steps[Pairs]:
-    return _numbered((yield from call.bounded(match_regex(call.database, b"", call.get(b"regex"), call.limit))))
+    return _numbered_keys((yield from call.bounded(match_regex(call.database, b"", call.get(b"regex"), call.limit))))
 
 
 def _match_similar(call: RpcCall) -> Steps[Pairs]:
     distance = call.number(b"range", 1)
     rows = yield from call.bounded(match_similar(call.database, b"", call.get(b"origin"), distance or 0, call.limit))
-    return {b"num": b"%d" % len(rows), **{_KEYS + key: b"%d" % edits for edits, key in rows}}
+    return {b"num": b"%d" % len(rows), **{_KEY_PREFIX + key: b"%d" % edits for edits, key in rows}}
 
 
 # --- Cursors
@@ -284,7 +296,7 @@ def _jump(forward: bool) -> Function:
         if name not in call.cursors and len(call.cursors) >= CURSORS_MAX:
             raise Overloaded(f"A connection can have at most {CURSORS_MAX:,} cursors. Delete some with cur_delete.")
         cursor = call.cursors[name] = CursorState(call.database)
-        _present((yield from cursor.jump(call.arguments.get(b"key", b""), forward)))
+        _require_record((yield from cursor.jump(call.arguments.get(b"key", b""), forward)))
         return {}
 
     return jump
@@ -299,16 +311,18 @@ def _cursor(call: RpcCall) -> CursorState:
 
 def _step(forward: bool) -> Function:
     def step(call: RpcCall) -> Steps[Pairs]:
-        _present((yield from _cursor(call).step(forward)))
+        _require_record((yield from _cursor(call).step(forward)))
         return {}
 
     return step
 
 
 def _cur_get(*names: bytes) -> Function:
+    """Return a call that reads these fields of the record at a cursor. With ``step``, the cursor then moves on."""
+
     def get(call: RpcCall) -> Steps[Pairs]:
         cursor = _cursor(call)
-        key, record = _present((yield from cursor.row()))
+        key, record = _require_record((yield from cursor.row()))
         if b"step" in call.arguments:
             yield from cursor.step(forward=True)
         row = {b"key": key, **call.row(record)}
@@ -320,14 +334,14 @@ def _cur_get(*names: bytes) -> Function:
 def _cur_set_value(call: RpcCall) -> Steps[Pairs]:
     cursor = _cursor(call)
     value = call.encoding.encode(call.get(b"value"))
-    _present((yield from cursor.set_value(value, call.expire)))
+    _require_record((yield from cursor.set_value(value, call.expire)))
     if b"step" in call.arguments:
         yield from cursor.step(forward=True)
     return {}
 
 
 def _cur_remove(call: RpcCall) -> Steps[Pairs]:
-    _present((yield from _cursor(call).remove()))
+    _require_record((yield from _cursor(call).remove()))
     return {}
 
 
@@ -336,7 +350,7 @@ def _cur_seize(call: RpcCall) -> Steps[Pairs]:
         return {b"key": key, **call.row(record)}
 
     seized = yield from _cursor(call).seize(reply)
-    return _present(seized)
+    return _require_record(seized)
 
 
 def _cur_delete(call: RpcCall) -> Steps[Pairs]:
@@ -347,13 +361,13 @@ def _cur_delete(call: RpcCall) -> Steps[Pairs]:
 
 
 CALLS: Final[dict[str, Function]] = {
-    "void": _nothing,
+    "void": _no_op,
     "echo": _echo,
     "report": _report,
     "status": _status,
     "clear": _clear,
-    "synchronize": _nothing,
-    "vacuum": _nothing,
+    "synchronize": _no_op,
+    "vacuum": _no_op,
     "play_script": _play_script,
     "set": _store("always", ""),
     "add": _store("absent", "There is a record under this key already. Nothing was changed."),

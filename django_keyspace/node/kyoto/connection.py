@@ -1,4 +1,8 @@
-"""The connection of a Kyoto Tycoon or Tokyo Tyrant client. Requests run one at a time."""
+"""The connection of a Kyoto Tycoon or Tokyo Tyrant client. Requests run one at a time.
+
+Both protocols have *silent writes*, which get no reply. A client cannot wait for those, so the node does: a request
+with a reply starts only after the silent writes that were counted before it, on any connection of the listener.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,11 @@ class SilentWrites:
     """Counts the writes without a reply, over all connections of a listener.
 
     A client may send such a write on one connection and read the key on another, so later requests wait for it.
+
+    Attributes:
+        begun: how many have started, or are next in line on their connection.
+        ended: how many of those have finished, or were dropped.
+        waiting: the connections to wake when another one ends.
     """
 
     def __init__(self) -> None:
@@ -55,109 +64,122 @@ class DialectConnection(BaseConnection):
     """Serves one client.
 
     Arguments:
-        make: creates the parser of the client's protocol.
-        silent: the counters of the listener.
+        make_dialect: creates the parser of the client's protocol.
+        silent_writes: the counters of the listener.
     """
 
     def __init__(
         self,
-        make: Callable[[Service], Dialect],
-        silent: SilentWrites,
+        make_dialect: Callable[[Service], Dialect],
+        silent_writes: SilentWrites,
         service: Service,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         super().__init__(service, loop)
-        self._dialect = make(service)
+        self._dialect = make_dialect(service)
         self._runner = StepRunner(service, self, loop)
         self._backlog: deque[Request] = deque()
-        self._silent = silent
-        self._waits_for: int | None = None
-        self._announced = 0  # silent writes at the front of the backlog, which count as begun
+        self._silent_writes = silent_writes
+        self._silent_writes_to_await: int | None = None
+        self._counted_in_backlog = 0  # silent writes at the front of the backlog, which count as begun
+        # Whether the request in flight has a reply.
         self._owes_reply = False
 
     def client_hello(self) -> ClientHello:
         """Describe the client by its protocol."""
         return ClientHello(site=f"({self._dialect.name})")
 
-    def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Pass each operation to ``note``, or stop doing so if it is None."""
-        self._runner.note = note
+    def watch(self, observer: Callable[[Any], None] | None) -> None:
+        """Pass each operation to ``observer``, or stop doing so if it is None."""
+        self._runner.observer = observer
 
-    def _opened(self) -> None:
+    def _on_open(self) -> None:
         self._admit()
 
     def data_received(self, data: bytes) -> None:
-        """Serve the requests that are complete."""
+        """Add the complete requests to the backlog, and schedule serving them."""
         if self._input_ended:
             return
         for request in self._dialect.feed(data):
-            if request.is_silent and self._announced == len(self._backlog) and not self._owes_reply:
-                self._announced += 1
-                self._silent.begun += 1
+            # Count a silent write on arrival only if no request with a reply is ahead of it. Such a request
+            # could otherwise wait for the write behind it.
+            if request.is_silent and self._counted_in_backlog == len(self._backlog) and not self._owes_reply:
+                self._counted_in_backlog += 1
+                self._silent_writes.begun += 1
             self._backlog.append(request)
         self._input_ended = self._dialect.is_over
         # Deferred until all sockets are read: an earlier silent write may be waiting on another one.
-        self._loop.call_soon(self.group_done)
+        self._loop.call_soon(self.make_progress)
 
     def _serve_backlog(self) -> None:
+        """Start the requests in order, each after the previous one has finished."""
         while self._backlog and not self._in_flight and self._may_start(self._backlog[0]):
             request = self._backlog.popleft()
             began_s = perf_counter()
-            if self._announced:
-                self._announced -= 1
+            # Count a silent write as begun, unless data_received() has done so.
+            if self._counted_in_backlog:
+                self._counted_in_backlog -= 1
             elif request.is_silent:
-                self._silent.begun += 1
+                self._silent_writes.begun += 1
             self._in_flight = 1
             self._owes_reply = not request.is_silent
-            self._waits_for = None
-            self._runner.run(request.steps, request.size_bytes, self._reply, is_silent=request.is_silent)
-            self._served(began_s)
+            self._silent_writes_to_await = None
+            self._runner.run(request.steps, request.size_bytes, self._on_request_done, is_silent=request.is_silent)
+            self._charge_turn(began_s)
 
     def _may_start(self, request: Request) -> bool:
+        """Return whether the next request may start. One with a reply waits for the silent writes begun so far."""
         if request.is_silent:  # it adds no output, and other connections may be waiting for it
             return True
-        if self._waits_for is None:
-            self._waits_for = self._silent.begun
-        if self._silent.ended < self._waits_for:
-            self._silent.waiting.add(self)
+        # Fixed at the first check, so that later silent writes cannot postpone the request forever.
+        if self._silent_writes_to_await is None:
+            self._silent_writes_to_await = self._silent_writes.begun
+        if self._silent_writes.ended < self._silent_writes_to_await:
+            self._silent_writes.waiting.add(self)
             return False
         return self._may_serve()
 
-    def _reply(self, reply: object) -> None:
+    def _on_request_done(self, reply: object) -> None:
+        """Queue the reply to the request in flight, or count a silent write as ended.
+
+        ``reply`` is the encoded reply, or the unexpected exception that the request has raised.
+        """
         if not isinstance(reply, bytes):
             logger.error("Unexpected error in a %s request", self._dialect.name, exc_info=cast("Exception", reply))
             reply = self._dialect.refusal(KeyspaceError("The node failed. See its log."))
+        # A large reply is refused if memory is short, but only if the request has not written anything.
         elif len(reply) > OUTPUT_BYTES_HIGH and not self._runner.has_written:
             try:
-                self._service.outputs.require_room(len(reply))
+                self._service.output_budget.require_room(len(reply))
             except Overloaded as error:
                 reply = self._dialect.refusal(error)
         if self._owes_reply:
-            self._put(reply)
+            self._queue_output(reply)
         else:
             self._end_silent_writes(1)
         self._in_flight = 0
         self._owes_reply = False
 
     def _end_silent_writes(self, number: int) -> None:
-        self._silent.ended += number
-        while number and self._silent.waiting:
-            self._loop.call_soon(self._silent.waiting.pop().group_done)
+        """Count silent writes as ended, and let the waiting connections check again."""
+        self._silent_writes.ended += number
+        while number and self._silent_writes.waiting:
+            self._loop.call_soon(self._silent_writes.waiting.pop().make_progress)
 
     def _has_backlog(self) -> bool:
         return bool(self._backlog)
 
     def _drop_backlog(self) -> None:
         self._backlog.clear()
-        self._end_silent_writes(self._announced)
-        self._announced = 0
+        self._end_silent_writes(self._counted_in_backlog)
+        self._counted_in_backlog = 0
 
     def _closing_message(self, reason: KeyspaceError) -> bytes:
         return self._dialect.refusal(reason) if isinstance(reason, Overloaded) else b""
 
 
 def dialect_factory(
-    make: Callable[[Service], Dialect], service: Service, loop: asyncio.AbstractEventLoop
+    make_dialect: Callable[[Service], Dialect], service: Service, loop: asyncio.AbstractEventLoop
 ) -> Callable[[], DialectConnection]:
     """Return the protocol factory of a listener."""
-    return partial(DialectConnection, make, SilentWrites(), service, loop)
+    return partial(DialectConnection, make_dialect, SilentWrites(), service, loop)

@@ -35,9 +35,9 @@ class Request(NamedTuple):
     is_silent: bool = False
 
 
-def at_once(answer: bytes) -> Steps[bytes]:
+def at_once(reply: bytes) -> Steps[bytes]:
     """Return the steps of a request that needs no operation."""
-    return answer
+    return reply
     yield  # never reached: makes this a generator, as its caller expects
 
 
@@ -54,62 +54,66 @@ class Feeder:
 
     def __init__(self, parser: Reading, refusal: Callable[[KeyspaceError], bytes]) -> None:
         self._parser = parser
-        self._refusal = refusal
+        self._encode_refusal = refusal
         self._buffer = bytearray()
-        self._wanted: Any = next(parser)
+        self._last_yielded: Any = next(parser)
         self.is_over = False
 
     def feed(self, data: bytes) -> list[Request]:
-        """Parse received bytes, and return the complete requests."""
-        found: list[Request] = []
+        """Parse received bytes, and return the complete requests.
+
+        If the parser raises an error, a last request is added, whose reply is that error.
+        """
+        requests: list[Request] = []
         if self.is_over:
-            return found
+            return requests
         self._buffer += data
         try:
             while True:
-                wanted = self._wanted
-                if isinstance(wanted, Request):
-                    found.append(wanted)
-                    self._wanted = next(self._parser)
+                yielded = self._last_yielded
+                if isinstance(yielded, Request):
+                    requests.append(yielded)
+                    self._last_yielded = next(self._parser)
                     continue
-                size = wanted if isinstance(wanted, int) else self._find(wanted)
+                # The parser needs either a number of bytes, or everything through a delimiter.
+                size = yielded if isinstance(yielded, int) else self._length_through(yielded)
                 if size is None or len(self._buffer) < size:
-                    return found
+                    return requests
                 piece = bytes(self._buffer[:size])
                 del self._buffer[:size]
-                self._wanted = self._parser.send(piece)
+                self._last_yielded = self._parser.send(piece)
         except StopIteration:
             pass
         except KeyspaceError as error:
-            found.append(Request(at_once(self._refusal(error))))
+            requests.append(Request(at_once(self._encode_refusal(error))))
         self.is_over = True
         self._buffer.clear()
-        return found
+        return requests
 
-    def _find(self, mark: bytes) -> int | None:
+    def _length_through(self, delimiter: bytes) -> int | None:
         """Return the length up to and including a delimiter, or None if it has not arrived."""
-        place = self._buffer.find(mark, 0, HEAD_BYTES_MAX)
-        if place < 0:
+        offset = self._buffer.find(delimiter, 0, HEAD_BYTES_MAX)
+        if offset < 0:
             if len(self._buffer) >= HEAD_BYTES_MAX:
                 raise ProtocolError(f"The request's headers exceed {HEAD_BYTES_MAX:,} bytes.")
             return None
-        return place + len(mark)
+        return offset + len(delimiter)
 
 
 class Budget:
     """Limits the total size of a request.
 
     Arguments:
-        most: the limit in bytes.
+        limit_bytes: the limit.
     """
 
-    def __init__(self, most: int) -> None:
-        self._left = self._most = most
+    def __init__(self, limit_bytes: int) -> None:
+        self._remaining_bytes = self._limit_bytes = limit_bytes
 
     @property
     def used(self) -> int:
         """The bytes read so far."""
-        return self._most - self._left
+        return self._limit_bytes - self._remaining_bytes
 
     def read(self, size: int) -> Reading:
         """Read ``size`` bytes. Raises :class:`ProtocolError` above the limit."""
@@ -118,9 +122,9 @@ class Budget:
 
     def take(self, size: int) -> None:
         """Count bytes that are about to be read. Raises :class:`ProtocolError` above the limit."""
-        if not 0 <= size <= self._left:
-            raise ProtocolError(f"A request can have at most {self._most:,} bytes. Nothing was changed.")
-        self._left -= size
+        if not 0 <= size <= self._remaining_bytes:
+            raise ProtocolError(f"A request can have at most {self._limit_bytes:,} bytes. Nothing was changed.")
+        self._remaining_bytes -= size
 
     def check_count(self, number: int) -> int:
         """Validate a request's record count. Raises :class:`ProtocolError` above the limit."""

@@ -26,15 +26,16 @@ async def listen_for_kyoto(server: Server) -> list[tuple[str, str]]:
     """
     config = server.config
     loop = asyncio.get_running_loop()
-    facts = []
-    for word, make in _DIALECTS.items():
-        place: tuple[str, int] | None = getattr(config, word)
-        if place is None:
+    listeners = []
+    for flag, make_dialect in _DIALECTS.items():
+        host_and_port: tuple[str, int] | None = getattr(config, flag)
+        if host_and_port is None:
             continue
-        address = await server.listen_for(dialect_factory(make, server, loop), place, f"--{word}")
+        address = await server.listen_for(dialect_factory(make_dialect, server, loop), host_and_port, f"--{flag}")
+        # Only client certificates, which need a CA, can keep strangers off this port.
         if config.secret is not None and config.tls_ca is None:
             logger.warning(
-                "The port %s (--%s) is not protected by the secret: its protocol has no authentication", address, word
+                "The port %s (--%s) is not protected by the secret: its protocol has no authentication", address, flag
             )
-        facts.append((word, f"{address}{' (TLS)' if config.tls_cert else ''}"))
-    return facts
+        listeners.append((flag, f"{address}{' (TLS)' if config.tls_cert else ''}"))
+    return listeners

@@ -1,4 +1,8 @@
-"""Tokyo Tyrant's binary protocol. All numbers are big-endian, and each reply begins with a code: 0 for success."""
+"""Tokyo Tyrant's binary protocol. All numbers are big-endian, and each reply begins with a code: 0 for success.
+
+A request is a magic byte, the command's number, and its arguments: first *numbers*, and then strings of bytes, called
+*parts*. A command's function gets both. It yields operations, and returns its reply without the code.
+"""
 
 from __future__ import annotations
 
@@ -45,38 +49,43 @@ class TyrantDialect:
         self.encoding = Encoding(limits.value_bytes_max)
         self.misc = MiscCommands(DATABASE, self.encoding)
         self._request_bytes_max = request_bytes_max
-        self._feeder = Feeder(self._requests(), self.refusal)
+        self._feeder = Feeder(self._parse_requests(), self.refusal)
         self.is_over = False
 
     def feed(self, data: bytes) -> list[Request]:
         """Parse received bytes, and return the complete requests."""
-        found = self._feeder.feed(data)
+        requests = self._feeder.feed(data)
         self.is_over = self._feeder.is_over
-        return found
+        return requests
 
     def refusal(self, error: KeyspaceError) -> bytes:
         """Encode an error reply."""
         return FAILED
 
-    def _requests(self) -> Reading:
+    def _parse_requests(self) -> Reading:
+        """Parse requests until an unknown one arrives. Yields a number to receive that many bytes, and each request."""
         while True:
-            magic, number = yield 2
-            command = _COMMANDS.get(number)
+            magic, command_number = yield 2
+            command = _COMMANDS.get(command_number)
             if magic != MAGIC or command is None:
                 # An unknown request has an unknown length, so the rest of the stream cannot be parsed.
-                yield Request(self._guarded(_unknown()))
+                yield Request(self._run_and_encode(_refuse_unknown()))
                 return
             budget = Budget(self._request_bytes_max)
             numbers, parts = yield from command.read(budget)
-            steps = self._guarded(command.function(self, numbers, parts), _FAILURES.get(number, FAILED))
-            yield Request(steps, budget.used, is_silent=number == _PUT_SILENTLY)
+            steps = self._run_and_encode(command.function(self, numbers, parts), _FAILURES.get(command_number, FAILED))
+            yield Request(steps, budget.used, is_silent=command_number == _PUT_SILENTLY)
 
-    def _guarded(self, steps: Steps[bytes], failure: bytes = FAILED) -> Steps[bytes]:
+    def _run_and_encode(self, steps: Steps[bytes], failure_reply: bytes = FAILED) -> Steps[bytes]:
+        """Run a command, and return its reply with the code, or ``failure_reply`` if it fails.
+
+        An empty ``failure_reply`` marks a command that has no reply at all.
+        """
         try:
-            answer = OK + (yield from steps)
+            reply = OK + (yield from steps)
         except (Refused, KeyspaceError):
-            return failure
-        return answer if failure else b""
+            return failure_reply
+        return reply if failure_reply else b""
 
 
 class _Command:
@@ -95,10 +104,13 @@ class _Command:
         self._has_list = has_list
 
     def read(self, budget: Budget) -> Reading:
-        """Read what follows the command's number. Returns its numbers and its parts."""
-        head = unpack(f"!{self._layout}", (yield from budget.read(calcsize(f"!{self._layout}"))))
-        sizes = [number for kind, number in zip(self._layout, head, strict=True) if kind == "I"]
-        numbers = tuple(number for kind, number in zip(self._layout, head, strict=True) if kind != "I")
+        """Read what follows the command's number. Returns its numbers and its parts.
+
+        With the layout ``"IIi"``, the request begins with two sizes and a number, and two parts of those sizes follow.
+        """
+        fields = unpack(f"!{self._layout}", (yield from budget.read(calcsize(f"!{self._layout}"))))
+        sizes = [number for kind, number in zip(self._layout, fields, strict=True) if kind == "I"]
+        numbers = tuple(number for kind, number in zip(self._layout, fields, strict=True) if kind != "I")
         parts = []
         for size in sizes[:-1] if self._has_list else sizes:
             parts.append((yield from budget.read(size)))
@@ -108,17 +120,17 @@ class _Command:
         return numbers, parts
 
 
-def _unknown() -> Steps[bytes]:
+def _refuse_unknown() -> Steps[bytes]:
     raise Refused("There is no such command.")
     yield  # never reached: makes this a generator, as its caller expects
 
 
-def _sized(data: bytes) -> bytes:
+def _pack_with_size(data: bytes) -> bytes:
     return pack("!I", len(data)) + data
 
 
-def _list(parts: list[bytes]) -> bytes:
-    return b"".join([pack("!I", len(parts)), *map(_sized, parts)])
+def _pack_list(parts: list[bytes]) -> bytes:
+    return b"".join([pack("!I", len(parts)), *map(_pack_with_size, parts)])
 
 
 def _as_misc(name: str, reply: Callable[[bytes], bytes] | None = None) -> Function:
@@ -138,27 +150,28 @@ def _put_shifted(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[b
     if width < 0:
         raise Refused("The width is negative.")
 
-    def change(old: bytes | None) -> Value:
-        whole = dialect.encoding.decode(old) + data if old else data
-        return dialect.encoding.encode(whole[max(len(whole) - width, 0) :])
+    def change(old_record: bytes | None) -> Value:
+        combined = dialect.encoding.decode(old_record) + data if old_record else data
+        return dialect.encoding.encode(combined[max(len(combined) - width, 0) :])
 
     yield from records.modify(DATABASE, key, change, "keep")
     return b""
 
 
 def _get_many(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+    """Return the number of records that exist, followed by each one's sizes, key and value."""
     rows = []
-    reply = dialect.encoding.reply_budget()
+    reply_budget = dialect.encoding.reply_budget()
     for key, record in (yield from dialect.encoding.reply_budget().run(records.get_many(DATABASE, parts))):
-        data = reply.spend(dialect.encoding.decode(record))
-        rows.append(pack("!II", len(key), len(data)) + key + data)
+        value = reply_budget.spend(dialect.encoding.decode(record))
+        rows.append(pack("!II", len(key), len(value)) + key + value)
     return b"".join([pack("!I", len(rows)), *rows])
 
 
-def _keys(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
+def _keys_with_prefix(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     (limit,) = numbers
     scan = RangeScan(DATABASE, parts[0], limit=None if limit < 0 else limit)
-    return _list((yield from dialect.encoding.reply_budget().run(records.collect(scan))))
+    return _pack_list((yield from dialect.encoding.reply_budget().run(records.collect(scan))))
 
 
 def _add_integer(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
@@ -178,15 +191,15 @@ def _add_float(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[byt
 def _run_script(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     name, key, value = parts
     call = script_call(DATABASE, name.decode(errors="replace"), [key, value], library="tokyo")
-    answer = script_result((yield call), text=False)
-    if answer is None:
+    result = script_result((yield call), text=False)
+    if result is None:
         raise Refused("The function returned nothing.")
-    return _sized(records.lua_text(answer))
+    return _pack_with_size(records.lua_text(result))
 
 
 def _unsupported(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     """Refuse ``copy``, ``restore`` and ``setmst``."""
-    return _unknown()
+    return _refuse_unknown()
 
 
 def _count(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
@@ -198,14 +211,14 @@ def _bytes_used(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[by
 
 
 def _status(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
-    number = yield from count_keys(DATABASE)
-    facts = kyoto_report.tyrant_status((yield from ops.status()), DATABASE, number)
-    return _sized("".join(f"{name}\t{value}\n" for name, value in facts.items()).encode())
+    key_count = yield from count_keys(DATABASE)
+    fields = kyoto_report.tyrant_status((yield from ops.status()), DATABASE, key_count)
+    return _pack_with_size("".join(f"{name}\t{value}\n" for name, value in fields.items()).encode())
 
 
 def _misc(dialect: TyrantDialect, numbers: tuple[int, ...], parts: list[bytes]) -> Steps[bytes]:
     name, *arguments = parts
-    return _list((yield from dialect.misc.run(name.decode("latin-1"), arguments)))
+    return _pack_list((yield from dialect.misc.run(name.decode("latin-1"), arguments)))
 
 
 _PUT_SILENTLY = 0x18
@@ -219,12 +232,12 @@ _COMMANDS: Final[dict[int, _Command]] = {
     0x13: _Command(_put_shifted, "IIi"),
     _PUT_SILENTLY: _Command(_as_misc("put"), "II"),
     0x20: _Command(_as_misc("out"), "I"),
-    0x30: _Command(_as_misc("get", _sized), "I"),
+    0x30: _Command(_as_misc("get", _pack_with_size), "I"),
     0x31: _Command(_get_many, "I", has_list=True),
     0x38: _Command(_as_misc("get", lambda data: pack("!I", len(data))), "I"),
     0x50: _Command(_as_misc("iterinit")),
-    0x51: _Command(_as_misc("iternext", _sized)),
-    0x58: _Command(_keys, "Ii"),
+    0x51: _Command(_as_misc("iternext", _pack_with_size)),
+    0x58: _Command(_keys_with_prefix, "Ii"),
     0x60: _Command(_add_integer, "Ii"),
     0x61: _Command(_add_float, "Iqq"),
     0x68: _Command(_run_script, "IiII"),

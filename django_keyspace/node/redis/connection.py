@@ -1,4 +1,8 @@
-"""The connection of a Redis client. Commands take effect, and are answered, in the order in which they were sent."""
+"""The connection of a Redis client. Commands take effect, and are answered, in the order in which they were sent.
+
+A *blocking pop*, such as ``BLPOP``, polls. While it finds nothing, its result is a ``Waiter``, and the connection tries
+again after a pause. The client's later commands stay in the backlog meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -42,17 +46,18 @@ class RedisConnection(BaseConnection):
         self._replies: deque[list[bytes]] = deque()  # a slot for each request, empty until its reply is ready
         self._kind_in_flight = ""
         self._is_blocked = False  # from the start of a blocking pop to its reply
+        # How much the client has sent during blocking pops: see BYTES_BEHIND_WAITER_MAX.
         self._bytes_behind_waiter = 0
 
     def client_hello(self) -> ClientHello:
         """Describe the client by the names that it has set."""
         return ClientHello(process=self._session.name, site="(Redis)", release=self._session.library)
 
-    def watch(self, note: Callable[[Any], None] | None) -> None:
-        """Pass each operation to ``note``, or stop doing so if it is None."""
-        self._runner.note = note
+    def watch(self, observer: Callable[[Any], None] | None) -> None:
+        """Pass each operation to ``observer``, or stop doing so if it is None."""
+        self._runner.observer = observer
 
-    def _opened(self) -> None:
+    def _on_open(self) -> None:
         self._session.listener.sessions.add(self._session)
         if not self._session.is_authenticated:
             self._set_timer(HANDSHAKE_TIMEOUT_S, self.abort)
@@ -71,17 +76,19 @@ class RedisConnection(BaseConnection):
             if self._is_blocked:
                 self._bytes_behind_waiter += len(data)
             self._parse(data)
-            self.group_done()
+            self.make_progress()
 
     def _parse(self, data: bytes) -> None:
         self._reader.is_restricted = not self._session.is_authenticated
         self._backlog.extend(self._reader.feed(data))
 
     def _serve_backlog(self) -> None:
+        """Start the commands of the backlog in order, until one has to wait."""
         backlog = self._backlog
         session = self._session
         while backlog and not self._is_blocked and self._may_serve():
             kind = session.kind_of(backlog[0])
+            # Only a run of plain reads, or of plain writes, may overlap, since the node keeps those in order.
             if self._in_flight and (kind != self._kind_in_flight or kind not in _OVERLAPPING):
                 return
             if not self._admit_if_authenticated():
@@ -90,40 +97,50 @@ class RedisConnection(BaseConnection):
             began_s = perf_counter()
             request = backlog.popleft()
             self._is_blocked = kind == "multistep" and request[0].lower() in COMMAND_NAMES
-            self._start(session.execute(request), sum(map(len, request)))
+            self._start_command(session.execute(request), sum(map(len, request)))
             if session.is_leaving:
                 self.close()
             elif self._reader.is_restricted and self._admit_if_authenticated():
+                # Before authentication, the reader returns one request at a time. Fetch the next from its buffer.
                 self._parse(b"")
-            self._served(began_s)
+            self._charge_turn(began_s)
+        # Report malformed input only after the valid commands before it have started.
         if self._reader.error is not None and not backlog:
             self.leave(self._reader.error)
 
     def _admit_if_authenticated(self) -> bool:
-        """Return False if the client was disconnected because the node is full."""
+        """Count the client against the connection limit once it has authenticated.
+
+        Returns False if the client was disconnected because the node is full.
+        """
         return self._is_admitted or not self._session.is_authenticated or self._admit()
 
-    def _start(self, steps: Steps[object], size_bytes: int) -> None:
+    def _start_command(self, steps: Steps[object], size_bytes: int) -> None:
+        """Run a command, and reserve a slot for its reply behind those of earlier commands."""
         slot: list[bytes] = []
         self._replies.append(slot)
         self._in_flight += 1
         self._in_flight_bytes += size_bytes
-        self._runner.run(steps, size_bytes, partial(self._reply, slot, size_bytes))
+        self._runner.run(steps, size_bytes, partial(self._on_command_done, slot, size_bytes))
 
-    def _retry(self, waiter: Waiter, size_bytes: int) -> None:
-        self._start(waiter.attempt(), size_bytes)
-        self.group_done()
+    def _retry_blocking_pop(self, waiter: Waiter, size_bytes: int) -> None:
+        self._start_command(waiter.attempt(), size_bytes)
+        self.make_progress()
 
-    def _reply(self, slot: list[bytes], size_bytes: int, reply: object) -> None:
-        """Queue a reply behind those of earlier requests."""
+    def _on_command_done(self, slot: list[bytes], size_bytes: int, reply: object) -> None:
+        """Encode a command's reply into its slot, and queue the replies that no earlier command holds back.
+
+        ``reply`` may be an exception. It may also be the ``Waiter`` of a blocking pop that has found nothing yet,
+        which is then tried again after a pause.
+        """
         self._in_flight -= 1
         self._in_flight_bytes -= size_bytes
         if isinstance(reply, Waiter):
             if self._bytes_behind_waiter <= BYTES_BEHIND_WAITER_MAX:
-                # A pause is not in flight, so it does not delay closing.
+                # The next attempt gets a new slot. The pause is not in flight, so it does not delay closing.
                 self._replies.pop()
                 if not self._input_ended:
-                    self._set_timer(reply.next_pause_s(), partial(self._retry, reply, size_bytes))
+                    self._set_timer(reply.next_pause_s(), partial(self._retry_blocking_pop, reply, size_bytes))
                 return
             reply = ErrorReply("ERR more than 1 MiB of commands follow this blocking pop. Wait for its reply first.")
         self._is_blocked = False
@@ -135,17 +152,19 @@ class RedisConnection(BaseConnection):
             reply_bytes = sum(map(len, parts))
             if reply_bytes <= OUTPUT_BYTES_HIGH:
                 parts = [b"".join(parts)]
+            # A large reply is refused if memory is short, but only if the command has not written anything.
             elif not self._runner.has_written:
-                self._service.outputs.require_room(reply_bytes)
+                self._service.output_budget.require_room(reply_bytes)
         except (TypeError, ValueError, MemoryError, Overloaded) as error:
             parts = [encode(error_reply(error), version)]
         slot += parts
         replies = self._replies
         while replies and replies[0]:
             for part in replies.popleft():
-                self._put(part)
+                self._queue_output(part)
 
     def _has_backlog(self) -> bool:
+        """Return whether commands are waiting. A few behind a blocking pop do not count, so that reading goes on."""
         if self._is_blocked:
             return self._bytes_behind_waiter > BYTES_BEHIND_WAITER_MAX
         return bool(self._backlog)

@@ -20,31 +20,32 @@ OWN_FILES: Final = 192
 """File descriptors reserved for the store, journal, snapshots, peers, scripts and 64 HTTP connections."""
 
 
-def limit_connections(wanted: int) -> int:
+def limit_connections(connections_max: int) -> int:
     """Raise the limit of open files to fit the connections, as far as the system allows.
 
     Arguments:
-        wanted: the desired number of client connections.
+        connections_max: the desired number of client connections.
     Returns:
-        The allowed number: ``wanted`` or fewer.
+        The allowed number: ``connections_max`` or fewer.
     Raises:
         ConfigurationError: the limit leaves no room for any client.
     """
-    reserved = OWN_FILES + SPARE_CONNECTIONS
+    reserved_files = OWN_FILES + SPARE_CONNECTIONS
+    # On some platforms, the event loop can watch only so many sockets.
     if LOOP_SOCKETS_MAX is not None:
-        wanted = min(wanted, LOOP_SOCKETS_MAX - reserved)
-    raise_open_files_limit(wanted + reserved)
-    soft = open_files_limit()
-    if soft is None or soft >= wanted + reserved:
-        return wanted
-    allowed = soft - reserved
-    how = "Raise the limit of open files: ulimit -n, or LimitNOFILE of a systemd unit."
-    if allowed < 1:
+        connections_max = min(connections_max, LOOP_SOCKETS_MAX - reserved_files)
+    raise_open_files_limit(connections_max + reserved_files)
+    files_max = open_files_limit()
+    if files_max is None or files_max >= connections_max + reserved_files:
+        return connections_max
+    allowed_connections = files_max - reserved_files
+    remedy = "Raise the limit of open files: ulimit -n, or LimitNOFILE of a systemd unit."
+    if allowed_connections < 1:
         raise ConfigurationError(
-            f"This process may have {soft:,} files open, and a node needs {reserved:,} besides its clients. {how}"
+            f"This process may have {files_max:,} files open, and a node needs {reserved_files:,} besides its clients. {remedy}"
         )
     logger.warning(
         "This process may have %s files open: the node takes %s connections instead of %s. %s",
-        f"{soft:,}", f"{allowed:,}", f"{wanted:,}", how,
+        f"{files_max:,}", f"{allowed_connections:,}", f"{connections_max:,}", remedy,
     )  # fmt: skip
-    return allowed
+    return allowed_connections

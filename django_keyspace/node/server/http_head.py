@@ -24,15 +24,16 @@ class RequestHead(NamedTuple):
 
 def parse_head(data: bytes) -> RequestHead | None:
     """Parse the bytes up to :data:`HEAD_END`. Returns None if they are not an HTTP/1 request."""
-    first, *lines = data.decode("latin-1").split("\r\n")
-    words = first.split(" ")
+    request_line, *header_lines = data.decode("latin-1").split("\r\n")
+    words = request_line.split(" ")
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
         return None
     method, target, version = words
-    headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-    options = {option.strip() for option in headers.get("connection", "").lower().split(",")}
+    headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in header_lines)}
+    connection_options = {option.strip() for option in headers.get("connection", "").lower().split(",")}
     path, _, query = target.partition("?")
-    keep_alive = "keep-alive" in options if version == "HTTP/1.0" else "close" not in options
+    # HTTP/1.0 closes the connection by default, and later versions keep it open.
+    keep_alive = "keep-alive" in connection_options if version == "HTTP/1.0" else "close" not in connection_options
     return RequestHead(method, path, query, headers, keep_alive)
 
 

@@ -32,10 +32,10 @@ ANSWER_TIMEOUT_S: Final = 10.0
 """The connection is dropped if the leader is silent for this long while requests are in flight."""
 ELECTION_WAIT_S: Final = 3.0
 """How long commands wait for a new leader. It is less than the timeouts of common clients, which resend commands."""
-_QUIET_S: Final = 30.0
+_NEW_ELECTION_AFTER_S: Final = 30.0
 """A refusal that comes this long after the previous one belongs to another election."""
 
-Take = Callable[[list[Any]], None]
+OnResult = Callable[[list[Any]], None]
 
 
 class Forwarder:
@@ -52,44 +52,47 @@ class Forwarder:
         self._secret = secret
         self._tls = tls
         self._link: LeaderLink | None = None
-        self._refused_s = self._wait_until_s = -math.inf
+        self._last_refusal_s = self._wait_until_s = -math.inf
 
     def expects_leader(self, now_s: float) -> bool:
-        """Note that an operation has found no leader. Returns True during the first seconds without one."""
-        if now_s - self._refused_s > _QUIET_S:
+        """Note that an operation has found no leader, and return whether it should wait for one.
+
+        That is so for :data:`ELECTION_WAIT_S` after the first such refusal. Later operations fail at once.
+        """
+        if now_s - self._last_refusal_s > _NEW_ELECTION_AFTER_S:
             self._wait_until_s = now_s + ELECTION_WAIT_S
-        self._refused_s = now_s
+        self._last_refusal_s = now_s
         return now_s < self._wait_until_s
 
     def found_leader(self) -> None:
         """Note that an operation has succeeded."""
-        self._refused_s = -math.inf
+        self._last_refusal_s = -math.inf
 
-    def forward(self, address: str, call: Call, take: Take) -> None:
-        """Send an operation to the leader.
+    def forward(self, address: str, call: Call, on_result: OnResult) -> None:
+        """Send an operation to the leader, over a new connection if the leader has changed or the last one has ended.
 
         Arguments:
             address: the leader's address.
             call: the operation.
-            take: later receives a list with its result or :class:`KeyspaceError`.
+            on_result: later receives a list with its result or :class:`KeyspaceError`.
         """
         link = self._link
-        if link is None or link.is_over or link.address != address:
+        if link is None or link.is_closing or link.address != address:
             # The old connection closes once all its requests are answered.
             if link is not None:
-                link.finish()
+                link.close_when_idle()
             link = self._link = LeaderLink(address, self._name, self._secret())
             link.connect(self._tls())
-        link.send(call, take)
+        link.send(call, on_result)
 
     def close(self) -> None:
         """End the connection."""
         if self._link is not None:
-            self._link.end(NoConnection("The node is shutting down."))
+            self._link.abort(NoConnection("The node is shutting down."))
 
 
 class LeaderLink(asyncio.Protocol):
-    """One connection to a leader.
+    """One connection to a leader. ``_link`` implements the client's side of the protocol, without doing any I/O.
 
     Arguments:
         address: the leader's address.
@@ -97,20 +100,21 @@ class LeaderLink(asyncio.Protocol):
         secret: the shared secret, or None.
 
     Attributes:
-        is_over: whether it accepts no more operations.
+        is_closing: whether it accepts no more operations.
     """
 
     def __init__(self, address: str, name: str, secret: bytes | None) -> None:
         self.address = address
-        self.is_over = False
+        self.is_closing = False
         self._loop = asyncio.get_running_loop()
         self._name = name
         self._link = Link(Endpoint(*parse_listen(address)), secret=secret)
         self._transport: asyncio.Transport | None = None
-        self._is_greeted = False
-        self._waiting: list[tuple[Call, Take]] = []
-        self._in_flight: dict[int, tuple[Call, Take]] = {}
-        self._heard_s = self._loop.time()
+        self._is_handshake_done = False
+        # Calls with their callbacks: those that wait for the handshake, and by request id, those that were sent.
+        self._unsent: list[tuple[Call, OnResult]] = []
+        self._in_flight: dict[int, tuple[Call, OnResult]] = {}
+        self._silent_since_s = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -125,33 +129,34 @@ class LeaderLink(asyncio.Protocol):
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await connect_protocol(lambda: self, host, port, tls)
         except (OSError, TimeoutError) as error:
-            self.end(
+            self.abort(
                 NoConnection(f"The node at {self.address} cannot be reached: {str(error) or 'it does not answer'}.")
             )
 
-    def send(self, call: Call, take: Take) -> None:
+    def send(self, call: Call, on_result: OnResult) -> None:
         """Send an operation, or queue it until the handshake is complete."""
-        if not self._is_busy():
-            self._heard_s = self._loop.time()
-        if not self._is_greeted or self._transport is None:
-            self._waiting.append((call, take))
+        # The leader's silence while it had nothing to answer does not count towards the timeout.
+        if not self._has_pending_calls():
+            self._silent_since_s = self._loop.time()
+        if not self._is_handshake_done or self._transport is None:
+            self._unsent.append((call, on_result))
             return
         try:
             self._transport.write(self._link.request(call[0], call[1:]))
         except KeyspaceError as error:
-            self._loop.call_soon(take, [error])
+            self._loop.call_soon(on_result, [error])
         else:
-            self._in_flight[self._link.last_id] = call, take
+            self._in_flight[self._link.last_id] = call, on_result
 
-    def _is_busy(self) -> bool:
-        return bool(self._in_flight or self._waiting)
+    def _has_pending_calls(self) -> bool:
+        return bool(self._in_flight or self._unsent)
 
-    def _answer(self, request_id: int, result: Any) -> None:
-        asked = self._in_flight.pop(request_id, None)
-        if asked is not None:
-            asked[1]([result])
-        if self.is_over:
-            self.finish()
+    def _deliver_result(self, request_id: int, result: Any) -> None:
+        call_and_callback = self._in_flight.pop(request_id, None)
+        if call_and_callback is not None:
+            call_and_callback[1]([result])
+        if self.is_closing:
+            self.close_when_idle()
 
     # Event loop callbacks
 
@@ -161,46 +166,50 @@ class LeaderLink(asyncio.Protocol):
         self._transport.write(self._link.hello(self._name))
 
     def data_received(self, data: bytes) -> None:
-        """Complete the handshake, or deliver answers."""
-        self._heard_s = self._loop.time()
+        """Deliver the leader's replies. After its hello, complete the handshake and send the queued calls."""
+        self._silent_since_s = self._loop.time()
         try:
-            answers = self._link.receive(data)
+            replies = self._link.receive(data)
         except KeyspaceError as error:
-            self.end(error)
+            self.abort(error)
             return
-        for request_id, status, result in answers:
-            self._answer(request_id, result if status == OK else _error(status, result))
+        for request_id, status, result in replies:
+            self._deliver_result(request_id, result if status == OK else _decode_error(status, result))
+        # The link sets ended_by when the leader announces that it closes, and node when its hello arrives.
         if self._link.ended_by is not None:
-            self.end(self._link.ended_by)
-        elif not self._is_greeted and self._link.node is not None and self._transport is not None:
-            self._is_greeted = True
+            self.abort(self._link.ended_by)
+        elif not self._is_handshake_done and self._link.node is not None and self._transport is not None:
+            self._is_handshake_done = True
             self._transport.write(self._link.proof() or b"")
-            waiting, self._waiting = self._waiting, []
-            for call, take in waiting:
-                self.send(call, take)
+            unsent, self._unsent = self._unsent, []
+            for call, on_result in unsent:
+                self.send(call, on_result)
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the pending operations."""
         self._transport = None
-        self.end(NoConnection(f"The connection to the node at {self.address} has ended."))
+        self.abort(NoConnection(f"The connection to the node at {self.address} has ended."))
 
     # Closing
 
     def _check_timeout(self) -> None:
         """Close the connection if the leader has stopped answering."""
         self._timer = self._loop.call_later(ANSWER_TIMEOUT_S / 4, self._check_timeout)
-        if self._is_busy() and self._loop.time() - self._heard_s > ANSWER_TIMEOUT_S:
-            self.end(NoConnection(f"The node at {self.address} has not answered for {ANSWER_TIMEOUT_S:.0f} seconds."))
+        if self._has_pending_calls() and self._loop.time() - self._silent_since_s > ANSWER_TIMEOUT_S:
+            self.abort(NoConnection(f"The node at {self.address} has not answered for {ANSWER_TIMEOUT_S:.0f} seconds."))
 
-    def finish(self) -> None:
+    def close_when_idle(self) -> None:
         """Accept no more operations, and close once all are answered."""
-        self.is_over = True
-        if not self._is_busy():
-            self.end(NoConnection("The connection is not needed any more."))
+        self.is_closing = True
+        if not self._has_pending_calls():
+            self.abort(NoConnection("The connection is not needed any more."))
 
-    def end(self, reason: KeyspaceError) -> None:
-        """Close the connection, and fail the pending operations."""
-        self.is_over = True
+    def abort(self, reason: KeyspaceError) -> None:
+        """Close the connection, and fail the pending operations with ``reason``.
+
+        A write that was sent may have been applied, so it fails with :class:`UnknownOutcome` instead.
+        """
+        self.is_closing = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -208,24 +217,24 @@ class LeaderLink(asyncio.Protocol):
             self._transport.abort()
             self._transport = None
         sent = self._in_flight
-        unsent = self._waiting
+        unsent = self._unsent
         self._in_flight = {}
-        self._waiting = []
+        self._unsent = []
         # A goodbye from the leader means that it has not applied the requests that it did not answer.
         is_goodbye = reason is self._link.ended_by and isinstance(reason, NoConnection)
-        for call, take in sent.values():
-            take(
+        for call, on_result in sent.values():
+            on_result(
                 [
                     UnknownOutcome(f"{reason} The write may or may not have been applied.")
                     if call[0] in CHANGES and not is_goodbye
                     else reason
                 ]
             )
-        for _, take in unsent:
-            take([reason])
+        for _, on_result in unsent:
+            on_result([reason])
 
 
-def _error(status: str, result: Any) -> KeyspaceError:
+def _decode_error(status: str, result: Any) -> KeyspaceError:
     """Decode an error answer, without the address that ``NotLeader`` carries."""
-    sentence = result[0] if isinstance(result, tuple) and result else result
-    return error_from_code(status, str(sentence))
+    message = result[0] if isinstance(result, tuple) and result else result
+    return error_from_code(status, str(message))

@@ -27,43 +27,49 @@ class OutputBudget:
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
-        self._waiting: dict[asyncio.Transport, tuple[float, int]] = {}
+        # For each transport: when its client last made progress, and how many bytes were unread then.
+        self._backed_up: dict[asyncio.Transport, tuple[float, int]] = {}
 
-    def wait(self, transport: asyncio.Transport | None) -> None:
+    def track(self, transport: asyncio.Transport | None) -> None:
         """Start tracking a connection whose output is backing up."""
         if transport is not None:
-            self._waiting[transport] = self._now_s(), transport.get_write_buffer_size()
+            self._backed_up[transport] = self._now_s(), transport.get_write_buffer_size()
 
-    def end(self, transport: asyncio.Transport | None) -> None:
+    def untrack(self, transport: asyncio.Transport | None) -> None:
         """Stop tracking a connection."""
         if transport is not None:
-            self._waiting.pop(transport, None)
+            self._backed_up.pop(transport, None)
 
     def require_room(self, size_bytes: int) -> None:
-        """Raise :class:`Overloaded` if a large reply does not fit the budget."""
-        if not self._waiting or self._held_bytes() + size_bytes <= BYTES_MAX:
+        """Raise :class:`Overloaded` if a large reply does not fit the budget.
+
+        To make room, it first disconnects the clients that have read nothing for :data:`STALLED_S`. If no other
+        output is unread, a reply of any size is allowed.
+        """
+        if not self._backed_up or self._total_unread_bytes() + size_bytes <= BYTES_MAX:
             return
         now_s = self._now_s()
-        for transport, (since_s, before_bytes) in list(self._waiting.items()):
-            held_bytes = transport.get_write_buffer_size()
-            if held_bytes < before_bytes:
-                self._waiting[transport] = now_s, held_bytes
-            elif now_s - since_s >= STALLED_S:
-                del self._waiting[transport]
+        for transport, (progress_s, earlier_unread_bytes) in list(self._backed_up.items()):
+            unread_bytes = transport.get_write_buffer_size()
+            if unread_bytes < earlier_unread_bytes:
+                self._backed_up[transport] = now_s, unread_bytes
+            elif now_s - progress_s >= STALLED_S:
+                del self._backed_up[transport]
                 transport.abort()
-        held_bytes = self._held_bytes()
-        if held_bytes and held_bytes + size_bytes > BYTES_MAX:
+        unread_bytes = self._total_unread_bytes()
+        if unread_bytes and unread_bytes + size_bytes > BYTES_MAX:
             raise Overloaded(
-                f"No memory for a reply of {size_bytes:,} bytes: other clients have not read {held_bytes:,} bytes of "
+                f"No memory for a reply of {size_bytes:,} bytes: other clients have not read {unread_bytes:,} bytes of "
                 "theirs. Nothing was changed. Try again in a few seconds."
             )
 
-    def large_answer(self, request_id: int, status: str, result: Any) -> list[bytes]:
+    def encode_large_reply(self, request_id: int, status: str, result: Any) -> list[bytes]:
         """Encode a reply with a large value in parts, so that the value is not copied.
 
         Arguments:
-            result: a read's result: a value, or a tuple that starts with one. Anything but a large value yields an
-                empty list.
+            result: a read's result: a value, or a tuple that starts with one.
+        Returns:
+            The frame's header, followed by the parts of its body. An empty list if there is no large value.
         Raises:
             Overloaded: see :meth:`require_room`.
         """
@@ -75,5 +81,5 @@ class OutputBudget:
         self.require_room(size_bytes)
         return [size_bytes.to_bytes(HEADER_BYTES, "big"), *parts]
 
-    def _held_bytes(self) -> int:
-        return sum(transport.get_write_buffer_size() for transport in self._waiting)
+    def _total_unread_bytes(self) -> int:
+        return sum(transport.get_write_buffer_size() for transport in self._backed_up)

@@ -1,7 +1,10 @@
 """Keeps a retry out of the log while its first attempt is pending.
 
-A client cannot tell a long queue from a frozen node, so it sends its write again. The store would apply the write only once, but
-every member would have to log each copy, which makes the queue longer still.
+A client cannot tell a long queue from a frozen node, so it sends its write again. The store would apply the write only
+once, but every member would have to log each copy, which makes the queue longer still.
+
+A write that may be retried is wrapped in ``once``, with a session and a sequence number that identify it. The store
+*records* the result under those, and returns it for any later copy.
 """
 
 from __future__ import annotations
@@ -37,29 +40,34 @@ class RetriedWrites:
     def __init__(self, log: ReplicatedLog, read_transaction: Callable[[str, Callable[..., Any]], Any]) -> None:
         self._log = log
         self._read_transaction = read_transaction
-        self._pending: dict[_WriteId, Proposal | None] = {}  # with the retry that waits for each, if any
+        self._retry_by_pending_write: dict[_WriteId, Proposal | None] = {}  # with the retry that waits for each, if any
 
     def propose(self, call: Call, size_bytes: int, done: Done, writer: int = 0) -> None:
-        """Propose one write, as :meth:`ReplicatedLog.propose` does."""
+        """Propose one write, as :meth:`ReplicatedLog.propose` does.
+
+        If another attempt of it is pending, the write waits for that one instead. Only the latest retry waits.
+        """
         if call[0] != "once":
             self._log.propose((call,), size_bytes, done, writer)
             return
-        _, session, sequence, lowest, again, _, _ = call
+        _, session, sequence, lowest, is_retry, _, _ = call
         write_id = session, sequence
-        if write_id not in self._pending:
-            if again and size_bytes >= SMALL_BYTES and self._is_recorded(call):
-                call = wrap_once((session, sequence, lowest, again), _STAND_IN)
+        if write_id not in self._retry_by_pending_write:
+            # The store will only return the recorded result, so a small stand-in saves logging the large write again.
+            if is_retry and size_bytes >= SMALL_BYTES and self._is_recorded(call):
+                call = wrap_once((session, sequence, lowest, is_retry), _STAND_IN)
                 size_bytes = _STAND_IN_BYTES
-            self._log.propose((call,), size_bytes, partial(self._finish, write_id, done), writer)
-            self._pending[write_id] = None
+            self._log.propose((call,), size_bytes, partial(self._on_attempt_done, write_id, done), writer)
+            self._retry_by_pending_write[write_id] = None
             return
-        earlier = self._pending[write_id]
-        self._pending[write_id] = Proposal((call,), size_bytes, done, writer)
-        if earlier is not None:  # free its memory: the client has given up on it
-            earlier.done([Overloaded("An earlier attempt of this write is still waiting. Try again later.")])
+        earlier_retry = self._retry_by_pending_write[write_id]
+        self._retry_by_pending_write[write_id] = Proposal((call,), size_bytes, done, writer)
+        if earlier_retry is not None:  # free its memory: the client has given up on it
+            earlier_retry.done([Overloaded("An earlier attempt of this write is still waiting. Try again later.")])
 
-    def _finish(self, write_id: _WriteId, done: Done, results: list[Any]) -> None:
-        retry = self._pending.pop(write_id)
+    def _on_attempt_done(self, write_id: _WriteId, done: Done, results: list[Any]) -> None:
+        """Deliver the result of an attempt. A retry that has waited for it shares the result, or is proposed now."""
+        retry = self._retry_by_pending_write.pop(write_id)
         done(results)
         if retry is None:
             return
@@ -74,6 +82,8 @@ class RetriedWrites:
             retry.done([error])
 
     def _is_recorded(self, call: Call) -> bool:
+        """Return whether the store has recorded the result of a ``once``."""
+
         def look_up(txn: Any, store: Environment) -> bool:
             return deduplication.is_kept(WriteContext(txn, store, 0, 0), call)
 

@@ -71,38 +71,44 @@ class TlsListener:
         self._context = context
         self._factory = factory
         self._log = RateLimitedLog(logger)
-        self._handshakes: set[asyncio.Task[None]] = set()
-        self._accepting = asyncio.get_running_loop().create_task(self._accept())
+        self._handshake_tasks: set[asyncio.Task[None]] = set()
+        self._accept_task = asyncio.get_running_loop().create_task(self._accept())
 
     def close(self) -> None:
         """Stop accepting connections, and cancel pending handshakes."""
-        self._accepting.cancel()
-        for task in self._handshakes:
+        self._accept_task.cancel()
+        for task in self._handshake_tasks:
             task.cancel()
 
     async def _accept(self) -> None:
+        """Accept connections until cancelled, and start a task for each one's handshake. Then close the socket."""
         loop = asyncio.get_running_loop()
         with self._listening:
             while True:
                 try:
                     connection, address = await loop.sock_accept(self._listening)
                 except OSError as error:  # the client disconnected, or no file descriptor is left
-                    sentence = f"A connection could not be accepted: {error.strerror or error}."
-                    self._log.log(logging.WARNING, ("accept",), sentence)
+                    message = f"A connection could not be accepted: {error.strerror or error}."
+                    self._log.log(logging.WARNING, ("accept",), message)
                     await asyncio.sleep(NO_FILES_PAUSE_S)
                     continue
                 connection.setblocking(False)
                 caller = caller_at(address, self._listening.getsockname())
-                task = loop.create_task(self._shake_hands(_Handshake(connection, caller)))
-                self._handshakes.add(task)
-                task.add_done_callback(self._handshakes.discard)
+                task = loop.create_task(self._run_handshake(_Handshake(connection, caller)))
+                self._handshake_tasks.add(task)
+                task.add_done_callback(self._handshake_tasks.discard)
 
-    async def _shake_hands(self, handshake: _Handshake) -> None:
+    async def _run_handshake(self, handshake: _Handshake) -> None:
+        """Run the TLS handshake, and pass the connection to a new protocol object.
+
+        The connection counts as unauthenticated meanwhile. It is closed if there is no room for it, or if the
+        handshake fails.
+        """
         server = self._server
         connection = handshake.connection
-        most = server.connections_max + SPARE_CONNECTIONS
+        limit = server.connections_max + SPARE_CONNECTIONS
         try:
-            if server.unauthenticated.add_handshake(handshake, server.known_connections, most):
+            if server.unauthenticated.add_handshake(handshake, server.known_connections, limit):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await asyncio.get_running_loop().connect_accepted_socket(
                     self._factory, connection, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S

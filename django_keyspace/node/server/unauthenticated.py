@@ -27,17 +27,17 @@ class UnauthenticatedConnections:
 
     def __init__(self) -> None:
         self.clients: dict[asyncio.Transport, None] = {}
-        self._links: dict[asyncio.Transport, PeerLink] = {}
-        self._handshakes: dict[Abortable, None] = {}
+        self._peer_links: dict[asyncio.Transport, PeerLink] = {}
+        self._tls_handshakes: dict[Abortable, None] = {}
 
     def add_handshake(self, handshake: Abortable, connections: int, connections_max: int) -> bool:
         """Like :meth:`add`, for a TLS handshake, which ``connections`` does not include yet."""
-        self._handshakes[handshake] = None
+        self._tls_handshakes[handshake] = None
         return self._make_room(handshake, connections, connections_max)
 
     def discard_handshake(self, handshake: Abortable) -> None:
         """Forget a TLS handshake that has ended."""
-        self._handshakes.pop(handshake, None)
+        self._tls_handshakes.pop(handshake, None)
 
     def add(self, transport: asyncio.Transport, connections: int, connections_max: int) -> bool:
         """Register a new connection.
@@ -53,19 +53,24 @@ class UnauthenticatedConnections:
         return self._make_room(transport, connections, connections_max)
 
     def _make_room(self, newest: Abortable, connections: int, connections_max: int) -> bool:
-        connections += len(self._handshakes)
-        if connections + len(self._links) <= connections_max:
+        """Close one unauthenticated connection if the total exceeds the limit. Returns whether ``newest`` may stay.
+
+        If ``newest`` is the one that has to go, the caller must close it.
+        """
+        connections += len(self._tls_handshakes)
+        if connections + len(self._peer_links) <= connections_max:
             return True
         # Links that have authenticated or closed no longer count.
-        for one, link in list(self._links.items()):
-            if link.is_up or one.is_closing():
-                del self._links[one]
-        if connections + len(self._links) <= connections_max:
+        for connection, link in list(self._peer_links.items()):
+            if link.is_up or connection.is_closing():
+                del self._peer_links[connection]
+        if connections + len(self._peer_links) <= connections_max:
             return True
-        kinds: tuple[dict[Any, Any], ...] = (self._links, self._handshakes, self.clients)
-        oldest: Abortable = next(one for kind in kinds for one in kind)
-        for kind in kinds:
-            kind.pop(oldest, None)
+        # Take the oldest connection of the first group that has any. Each dict is in the order of arrival.
+        groups: tuple[dict[Any, Any], ...] = (self._peer_links, self._tls_handshakes, self.clients)
+        oldest: Abortable = next(connection for group in groups for connection in group)
+        for group in groups:
+            group.pop(oldest, None)
         if oldest is newest:
             return False
         oldest.abort()
@@ -73,7 +78,7 @@ class UnauthenticatedConnections:
 
     def add_peer(self, transport: asyncio.Transport, link: PeerLink) -> None:
         """Register a connection that claims to be a peer. It counts until its link is up."""
-        self._links[transport] = link
+        self._peer_links[transport] = link
 
     def discard(self, transport: asyncio.Transport | None) -> None:
         """Forget a client that has authenticated or disconnected."""

@@ -1,10 +1,10 @@
 """Refuses a write before it reaches the log if it needs too much memory or time: see ``store/writes/costs.py``.
 
-The estimate also counts towards the limits on pending writes, so expensive writes get log entries of their own and slow their
-client down.
+The estimate also counts towards the limits on pending writes, so expensive writes get log entries of their own and slow
+their client down.
 
-It sees the store and the large writes that are pending. If other writes make it wrong, ``store/replies.py`` still bounds the
-reply, and ``store/writes/large_entries.py`` the memory of a member.
+An estimate is based on the store and on the large writes that are pending. If other writes make it wrong,
+``store/replies.py`` still bounds the reply, and ``store/writes/large_entries.py`` the memory of a member.
 """
 
 from __future__ import annotations
@@ -48,25 +48,33 @@ class WriteAdmission:
         self._service = service
         self._writes = RetriedWrites(service.log, service.store.read_transaction)
         self.propose_cheap = self._writes.propose
-        self._pending: dict[Address, Estimate] = {}
-        self._admitted: dict[tuple[bytes, int], Estimate] = {}  # the pending writes, by session and sequence number
+        self._estimates_by_record: dict[Address, Estimate] = {}
+        self._estimates_by_write_id: dict[
+            tuple[bytes, int], Estimate
+        ] = {}  # the pending writes, by session and sequence number
 
     def estimate(self, call: Call, *, decompresses: bool = False) -> Estimate:
-        """Estimate the costs of a call, from this node's copy of the store."""
-        if is_retry(call):
-            admitted = self._admitted.get(_session_and_sequence(call))
-            if admitted is not None:
-                return admitted  # a new estimate would count the first attempt too
-        estimate = Estimate(self._service.hello.frame_bytes_max, self._pending, decompresses=decompresses)
+        """Estimate the memory and time that a call needs, from this node's copy of the store.
 
-        def add(txn: Any, store: Environment) -> None:
+        Arguments:
+            decompresses: whether the reply will hold decompressed values.
+        """
+        if is_retry(call):
+            first_estimate = self._estimates_by_write_id.get(_session_and_sequence(call))
+            if first_estimate is not None:
+                return first_estimate  # a new estimate would count the first attempt too
+        estimate = Estimate(self._service.hello.frame_bytes_max, self._estimates_by_record, decompresses=decompresses)
+
+        def add_costs(txn: Any, store: Environment) -> None:
+            # The retry of an applied write costs nothing, since the store only returns the recorded result.
             if not (is_retry(call) and deduplication.is_kept(WriteContext(txn, store, 0, 0), call)):
                 estimate.add(call, txn, store)
 
         with suppress(StorageError):  # the store is being replaced or is damaged, which the call itself will report
+            # The work of such a call depends on which stored keys have expired by now.
             if expands(call):
                 estimate.now_ms = self._service.store.log_time_ms()
-            self._service.store.read_transaction("estimate", add)
+            self._service.store.read_transaction("estimate", add_costs)
         return estimate
 
     def propose(self, call: Call, size_bytes: int, estimate: Estimate, done: Done, writer: int = 0) -> None:
@@ -81,8 +89,10 @@ class WriteAdmission:
         log = self._service.log
         refusal = estimate.refusal()
         if refusal is not None:
-            if not estimate.has_decompressed:  # the leader would not count decompression for a forwarded call
-                log.require_leader()  # a follower's copy may be out of date
+            # A follower's copy may be out of date, so it raises NotLeader and lets the leader decide. The exception is
+            # an estimate that counts decompression, which the leader would not do for a forwarded call.
+            if not estimate.has_decompressed:
+                log.require_leader()
             if is_retry(call) and changes_data(call):
                 raise UnknownOutcome(
                     "The retry of a write needs too much memory or time, and an earlier attempt may still be applied. Read "
@@ -90,19 +100,22 @@ class WriteAdmission:
                 )
             raise refusal
         if estimate.reply_bytes > OUTPUT_BYTES_HIGH:
-            self._service.outputs.require_room(estimate.reply_bytes + log.pending_bytes)
-        finish = partial(self._finish, call, estimate, done)
-        self._writes.propose(call, size_bytes + estimate.total_bytes, finish, writer)
-        self._pending.update(dict.fromkeys(estimate.written, estimate))
+            self._service.output_budget.require_room(estimate.reply_bytes + log.pending_bytes)
+        on_done = partial(self._on_write_done, call, estimate, done)
+        self._writes.propose(call, size_bytes + estimate.total_bytes, on_done, writer)
+        # Until the write is applied, later estimates take the sizes of its records from here.
+        self._estimates_by_record.update(dict.fromkeys(estimate.written, estimate))
         if call[0] == "once":
-            self._admitted[_session_and_sequence(call)] = estimate
+            self._estimates_by_write_id[_session_and_sequence(call)] = estimate
 
-    def _finish(self, call: Call, estimate: Estimate, done: Done, results: list[Any]) -> None:
+    def _on_write_done(self, call: Call, estimate: Estimate, done: Done, results: list[Any]) -> None:
+        """Forget the estimate of a write that is no longer pending, and pass its results on."""
         if call[0] == "once":
-            self._admitted.pop(_session_and_sequence(call), None)
+            self._estimates_by_write_id.pop(_session_and_sequence(call), None)
         for address in estimate.written:
-            if self._pending.get(address) is estimate:
-                del self._pending[address]
+            # A later write to the record may have replaced the entry.
+            if self._estimates_by_record.get(address) is estimate:
+                del self._estimates_by_record[address]
         done(results)
 
 

@@ -1,7 +1,10 @@
-"""Delays the replies to large writes while the leader has no current successor (rule 64).
+"""Delays the replies to large writes while no follower is current enough to succeed the leader (rule 64).
 
 A write does not wait until the followers have applied it. A job could therefore leave every other store minutes behind,
 and the site would wait that long after a failover. The writes themselves are not delayed, so their order is unchanged.
+
+While the followers have such a *backlog*, large writes are limited to :data:`BYTES_PER_S`. A *ramp* follows, during
+which the allowed speed keeps doubling. After the ramp, there is no limit.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ RAMP_S_MAX: Final = 2.0
 
 
 @dataclass(eq=False, slots=True)
-class _Reply:
+class _DelayedReply:
     writer: int
     send: Callable[[], None]
     since_s: float
@@ -68,7 +71,7 @@ class WriteThrottle:
         self._loop = loop
         self._lacks_successor = lacks_successor
         self._metrics = metrics
-        self._timers: dict[_Reply, asyncio.TimerHandle] = {}
+        self._timers: dict[_DelayedReply, asyncio.TimerHandle] = {}
         self._replies_by_writer: Counter[int] = Counter()
         self._is_checking = False
         self._backlog_since_s: float | None = None
@@ -85,7 +88,7 @@ class WriteThrottle:
             timeout_ms: the client's timeout, if it is known.
         """
         bytes_per_s: float = BYTES_PER_S
-        longest_s = _longest_delay_s(timeout_ms)
+        max_delay_s = _longest_delay_s(timeout_ms)
         has_backlog = self._observe_backlog()
         if not has_backlog:
             since_backlog_s = self._loop.time() - self._backlog_seen_s
@@ -94,21 +97,23 @@ class WriteThrottle:
                 return 0
             doublings = RAMP_DOUBLINGS * since_backlog_s / self._ramp_s
             bytes_per_s *= 2**doublings
-            longest_s = min(longest_s, ramp_left_s)
-        wanted_s = size_bytes * self._shares(writer) / bytes_per_s
-        allowed_s = max(longest_s - waited_s, 0)
-        return min(wanted_s, allowed_s)
+            max_delay_s = min(max_delay_s, ramp_left_s)
+        # The time that this write takes at the writer's share of the allowed speed.
+        paced_s = size_bytes * self._count_shares(writer) / bytes_per_s
+        allowed_s = max(max_delay_s - waited_s, 0)
+        return min(paced_s, allowed_s)
 
     def hold(self, writer: int, delay_s: float, send: Callable[[], None]) -> None:
         """Call ``send`` after at most ``delay_s``, and never before this method has returned."""
-        reply = _Reply(writer, send, self._loop.time())
+        reply = _DelayedReply(writer, send, self._loop.time())
         self._timers[reply] = self._loop.call_later(delay_s, self._send, reply)
         self._replies_by_writer[writer] += 1
+        # During a backlog, poll for its end, so that the replies wait no longer than necessary.
         if self._backlog_since_s is not None and not self._is_checking:
             self._is_checking = True
-            self._loop.call_later(CHECK_S, self._check)
+            self._loop.call_later(CHECK_S, self._release_if_caught_up)
 
-    def _shares(self, writer: int) -> int:
+    def _count_shares(self, writer: int) -> int:
         """Return into how many parts the speed is divided for a new reply to this writer.
 
         Connections get equal parts, and so do the calls of one connection. In a single queue, a visitor's page would wait
@@ -121,7 +126,7 @@ class WriteThrottle:
         return writers * own_replies
 
     def _observe_backlog(self) -> bool:
-        """Return whether a successor is lacking now. If so, make the ramp as long as the backlog has lasted."""
+        """Return whether the followers have a backlog now. If so, make the ramp as long as the backlog has lasted."""
         if not self._lacks_successor():
             self._backlog_since_s = None
             return False
@@ -134,21 +139,24 @@ class WriteThrottle:
         return True
 
     def _carried_over_s(self, now_s: float) -> float:
-        """Return how much of the last backlog counts toward a new one. If it returns soon, the last ramp was too short."""
+        """Return how much of the last backlog counts toward a new one.
+
+        If a backlog returns soon, the last ramp was too short, so the next one starts from that length.
+        """
         since_backlog_s = now_s - self._backlog_seen_s
         has_returned_soon = since_backlog_s < 2 * self._ramp_s
         return self._ramp_s if has_returned_soon else 0
 
-    def _check(self) -> None:
+    def _release_if_caught_up(self) -> None:
         """Send all replies if a successor has caught up, or if this node is stopping or no longer leads."""
         if self._timers and self._observe_backlog():
-            self._loop.call_later(CHECK_S, self._check)
+            self._loop.call_later(CHECK_S, self._release_if_caught_up)
             return
         self._is_checking = False
         for reply in list(self._timers):
             self._send(reply)
 
-    def _send(self, reply: _Reply) -> None:
+    def _send(self, reply: _DelayedReply) -> None:
         self._timers.pop(reply).cancel()
         self._replies_by_writer[reply.writer] -= 1
         if not self._replies_by_writer[reply.writer]:

@@ -32,7 +32,7 @@ def answer(path: str, *, token: str | None, host: str, pages: Pages | None = Non
     lines = [f"GET {path} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
 
     async def respond() -> bytes:
-        return server._answer_to("\r\n".join([*lines, "", ""]).encode(), UNKNOWN_CALLER)
+        return server._build_response("\r\n".join([*lines, "", ""]).encode(), UNKNOWN_CALLER)
 
     head, _, body = asyncio.run(respond()).partition(b"\r\n\r\n")
     return int(head.split()[1]), body.decode()

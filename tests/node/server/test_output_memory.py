@@ -42,25 +42,25 @@ def test_unread_replies_share_one_memory_limit(monkeypatch: pytest.MonkeyPatch) 
     limit = OutputBudget(lambda: now_s)
     limit.require_room(10**9)  # one may be larger than the limit
     stuck, slow = Connection(50), Connection(40)
-    limit.wait(stuck)  # type: ignore[arg-type]
-    limit.wait(slow)  # type: ignore[arg-type]
+    limit.track(stuck)  # type: ignore[arg-type]
+    limit.track(slow)  # type: ignore[arg-type]
     limit.require_room(10)
     with pytest.raises(Overloaded, match="have not read"):
         limit.require_room(11)
     now_s, slow.held_bytes = STALLED_S, 30
     limit.require_room(60)
     assert stuck.is_aborted and not slow.is_aborted, "who takes something may stay"
-    limit.end(slow)  # type: ignore[arg-type]
+    limit.untrack(slow)  # type: ignore[arg-type]
     limit.require_room(10**9)
 
 
 def test_large_reply_encodes_like_a_small_one() -> None:
     value = os.urandom(2 * LONG_BYTES)
     for result in (value, (value, 3, 5, "n1")):
-        parts = OutputBudget(lambda: 0.0).large_answer(7, "ok", result)
+        parts = OutputBudget(lambda: 0.0).encode_large_reply(7, "ok", result)
         assert b"".join(parts) == Encoder(2**23).encode((7, "ok", result))
         assert any(part is value for part in parts), "it was copied"
-    assert OutputBudget(lambda: 0.0).large_answer(7, "ok", (b"small", 3)) == []
+    assert OutputBudget(lambda: 0.0).encode_large_reply(7, "ok", (b"small", 3)) == []
 
 
 def test_oldest_unauthenticated_connection_is_dropped_for_a_new_one() -> None:

@@ -35,7 +35,7 @@ def test_a_retry_is_admitted_while_its_first_attempt_is_pending(tmp_path: Path) 
             propose(2, again=True)
         for _, done in log.proposed:
             done([60_000])
-        assert not admission._admitted and not admission._pending
+        assert not admission._estimates_by_write_id and not admission._estimates_by_record
     finally:
         forget_store(store)
 

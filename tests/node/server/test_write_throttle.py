@@ -169,7 +169,7 @@ async def test_commands_of_other_protocols(
     assert replies == ([] if waits else ["OK"])
     lag.is_lasting = False
     assert await until(lambda: replies) == ["OK"]
-    assert client.group_done.called or not waits
+    assert client.make_progress.called or not waits
 
 
 async def test_writers_share_the_speed() -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol
 from django_keyspace.operations import Call
 from django_keyspace.store.stats.slow_calls import SlowCall, slow_call
 
-KEPT: Final = 128
+CALLS_MAX: Final = 128
 
 
 class Client(Protocol):
@@ -27,7 +27,7 @@ class SlowCalls:
     """
 
     def __init__(self) -> None:
-        self.latest: deque[SlowCall] = deque(maxlen=KEPT)
+        self.latest: deque[SlowCall] = deque(maxlen=CALLS_MAX)
         self.number = 0
 
     def note(self, call: Call, seconds: float, client: Client) -> None:

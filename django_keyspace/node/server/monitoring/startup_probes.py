@@ -60,7 +60,9 @@ class StartingPages:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
+        """Serve the pages until :meth:`stop` is called, and then give open requests a moment to finish."""
         server = HttpServer(self._config, Pages(self._not_ready, self._metrics, self._status))
+        # This server closes its socket at the end, but the original must go on listening.
         listening = self.socket.dup()
         await server.listen(listening)
         await self._stopping.wait()
