@@ -1,4 +1,9 @@
-"""The form in which a read travels to a cluster, and the result of a call in a node's answer. Sans-IO."""
+"""Wraps reads for a cluster, and unwraps the results of calls. Sans-IO.
+
+A read travels as the operation ``at``. Its arguments are the consistency level, the lowest acceptable log index, the
+maximum staleness and the read itself. Its result is the read's result, the log index, the data's age and the node's
+name.
+"""
 
 from __future__ import annotations
 
@@ -29,29 +34,34 @@ def with_level(cluster: Cluster, name: str, arguments: Sequence[Any]) -> Sequenc
     return level, min_index, max_staleness_ms, read
 
 
-def result_of(cluster: Cluster, endpoint: Endpoint, name: str, arguments: Sequence[Any], answer: Answer) -> Any:
-    """Return the result in a successful answer, and note its log index for the session.
+def result_of(cluster: Cluster, endpoint: Endpoint, name: str, arguments: Sequence[Any], reply: Answer) -> Any:
+    """Return the result in a successful reply, and record its log index so that session reads see at least that state.
+
+    Lists, which arrive as tuples, are converted back.
 
     Arguments:
         endpoint: the node that answered.
         name: the operation, as the caller named it.
         arguments: its arguments; for a read, the result of :func:`with_level`.
+        reply: the request's id, the status, the result, and for a write the log index.
     Raises:
-        ProtocolError: the answer does not fit the operation.
+        ProtocolError: the reply does not fit the operation.
     """
-    result = answer[2]
+    result = reply[2]
     if name in CHANGES or name == "members":
-        index = answer[3] if len(answer) > 3 else 0
+        # These were sent without "at". An index of 0 stands for none.
+        index = reply[3] if len(reply) > 3 else 0
         if name in SHAPES:
             result = shape_result(name, arguments, result)
     else:
         if type(result) is not tuple or len(result) != 4:
             raise ProtocolError(f"{endpoint} sent an invalid reply to {name!r}.")
-        plain, index, age_ms, node = result
+        read_result, index, age_ms, node = result
         _, _, _, read = arguments
         if read[0] in SHAPES:
-            plain = shape_result(read[0], read[1:], plain)
-        result = (plain, index, age_ms, node) if name == "at" else plain
+            read_result = shape_result(read[0], read[1:], read_result)
+        # Only a caller that has asked for "at" itself gets the whole tuple.
+        result = (read_result, index, age_ms, node) if name == "at" else read_result
     if type(index) is not int:
         raise ProtocolError(f"{endpoint} answered {name!r} without an index.")
     if index and cluster.id is not None:

@@ -61,6 +61,7 @@ class Seen:
         """Record that the session has written or read at this index."""
         highest = self._indexes.get(cluster)
         if highest is None:
+            # Make room for this cluster by dropping those that were added first.
             for oldest in list(self._indexes)[: 1 - CLUSTERS_MAX]:
                 self._indexes.pop(oldest, None)
             highest = self._indexes.setdefault(cluster, [0])
@@ -146,15 +147,15 @@ class LeveledEngine:
         if name not in DATA_READS:
             return self.engine.execute(name, *arguments)
         call = (name, *arguments)
-        answer, index, age_ms, node = self.engine.execute("at", self._level, 0, self._max_staleness_ms, call)
+        result, index, age_ms, node = self.engine.execute("at", self._level, 0, self._max_staleness_ms, call)
         self._set_last_read((node, index, age_ms))
-        return answer
+        return result
 
     async def aexecute(self, name: str, *arguments: Any) -> Any:
         """Async version of :meth:`execute`."""
         if name not in DATA_READS:
             return await self.engine.aexecute(name, *arguments)
         call = (name, *arguments)
-        answer, index, age_ms, node = await self.engine.aexecute("at", self._level, 0, self._max_staleness_ms, call)
+        result, index, age_ms, node = await self.engine.aexecute("at", self._level, 0, self._max_staleness_ms, call)
         self._set_last_read((node, index, age_ms))
-        return answer
+        return result

@@ -52,28 +52,32 @@ STALE_MS: Final = 2_000
 ASK_TIMEOUT_MS: Final = 1_000
 CLOCKS_APART_MS: Final = 50
 """A node whose clock differs by more than this, plus the round-trip time, does not share this process's clock."""
-SEEK_S_LEAST: Final = 0.25
-SEEK_S_MOST: Final = 15.0
-_CHECKS_MAX: Final = 4
+SEEK_S_MIN: Final = 0.25
+SEEK_S_MAX: Final = 15.0
+_STATUS_READS_MAX: Final = 4
 
 
 class LocalCopy:
     """The open store of a node on this host.
 
+    The node publishes its *status* in a small file, which readers map into memory. It says how old the store's data is,
+    and has the log clock, by which records expire. It also has the node's *life*, a random value that changes with each
+    start, and the store's *generation*, which changes when the store is replaced.
+
     Arguments:
-        facts: what the node answered to ``node_store``.
+        store_info: what the node answered to ``node_store``.
         is_foreign: tells whether a cluster differs from the one that this process talks to.
         boot_ns: the host's monotonic clock, in nanoseconds.
     Raises:
         KeyspaceError, OSError: this process cannot read the store.
 
     Attributes:
-        is_standalone: whether it is a single node. Its store then has every acknowledged write, so every local read is safe.
+        is_standalone: whether it is a single node. Its store has every acknowledged write, so local reads are safe.
         node: the node's name.
         cluster: its cluster's id; empty for a single node.
         store: the store.
         fresh: the last result of :meth:`refresh`.
-        noted: the last index that was noted as seen.
+        noted: the last log index that was recorded as seen by this process.
         from_ms, until_ms: the wall-clock interval in which the result of :meth:`refresh_standalone` is valid.
     """
 
@@ -97,29 +101,32 @@ class LocalCopy:
 
     def __init__(
         self,
-        facts: Mapping[str, Any],
+        store_info: Mapping[str, Any],
         is_foreign: Callable[[str], bool],
         boot_ns: Callable[[], int] = clock.boot_ns,
     ) -> None:
-        self.is_standalone: bool = facts["alone"]
-        self.node: str = facts["node"]
-        self.cluster: str = facts["cluster"]
-        self._life: bytes = facts["life"]
-        self._generation: int = facts["generation"]
+        """Map the node's status file, open its store, and check both. Nothing stays open if that fails."""
+        self.is_standalone: bool = store_info["alone"]
+        self.node: str = store_info["node"]
+        self.cluster: str = store_info["cluster"]
+        self._life: bytes = store_info["life"]
+        self._generation: int = store_info["generation"]
         self._is_foreign = is_foreign
         self._boot_ns = boot_ns
         self.noted = -1
         self.from_ms = self.until_ms = 0
-        self._path = os.path.join(facts["folder"], FRESHNESS_FILE)
+        self._path = os.path.join(store_info["folder"], FRESHNESS_FILE)
         with open(self._path, "rb") as file:
-            found = os.fstat(file.fileno())
-            self._file = found.st_dev, found.st_ino
+            file_stat = os.fstat(file.fileno())
+            # A node creates a new file at each start, so the file's identity reveals a restart.
+            self._file = file_stat.st_dev, file_stat.st_ino
             self._map = map_file(file.fileno(), RECORD_BYTES, mmap.ACCESS_READ)
         self.fresh = (0, 0, 0)
         try:
             self.refresh(boot_ns() // 1_000_000)
-            self.store = _store_of(facts)
+            self.store = _open_read_only(store_info)
             try:
+                # A trial read, of an arbitrary key.
                 self.read(0, None, "exists", (0, b"\0"))
                 if self.is_standalone and self.store.file_number() != self._generation:
                     raise StorageError(f"{self.store.path} is not the store that node {self.node} has open.")
@@ -142,7 +149,7 @@ class LocalCopy:
             name: an operation of ``store.read_only.READABLE_HERE``.
             arguments: its arguments.
         Returns:
-            Like the operation ``at``: result, index, age in milliseconds, the node's name.
+            Like the operation ``at``: the result, the log index, the data's age in milliseconds, and the node's name.
         Raises:
             TooStale: the store is too old for this read, or its node is catching up.
             StorageError: this copy can no longer be used.
@@ -150,14 +157,16 @@ class LocalCopy:
         if self.is_standalone:
             return *self.read_now(min_index, name, arguments), 0, self.node
         boot_ms = self._boot_ns() // 1_000_000
+        # The cached status. Its age and log time are offsets, to which the host's clock is added.
         until_ms, age_ms, log_ms = self.fresh
         if boot_ms >= until_ms:
             until_ms, age_ms, log_ms = self.refresh(boot_ms)
         age_ms += boot_ms
         if max_staleness_ms is not None and age_ms > max_staleness_ms:
             raise self.too_old(age_ms)
-        answer, index = self.store.read_at(min_index, boot_ms + log_ms, name, arguments)
-        return answer, index, age_ms if age_ms > 0 else 1, self.node
+        result, index = self.store.read_at(min_index, boot_ms + log_ms, name, arguments)
+        # An age of 0 would promise that nothing newer exists, which a member's copy cannot know.
+        return result, index, age_ms if age_ms > 0 else 1, self.node
 
     def read_now(self, min_index: int, name: str, arguments: Sequence[Any]) -> tuple[Any, int]:
         """Run a read operation on a single node's store. Arguments and errors are those of :meth:`read`.
@@ -177,7 +186,7 @@ class LocalCopy:
         Arguments:
             now_ms: the wall clock.
         """
-        self.store.note_log_time(self._checked(self._boot_ns() // 1_000_000).log_ms)
+        self.store.note_log_time(self._check_status(self._boot_ns() // 1_000_000).log_ms)
         self.from_ms, self.until_ms = now_ms, now_ms + REFRESH_MS  # the wall clock may be set back
 
     def too_old(self, age_ms: int) -> TooStale:
@@ -185,46 +194,51 @@ class LocalCopy:
         return TooStale(f"The store of node {self.node} may be {age_ms:,} ms old.")
 
     def refresh(self, boot_ms: int) -> tuple[int, int, int]:
-        """Check the status that the node publishes. Arguments and errors are those of :meth:`read`.
+        """Check the node's status, and cache it in :attr:`fresh`. Raises the same errors as :meth:`read`.
 
+        Arguments:
+            boot_ms: the host's monotonic clock.
         Returns:
-            The time until which the result is valid, and the offsets from the clock to the store's age and to the log
+            The time until which the result is valid, and the offsets from that clock to the store's age and to the log
             clock.
         """
-        fresh = self._checked(boot_ms)
-        self.fresh = found = boot_ms + REFRESH_MS, fresh.age_ms - fresh.boot_ms, fresh.log_ms - fresh.boot_ms
-        return found
+        status = self._check_status(boot_ms)
+        self.fresh = cached = boot_ms + REFRESH_MS, status.age_ms - status.boot_ms, status.log_ms - status.boot_ms
+        return cached
 
-    def _checked(self, boot_ms: int) -> Freshness:
-        """Return how fresh the node's store is. Raises StorageError if it cannot be read now."""
+    def _check_status(self, boot_ms: int) -> Freshness:
+        """Return the node's status, after checking that its store may be read.
+
+        Raises TooStale if a later read may succeed, and StorageError if this copy must be given up.
+        """
         self._check_file()
-        fresh = self._freshness()
-        if fresh.life != self._life or fresh.flags & ENDED:
+        status = self._read_status()
+        if status.life != self._life or status.flags & ENDED:
             raise StorageError(f"Node {self.node} has ended.")
-        if boot_ms - fresh.boot_ms > STALE_MS:
-            raise StorageError(f"Node {self.node} has not updated its status for {boot_ms - fresh.boot_ms:,} ms.")
-        if not fresh.flags & READABLE:
+        if boot_ms - status.boot_ms > STALE_MS:
+            raise StorageError(f"Node {self.node} has not updated its status for {boot_ms - status.boot_ms:,} ms.")
+        if not status.flags & READABLE:
             raise TooStale(f"Node {self.node} is catching up with its cluster.")
-        if fresh.generation != self._generation:
+        if status.generation != self._generation:
             raise StorageError(f"The store of node {self.node} was replaced.")
         if self._is_foreign(self.cluster):
             raise StorageError(f"Node {self.node} belongs to cluster {self.cluster}, which LOCATION does not name.")
-        return fresh
+        return status
 
     def _check_file(self) -> None:
         """Raise :class:`StorageError` if the node has restarted, or the folder was removed."""
         try:
-            found = os.stat(self._path)
+            file_stat = os.stat(self._path)
         except OSError as error:
             raise StorageError(f"The status file of node {self.node} is missing: {error.strerror}.") from error
-        if (found.st_dev, found.st_ino) != self._file:
+        if (file_stat.st_dev, file_stat.st_ino) != self._file:
             raise StorageError(f"Node {self.node} has stopped, and another process is using its folder.")
 
-    def _freshness(self) -> Freshness:
-        for _ in range(_CHECKS_MAX):
-            fresh = unpack(self._map[:])
-            if fresh is not None:  # otherwise the record was being written at that moment
-                return fresh
+    def _read_status(self) -> Freshness:
+        for _ in range(_STATUS_READS_MAX):
+            status = unpack(self._map[:])
+            if status is not None:  # otherwise the record was being written at that moment
+                return status
         raise TooStale(f"The status file of node {self.node} cannot be read.")
 
     def end(self) -> None:
@@ -234,20 +248,22 @@ class LocalCopy:
         self._map.close()
 
 
-def _store_of(facts: Mapping[str, Any]) -> ReadOnlyStore:
+def _open_read_only(store_info: Mapping[str, Any]) -> ReadOnlyStore:
+    """Open the store that a node's reply to ``node_store`` describes. A process opens each folder only once."""
     options = StoreOptions(
         durability="none",
-        databases=facts["databases"],
-        value_bytes_max=facts["value_bytes_max"],
-        replicated=not facts["alone"],
+        databases=store_info["databases"],
+        value_bytes_max=store_info["value_bytes_max"],
+        replicated=not store_info["alone"],
     )
     try:
-        store = open_store(facts["store"], options, ReadOnlyStore)
+        store = open_store(store_info["store"], options, ReadOnlyStore)
     except ConfigurationError:
-        other = open_store(facts["store"], None, ReadOnlyStore)
-        if isinstance(other, ReadOnlyStore):  # another alias opened it before the node restarted
-            other.end(f"The node of {other.path} was started again, with other options.")
-            forget_store(other)
+        # The folder is open with other options. If it is a copy, close it, so that the next search can succeed.
+        already_open = open_store(store_info["store"], None, ReadOnlyStore)
+        if isinstance(already_open, ReadOnlyStore):  # another alias opened it before the node restarted
+            already_open.end(f"The node of {already_open.path} was started again, with other options.")
+            forget_store(already_open)
         raise
     if not isinstance(store, ReadOnlyStore):
         raise StorageError(f"The store {store.path} is that of a node in this process.")
@@ -275,20 +291,20 @@ class Replica:
         self._engine = engine
         self._path = path
         self._security = security
-        self._level = logging.DEBUG if quiet else logging.WARNING
+        self._log_level = logging.DEBUG if quiet else logging.WARNING
         self.reads = self.fallbacks = 0
         self.copy: LocalCopy | None = None
         self.read_cache: RecordCache | None = None
-        self._left: LocalCopy | None = None
+        self._abandoned_copy: LocalCopy | None = None
         self.last_error: str | None = None
-        self._logged = RateLimitedLog(logger)
-        self._delay_s = SEEK_S_LEAST
-        self._seek_at_s = 0.0
+        self._rate_limited_log = RateLimitedLog(logger)
+        self._search_delay_s = SEEK_S_MIN
+        self._next_search_at_s = 0.0
         self.after_fork()
 
     def after_fork(self) -> None:
         """Reset in a forked child, which has none of the parent's threads. An open store reopens automatically."""
-        self._seeking = threading.Lock()
+        self._search_lock = threading.Lock()
         """Held by the thread that looks for the node. Calls never wait for it."""
 
     def figures(self) -> dict[str, Any]:
@@ -303,66 +319,72 @@ class Replica:
         }
 
     def seek(self) -> None:
-        """Look for the node in the background, unless a search is running or has just ended."""
+        """Look for the node in the background, unless there is a copy, or a search is running or not due yet."""
         now_s = steady_s()
-        if now_s < self._seek_at_s or self._seeking.locked() or self.copy is not None:
+        if now_s < self._next_search_at_s or self._search_lock.locked() or self.copy is not None:
             return
         if is_uwsgi_master():
             return  # a thread could make its forked workers hang
-        self._seek_at_s = now_s + SEEK_S_LEAST  # so that other calls do not start a thread too
+        self._next_search_at_s = now_s + SEEK_S_MIN  # so that other calls do not start a thread too
         with contextlib.suppress(RuntimeError):  # no more threads, or the process is ending
             DaemonThread(target=self._seek, name="keyspace-replica").start()
 
-    def missed(self) -> None:
+    def record_missing_copy(self) -> None:
         """Record that no copy was available for a read."""
         self.fallbacks += 1
         self.seek()
 
-    def trouble(self, copy: LocalCopy, error: Exception) -> None:
-        """Record that the copy could not answer a read, which falls back to the network."""
+    def record_failed_read(self, copy: LocalCopy, error: Exception) -> None:
+        """Record that the copy could not answer a read, which falls back to the network.
+
+        After a StorageError, the copy is given up, and a new search starts at once.
+        """
         self.fallbacks += 1
+        # A copy that is merely behind stays in use.
         if isinstance(error, TooStale):
             return
         reraise_interrupt(error)
-        self._log(error)
+        self._log_fallback(error)
         if not isinstance(error, StorageError):
             return  # the problem is with this call, and the node will report it
+        # Another thread may have given it up already.
         if self.copy is not copy:
             return
-        self._left, self.copy = copy, None
-        self._seek_at_s = 0.0
-        self._delay_s = SEEK_S_LEAST
+        # The search's thread closes it, since closing waits for reads in progress.
+        self._abandoned_copy, self.copy = copy, None
+        self._next_search_at_s = 0.0
+        self._search_delay_s = SEEK_S_MIN
         self.seek()
 
     def close(self) -> None:
         """Close the store; the next read looks for it again."""
         copy, self.copy = self.copy, None
-        self._seek_at_s = 0.0
+        self._next_search_at_s = 0.0
         if copy is not None:
             copy.end()
 
     def _seek(self) -> None:
-        """Look for the node, on a thread of its own."""
-        seeking = self._seeking
-        if not seeking.acquire(blocking=False):
+        """Look for the node and open its store, on a background thread. Each failure delays the next search more."""
+        search_lock = self._search_lock
+        if not search_lock.acquire(blocking=False):
             return
         try:
             if self.copy is not None:
                 return
-            left, self._left = self._left, None
-            if left is not None:
-                left.end()
+            abandoned, self._abandoned_copy = self._abandoned_copy, None
+            if abandoned is not None:
+                abandoned.end()
             self.copy = copy = self.find()
             logger.info("Local reads from node %s: %s", copy.node, copy.store.path)
-            self._delay_s = SEEK_S_LEAST
+            self._search_delay_s = SEEK_S_MIN
             self.last_error = None
         except Exception as error:
-            self._log(error)
+            self._log_fallback(error)
             # Add jitter, so that many processes do not search at the same moment.
-            self._seek_at_s = steady_s() + self._delay_s * (0.5 + random.random())
-            self._delay_s = min(2 * self._delay_s, SEEK_S_MOST)
+            self._next_search_at_s = steady_s() + self._search_delay_s * (0.5 + random.random())
+            self._search_delay_s = min(2 * self._search_delay_s, SEEK_S_MAX)
         finally:
-            seeking.release()
+            search_lock.release()
 
     def find(self) -> LocalCopy:
         """Find the node and open its store. Waits for the node's answer.
@@ -370,56 +392,65 @@ class Replica:
         Raises:
             KeyspaceError, OSError: no usable node was found; the error is that of the last candidate.
         """
-        last: Exception = NoConnection("No node of the location is on this host.")
-        for path in self._sockets():
+        last_error: Exception = NoConnection("No node of the location is on this host.")
+        for path in self._candidate_sockets():
             try:
-                return self._open(path)
+                return self._open_copy(path)
             except (KeyspaceError, OSError) as error:
-                last = error
-        raise last
+                last_error = error
+        raise last_error
 
-    def _open(self, path: str) -> LocalCopy:
+    def _open_copy(self, path: str) -> LocalCopy:
+        """Ask the node at a Unix socket about its store, and open that.
+
+        Raises KeyspaceError unless the node shares this process's host, clock and process ids, and belongs to LOCATION.
+        """
         before_ms = clock.boot_ms()
-        facts = ask_node(Endpoint(path=path), self._security, "node_store", timeout_ms=ASK_TIMEOUT_MS)
+        store_info = ask_node(Endpoint(path=path), self._security, "node_store", timeout_ms=ASK_TIMEOUT_MS)
         after_ms = clock.boot_ms()
-        if facts["boot_id"] != boot_id():
+        if store_info["boot_id"] != boot_id():
             raise StorageError(f"The node at {path} is on another machine, or in another boot of this one.")
-        if not before_ms - CLOCKS_APART_MS <= facts["boot_ms"] <= after_ms + CLOCKS_APART_MS:
+        if not before_ms - CLOCKS_APART_MS <= store_info["boot_ms"] <= after_ms + CLOCKS_APART_MS:
             raise StorageError(f"The node at {path} has another clock than this process: is it in another container?")
-        if facts["process_space"] != process_space():
+        if store_info["process_space"] != process_space():
             raise StorageError(
                 f"The node at {path} does not share process ids with this process, and LMDB tells readers apart by them: is it "
                 "in another container?"
             )
         cluster = self._engine.cluster
         has_met_cluster = cluster is not None and cluster.id is not None
-        if facts["alone"]:
-            if cluster is not None or not self._is_that_of(path, facts["life"]):
+        # A single node is identified here. For a member, LocalCopy compares the cluster's id, once that is known.
+        if store_info["alone"]:
+            if cluster is not None or not self._is_node_of_location(path, store_info["life"]):
                 raise NoConnection(f"The node at {path} runs alone, and is not the one that LOCATION names.")
-        elif not has_met_cluster and not self._is_named(facts["addresses"]):
+        elif not has_met_cluster and not self._is_in_location(store_info["addresses"]):
             raise NoConnection(f"No node in LOCATION has answered yet, so the node at {path} cannot be identified.")
-        copy = LocalCopy(facts, self._is_foreign)
+        copy = LocalCopy(store_info, self._is_foreign)
         copy.store.use_read_cache(self.read_cache)
         return copy
 
     def _is_foreign(self, cluster: str) -> bool:
-        known = self._engine.cluster
-        return known is not None and known.id not in (None, cluster)
+        """Return True if LOCATION is known to lead to a cluster with another id."""
+        known_cluster = self._engine.cluster
+        return known_cluster is not None and known_cluster.id not in (None, cluster)
 
-    def _is_named(self, addresses: Iterator[str | None]) -> bool:
+    def _is_in_location(self, addresses: Iterator[str | None]) -> bool:
         """Return True if LOCATION names the address of a member."""
         return not {str(endpoint) for endpoint in self._engine.endpoints}.isdisjoint(addresses)
 
-    def _is_that_of(self, path: str, life: bytes) -> bool:
+    def _is_node_of_location(self, path: str, life: bytes) -> bool:
         """Return True if the single node of LOCATION is the one behind this socket, and has not been restarted."""
         endpoint = self._engine.endpoints[0]
         if endpoint.path == path:
             return True
-        found = ask_node(endpoint, self._security, "node_store", timeout_ms=ASK_TIMEOUT_MS)
-        return bool(found["life"] == life)
+        store_info = ask_node(endpoint, self._security, "node_store", timeout_ms=ASK_TIMEOUT_MS)
+        return bool(store_info["life"] == life)
 
-    def _sockets(self) -> Iterator[str]:
-        """Paths of Unix sockets where the node may be."""
+    def _candidate_sockets(self) -> Iterator[str]:
+        """Yield the paths of Unix sockets where the node may be.
+
+        With :data:`AUTO`, each node on this host is asked for its data folder, which contains its socket.
+        """
         if self._path != AUTO:
             yield os.path.join(self._path, SOCKET_FILE) if os.path.isdir(self._path) else self._path
             return
@@ -431,26 +462,26 @@ class Replica:
                 yield endpoint.path
             elif is_on_this_host(endpoint):
                 try:
-                    facts = ask_node(endpoint, self._security, "node_store", timeout_ms=ASK_TIMEOUT_MS)
+                    store_info = ask_node(endpoint, self._security, "node_store", timeout_ms=ASK_TIMEOUT_MS)
                 except KeyspaceError as error:
                     logger.debug("Node at %s: %s", endpoint, error)
                     continue
-                yield os.path.join(facts["folder"], SOCKET_FILE)
+                yield os.path.join(store_info["folder"], SOCKET_FILE)
 
-    def _log(self, error: Exception) -> None:
+    def _log_fallback(self, error: Exception) -> None:
         """Log why reads go over the network, each kind of reason at most once a minute."""
         self.last_error = str(error)
         message = f"Reads go over the network instead of to a local node's store: {error}"
-        self._logged.log(self._level, (type(error),), message)
+        self._rate_limited_log.log(self._log_level, (type(error),), message)
 
 
 def is_on_this_host(endpoint: Endpoint) -> bool:
     """Return True if an address belongs to this host."""
     try:
-        found = look_up(endpoint.host, steady_s() + ASK_TIMEOUT_MS / 1000)
+        addresses = look_up(endpoint.host, steady_s() + ASK_TIMEOUT_MS / 1000)
     except (OSError, UnicodeError):
         return False
-    for address in found:
+    for address in addresses:
         try:
             with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
                 probe.bind((address, 0))  # binding succeeds only for a local address

@@ -28,10 +28,10 @@ from django_keyspace.protocol.link import Meet as Meet
 TIMEOUT_MS_DEFAULT: Final = 5_000
 ATTEMPTS_MAX: Final = 4
 """The most attempts of a call that does not wait for a restart."""
-PAUSE_S_LEAST: Final = 0.01
+PAUSE_S_MIN: Final = 0.01
 """The pause before the first retry when no node is reachable. It doubles with each further retry."""
-PAUSE_S_MOST: Final = 0.2
-_REFUSAL_S_MOST: Final = 0.25
+PAUSE_S_MAX: Final = 0.2
+_REFUSAL_S_MAX: Final = 0.25
 _LAST_ATTEMPT_S: Final = 0.05
 """A call stops waiting for a restart this long before its deadline, so that its last attempt can still get a reply."""
 
@@ -60,7 +60,7 @@ class Failure:
 
     def is_refusal(self, took_s: float) -> bool:
         """Return True if connecting failed at once. An unreachable host or name server takes seconds for the same error."""
-        return isinstance(self.error, NoConnection) and not self.reached and took_s < _REFUSAL_S_MOST
+        return isinstance(self.error, NoConnection) and not self.reached and took_s < _REFUSAL_S_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class RestartPolicy:
     wait_s: float = 0.0
 
     def left_s(self, name: str, now_s: float, deadline_at_s: float) -> float:
-        """Return how much longer a call that finds the nodes down may wait; 0 if it may not."""
+        """Return how many more seconds a call that finds the nodes down may wait for their restart; 0 if it may not."""
         if not self.wait_s or name == "status":  # a health check must report the outage
             return 0.0
         return max(min(self.outage.begin(now_s) + self.wait_s, deadline_at_s) - _LAST_ATTEMPT_S - now_s, 0.0)
@@ -89,7 +89,7 @@ class RetryLimits:
     """Limits the retries of one call, to a single node or to a cluster.
 
     A call is limited by its timeout, and by the time that it may spend without a leader. A write that may have reached
-    a node is retried only with its session and sequence, and never without a session.
+    a node is retried only with its session and sequence number, and never without a session.
 
     Arguments:
         begin_s: when the call began, on the driver's monotonic clock.
@@ -99,19 +99,18 @@ class RetryLimits:
 
     Attributes:
         deadline_at_s: the call's deadline.
-        may_be_done: whether an attempt may have reached a node that did not reply, so that the write's outcome is
-            unknown.
+        may_be_applied: whether the call is a write whose outcome is unknown, since it may have reached a node.
     """
 
-    may_be_done = False
+    may_be_applied = False
     _restart_error: KeyspaceError | None = None  # set while the call waits for a restart
-    _failed = 0
+    _failed_attempts = 0
 
     def __init__(
         self, begin_s: float, timeout_ms: int, leader_timeout_ms: int | None, jitter: Callable[[], float]
     ) -> None:
         self.deadline_at_s = begin_s + timeout_ms / 1000
-        self._alone_since_s = begin_s
+        self._last_contact_s = begin_s
         self._timeout_ms = timeout_ms
         self._leader_timeout_ms = leader_timeout_ms
         self._jitter = jitter
@@ -121,19 +120,19 @@ class RetryLimits:
         """Return the time by which a connection must be established, on the driver's clock."""
         if self._leader_timeout_ms is None:
             return self.deadline_at_s
-        return min(self.deadline_at_s, self._alone_since_s + self._leader_timeout_ms / 1000)
+        return min(self.deadline_at_s, self._last_contact_s + self._leader_timeout_ms / 1000)
 
     def _note_sent(self, name: str, endpoint: Endpoint, failure: Failure, has_session: bool) -> None:
         """Record whether a write may have been applied. Raises UnknownOutcome if it must not be retried."""
         if failure.sent and name in CHANGES:
-            self.may_be_done = True
+            self.may_be_applied = True
             if not has_session:
                 raise unknown_outcome(name, endpoint, failure.error) from failure.error
 
-    def _pause_s(self, number: int) -> float:
-        """Return the length of a pause, in seconds. The first one has number 0."""
+    def _backoff_s(self, number: int) -> float:
+        """Return the pause before a retry, with jitter. It doubles with ``number``, from 0, up to a limit."""
         doublings = min(number, 10)  # enough to reach the longest pause; many more would overflow a float
-        pause_s = min(PAUSE_S_LEAST * 2**doublings, PAUSE_S_MOST)
+        pause_s = min(PAUSE_S_MIN * 2**doublings, PAUSE_S_MAX)
         return pause_s * (0.5 + self._jitter())
 
 
@@ -156,7 +155,7 @@ def shape_result(name: str, arguments: Sequence[Any], result: Any) -> Any:
         raise ProtocolError(f"The node sent an invalid reply to {name!r}: {error}") from None
 
 
-def _shape(call: Sequence[Any], result: Any) -> Any:
+def _shape_nested(call: Sequence[Any], result: Any) -> Any:
     """Shape the result of a call within another one."""
     shape = SHAPES.get(call[0])
     return result if shape is None else shape(call[1:], result)
@@ -168,21 +167,21 @@ def _shape_rows(_arguments: Sequence[Any], result: Any) -> Any:
 
 
 def _shape_status(_arguments: Sequence[Any], result: Any) -> Any:
-    return {word: list(figure) if isinstance(figure, tuple) else figure for word, figure in result.items()}
+    return {field: list(value) if isinstance(value, tuple) else value for field, value in result.items()}
 
 
 def _shape_batch(arguments: Sequence[Any], result: Any) -> Any:
     (calls,) = arguments
     return [
-        (status, _shape(call, answer) if status == OK else answer)
-        for call, (status, answer) in zip(calls, result, strict=True)
+        (status, _shape_nested(call, call_result) if status == OK else call_result)
+        for call, (status, call_result) in zip(calls, result, strict=True)
     ]
 
 
 def _shape_at(arguments: Sequence[Any], result: Any) -> Any:
-    answer, index, age_ms, node = result
+    read_result, index, age_ms, node = result
     _, _, _, read = arguments
-    return _shape(read, answer), index, age_ms, node
+    return _shape_nested(read, read_result), index, age_ms, node
 
 
 def _shape_members(_arguments: Sequence[Any], result: Any) -> Any:
@@ -190,11 +189,11 @@ def _shape_members(_arguments: Sequence[Any], result: Any) -> Any:
 
 
 def _shape_atomic(arguments: Sequence[Any], result: Any) -> Any:
-    done, answers = result
-    if not done:
+    is_applied, call_results = result
+    if not is_applied:
         return result
     _, calls = arguments
-    return True, [_shape(call, answer) for call, answer in zip(calls, answers, strict=True)]
+    return True, [_shape_nested(call, call_result) for call, call_result in zip(calls, call_results, strict=True)]
 
 
 SHAPES: Final[dict[str, Callable[[Sequence[Any], Any], Any]]] = {

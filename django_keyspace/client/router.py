@@ -60,31 +60,42 @@ class Router:
         return Ask(leader, name, arguments, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s)
 
     def first_read(self, name: str, arguments: Sequence[Any], now_s: float, prefers_leader: bool = False) -> Ask | None:
-        """Return the first attempt of a read, or None if the call has to begin with :meth:`steps`."""
+        """Return the first attempt of a read, which is sent as the operation ``at`` with its consistency level.
+
+        Returns None if the call has to begin with :meth:`steps`: the operation needs special routing, the member list
+        is due for a refresh, or no suitable node is known.
+        """
         cluster = self._cluster
         if name in _OTHER_WAYS or cluster.learn_at_s <= now_s:
             return None
-        leveled = with_level(cluster, name, arguments)
-        level, _, _, _ = leveled
-        node = cluster.leader
+        at_arguments = with_level(cluster, name, arguments)
+        level, _, _, _ = at_arguments
+        endpoint = cluster.leader
         if level in ANYWHERE:
+            # Any node may answer at this level.
             wants_leader = prefers_leader or _asks_for_changes(name, arguments)
-            if node is None or not wants_leader:
-                node = cluster.next_reader((), now_s)
-        if node is None:
+            if endpoint is None or not wants_leader:
+                endpoint = cluster.next_reader((), now_s)
+        if endpoint is None:
             return None
-        return Ask(node, "at", leveled, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s)
+        # The deadlines are for the reply, for connecting, and for the whole call.
+        return Ask(
+            endpoint, "at", at_arguments, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s
+        )
 
     def result(self, endpoint: Endpoint, name: str, arguments: Sequence[Any], answer: Answer, now_s: float) -> Any:
         """Return the result of a call whose first attempt has succeeded. See :func:`result_of` for the arguments."""
-        self._cluster.answered(endpoint, now_s)
+        self._cluster.record_reply(endpoint, now_s)
         self._restarts.outage.end()
         return result_of(self._cluster, endpoint, name, arguments, answer)
 
     def steps(
-        self, request: Request, began_s: float, first: FailedAttempt | None, prefers_leader: bool = False
+        self, request: Request, began_s: float, failed_attempt: FailedAttempt | None, prefers_leader: bool = False
     ) -> RetrySteps:
-        """Return the remaining steps of a call. Raises the error of a first attempt that must not be retried."""
+        """Return the generator that plans a call's remaining attempts.
+
+        ``failed_attempt`` is None if no attempt has been made. Raises that attempt's error if it must not be retried.
+        """
         route = Route(
             self._cluster,
             request,
@@ -95,8 +106,8 @@ class Router:
             jitter=self._jitter,
             restarts=self._restarts,
         )
-        if first is not None:
-            route.note_first_attempt(first.ask, first.outcome, first.ended_s)
+        if failed_attempt is not None:
+            route.note_first_attempt(failed_attempt.ask, failed_attempt.outcome, failed_attempt.ended_s)
         return route.steps()
 
 

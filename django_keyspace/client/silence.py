@@ -35,9 +35,9 @@ class Silence:
 
     def __init__(self, timed_out: Callable[[float, bool], None], answered: Callable[[], None]) -> None:
         self.arrivals = 0
-        self._timed_out = timed_out
-        self._answered = answered
-        self._is_reported = False
+        self._on_timeout = timed_out
+        self._on_data_after_timeout = answered
+        self._has_reported_timeout = False
         self._waited_s = 0.0
         self._counted_until_s = 0.0
 
@@ -45,18 +45,18 @@ class Silence:
         """Note that data has arrived."""
         self.arrivals += 1
         self._waited_s = 0.0
-        if self._is_reported:
-            self._is_reported = False
-            self._answered()
+        if self._has_reported_timeout:
+            self._has_reported_timeout = False
+            self._on_data_after_timeout()
 
     def report(self, is_sent_write: bool = False) -> None:
         """Report that a cancelled call has timed out. A connection does this for the calls that it has sent."""
-        self._is_reported = True
+        self._has_reported_timeout = True
         self._waited_s = 0.0
-        self._timed_out(steady_s(), is_sent_write)
+        self._on_timeout(steady_s(), is_sent_write)
 
     def watch_unsent(self, arrivals: int, until_s: float) -> None:
-        """Report the timeout of a call that was waiting for a connection, unless the node sends something first.
+        """Report the timeout of a cancelled call that had no connection yet, unless the node sends something first.
 
         Arguments:
             arrivals: the value of :attr:`arrivals` when the call began.
@@ -65,19 +65,26 @@ class Silence:
         if was_blocked(until_s):  # the attempt to connect has timed out too, so even a healthy node sends nothing
             return
         now_s = steady_s()
+        # Other code may have blocked the loop until now, so give it time to connect.
         due_s = max(until_s, now_s + GRACE_S)
 
-        def check() -> None:
+        def report_if_still_silent() -> None:
             if self.arrivals == arrivals and not was_blocked(due_s):
                 self.report()
 
-        timers.call_later(asyncio.get_running_loop(), due_s - now_s, check)
+        timers.call_later(asyncio.get_running_loop(), due_s - now_s, report_if_still_silent)
 
     def add_wait(self, arrivals: int, began_s: float, until_s: float, is_sent_write: bool = False) -> None:
-        """Add up the waits of cancelled calls, and report a timeout once they are as long as an attempt.
+        """Add a cancelled call's wait to the total, and report a timeout once that is as long as one attempt.
 
-        Under WSGI, each async view has its own event loop, which ends before any timer is due.
+        A timer cannot do this under WSGI, where each async view has its own event loop, which ends with the view.
+
+        Arguments:
+            arrivals: the value of :attr:`arrivals` when the call began.
+            began_s, until_s: when the attempt began, and when it would have timed out.
+            is_sent_write: whether the call is a write that the node may have received.
         """
+        # The wait says nothing against a node that has sent data meanwhile, or if the loop was blocked.
         if self.arrivals != arrivals or was_blocked(until_s):
             return
         now_s = steady_s()

@@ -17,6 +17,8 @@ from django_keyspace._platform.threads import DaemonThread
 
 
 class _ThreadTimer:
+    """A timer that waits on a thread of its own, and then runs its callback on the loop."""
+
     def __init__(self, loop: asyncio.AbstractEventLoop, delay_s: float, callback: Callable[[], object]) -> None:
         self._callback = callback
         self._cancelled = threading.Event()
@@ -60,18 +62,21 @@ async def timeout(delay_s: float) -> AsyncIterator[None]:
 
 
 async def wait(task: asyncio.Future[Any], timeout_s: float) -> None:
-    """Wait until a task is done or the time is up. The task keeps running, even if the caller is cancelled."""
+    """Wait until a task is done or the time is up, without raising. The caller checks ``task.done()``.
+
+    The task keeps running, even if the caller is cancelled.
+    """
     loop = asyncio.get_running_loop()
-    woken: asyncio.Future[None] = loop.create_future()
+    done_or_timed_out: asyncio.Future[None] = loop.create_future()
 
     def wake(_task: object = None) -> None:
-        if not woken.done():
-            woken.set_result(None)
+        if not done_or_timed_out.done():
+            done_or_timed_out.set_result(None)
 
     timer = call_later(loop, timeout_s, wake)
     task.add_done_callback(wake)
     try:
-        await woken
+        await done_or_timed_out
     finally:
         timer.cancel()
         task.remove_done_callback(wake)

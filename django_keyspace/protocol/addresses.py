@@ -80,19 +80,20 @@ def parse_address(text: str, *, least_port: int = 1) -> Endpoint:
         raise ConfigurationError(
             "it must not contain a user name or password; set KEYSPACE_SECRET_FILE or the secret option"
         )
+    # An IPv6 address is in brackets, because it has colons of its own.
     if text.startswith("["):
-        host, bracket, rest = text[1:].partition("]")
+        host, bracket, after_host = text[1:].partition("]")
         is_ipv6 = ":" in host and bool(_IPV6.fullmatch(host))
-        has_valid_end = bool(bracket) and (not rest or rest.startswith(":"))
-        legal = is_ipv6 and has_valid_end
-        port_text = rest[1:]
+        has_valid_end = bool(bracket) and (not after_host or after_host.startswith(":"))
+        is_valid = is_ipv6 and has_valid_end
+        port_text = after_host[1:]
     else:
-        host, rest, port_text = text.partition(":")
-        legal = bool(_HOST.fullmatch(host))
-    if not legal:
+        host, after_host, port_text = text.partition(":")
+        is_valid = bool(_HOST.fullmatch(host))
+    if not is_valid:
         hint = ": put an IPv6 address in brackets, such as [::1]:7080" if text.count(":") > 1 else ""
         raise ConfigurationError(f"{shown(text, 80)} is not HOST:PORT{hint}")
-    if not rest:
+    if not after_host:
         return Endpoint(host, PORT_DEFAULT)
     if not _is_number(port_text, digits_max=8) or not least_port <= int(port_text) <= 65_535:
         raise ConfigurationError(
@@ -111,15 +112,15 @@ def parse_addresses(text: str) -> tuple[Endpoint, ...] | None:
 
     Each address must have a port or be an IP address. Otherwise the text could be the name of a folder.
     """
-    found = []
+    endpoints = []
     for part in _SEPARATOR.split(text.strip()):
         if not _PORT_AT_END.search(part) and not _is_ip(part):
             return None
         try:
-            found.append(parse_address(part))
+            endpoints.append(parse_address(part))
         except ConfigurationError:
             return None
-    return tuple(found)
+    return tuple(endpoints)
 
 
 def _is_ip(text: str) -> bool:
@@ -131,10 +132,10 @@ def _is_ip(text: str) -> bool:
 
 def split_url(url: str) -> SplitResult:
     """Like ``urlsplit``, whose recent versions refuse a list of hosts if one of them is an IPv6 address."""
-    found = re.fullmatch(r"([^/]+//)([^/?#]*)(.*)", url)
-    if found is None:
+    match = re.fullmatch(r"([^/]+//)([^/?#]*)(.*)", url)
+    if match is None:
         return urlsplit(url)
-    start, hosts, rest = found.groups()
+    start, hosts, rest = match.groups()
     if "," not in hosts or "[" not in hosts:
         return urlsplit(url)
     with_placeholder = urlsplit(f"{start}hosts{rest}")
@@ -175,6 +176,7 @@ def parse_location(location: str) -> Location:
 
 
 def _parse_unix(location: str, netloc: str, path: str, query: str) -> Location:
+    """Parse the parts of a ``keyspace+unix`` URL. If it names several databases, the last one counts."""
     options = parse_qs(query, keep_blank_values=True)
     (database,) = options.pop("database", ["0"])[-1:]
     if netloc or not path.startswith("/") or options:
@@ -208,10 +210,10 @@ def _bad_location(location: str, why: str) -> ConfigurationError:
 
 def check_endpoints(endpoints: Iterable[Endpoint]) -> tuple[Endpoint, ...]:
     """Return the endpoints as a tuple. Raises :class:`ConfigurationError` if there are none."""
-    found = tuple(endpoints)
-    if not found:
+    endpoint_tuple = tuple(endpoints)
+    if not endpoint_tuple:
         raise ConfigurationError("A location needs the address of at least one node.")
-    return found
+    return endpoint_tuple
 
 
 def parse_listen(text: str) -> tuple[str, int]:

@@ -3,6 +3,9 @@
 Assembling a 50 MB frame and then decoding it copies the data twice in one step. That blocks the event loop long enough for a
 node to lose its leadership. So each large value is collected directly in its final buffer. In the message it is replaced by a
 placeholder: a msgpack extension type, which the protocol does not otherwise use.
+
+A *part* is one msgpack object, or only the header of an array or a map. Its first byte gives its type. Strings and
+bytes may then have a length field, which is followed by their content.
 """
 
 from __future__ import annotations
@@ -16,9 +19,9 @@ import msgpack
 LONG_BYTES: Final = 1024 * 1024
 """The size from which copying a value or a frame causes a noticeable delay."""
 _BIN_32: Final = 0xC6
-_PLACE: Final = b"\xd4\0\0"
+_PLACEHOLDER: Final = b"\xd4\0\0"
 """The placeholder for a large value: a one-byte extension type."""
-_WALKED_MAX: Final = 10_000
+_SCANNED_PARTS_MAX: Final = 10_000
 """Stop looking for large values after this many parts: skipping many small parts is slower than copying them."""
 _ROOM_PER_BYTE: Final = 16
 """Allocate at most this many bytes per byte received, so that announcing a large size reserves no memory."""
@@ -66,25 +69,28 @@ _LENGTH_BYTES: Final = bytes({0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB:
 """By first byte: the size of a part's length field, or 0 if it has none."""
 
 
-def skip_parts(body: bytes | bytearray, at: int, number: int) -> int:
-    """Return the offset ``number`` parts after ``at``, or at least the body's length if it has fewer parts."""
+def skip_parts(body: bytes | bytearray, offset: int, count: int) -> int:
+    """Return the offset ``count`` parts after ``offset``, or at least the body's length if it has fewer parts."""
     end = len(body)
-    while at < end and number:
-        number -= 1
-        length_bytes = _LENGTH_BYTES[body[at]]
+    while offset < end and count:
+        count -= 1
+        length_bytes = _LENGTH_BYTES[body[offset]]
         if length_bytes:
-            begin = at + 1 + length_bytes
-            at = begin + int.from_bytes(body[at + 1 : begin], "big")
+            content_start = offset + 1 + length_bytes
+            offset = content_start + int.from_bytes(body[offset + 1 : content_start], "big")
         else:
-            at += _PART_BYTES[body[at]]
-    return at
+            offset += _PART_BYTES[body[offset]]
+    return offset
 
 
 class ArrivingBody:
     """A long msgpack message that has partly arrived.
 
+    ``_next`` is the offset in ``small`` of the next part to examine, and ``_walked`` counts those examined so far.
+    ``_values`` has a buffer for each large value. The last of them still lacks ``_left`` bytes.
+
     Attributes:
-        small: the message without its large values.
+        small: the message so far, with a placeholder for each large value.
     """
 
     __slots__ = ("_has_room", "_left", "_next", "_size", "_values", "_walked", "small")
@@ -103,51 +109,56 @@ class ArrivingBody:
         return self._size
 
     def feed(self, data: bytes | memoryview) -> None:
-        """Consume the next piece."""
+        """Consume the next piece. Its bytes go to the incomplete large value, if any, and then to ``small``."""
         rest = memoryview(data)
         self._size += len(rest)
         while rest:
             if self._left:
                 piece = rest[: self._left]
-                self._make_room()
+                self._preallocate()
                 self._values[-1].write(piece)
                 self._left -= len(piece)
                 rest = rest[len(piece) :]
             else:
-                rest = self._take_small(rest)
+                rest = self._feed_until_large_value(rest)
 
-    def _make_room(self) -> None:
+    def _preallocate(self) -> None:
         """Allocate a large value's whole buffer once enough of it has arrived. Growing it gradually would copy it again."""
         value = self._values[-1]
-        left = self._left
-        if value.tell() * _ROOM_PER_BYTE >= left > 0 and not self._has_room:
+        missing_bytes = self._left
+        if value.tell() * _ROOM_PER_BYTE >= missing_bytes > 0 and not self._has_room:
             self._has_room = True
             # The system allocates these zero pages only when they are written.
-            self._values[-1] = whole = BytesIO(bytes(value.tell() + left))
+            self._values[-1] = whole = BytesIO(bytes(value.tell() + missing_bytes))
             whole.write(value.getbuffer())
 
-    def _take_small(self, data: memoryview) -> memoryview:
-        """Consume the data up to the next large value, and return the rest."""
+    def _feed_until_large_value(self, data: memoryview) -> memoryview:
+        """Append data to ``small``, up to the next large value. Returns the rest, from that value's content on.
+
+        The rest is empty if no large value begins in this data.
+        """
         small = self.small
-        at = self._next
+        offset = self._next
         small += data
-        while at < len(small) and self._walked < _WALKED_MAX:
-            length_bytes = _LENGTH_BYTES[small[at]]
-            begin = at + 1 + length_bytes
-            if begin > len(small):
+        while offset < len(small) and self._walked < _SCANNED_PARTS_MAX:
+            length_bytes = _LENGTH_BYTES[small[offset]]
+            content_start = offset + 1 + length_bytes
+            # The part's length field may not have arrived completely.
+            if content_start > len(small):
                 break
-            length = int.from_bytes(small[at + 1 : begin], "big")
-            if small[at] == _BIN_32 and length >= LONG_BYTES:
-                rest = data[len(data) - len(small) + begin :]
-                small[at:] = _PLACE
+            length = int.from_bytes(small[offset + 1 : content_start], "big")
+            if small[offset] == _BIN_32 and length >= LONG_BYTES:
+                # All of the data was appended above, so take back what follows the value's header.
+                rest = data[len(data) - len(small) + content_start :]
+                small[offset:] = _PLACEHOLDER
                 self._next = len(small)
                 self._values.append(BytesIO())
                 self._left = length
                 self._has_room = False
                 return rest
-            at = begin + length if length_bytes else at + _PART_BYTES[small[at]]
+            offset = content_start + length if length_bytes else offset + _PART_BYTES[small[offset]]
             self._walked += 1
-        self._next = at
+        self._next = offset
         return data[len(data) :]
 
     def decode(self, options: Mapping[str, Any]) -> Any:
@@ -160,10 +171,11 @@ class ArrivingBody:
         """
         values = iter(self._values)
 
-        def value(code: int, data: bytes) -> bytes:
-            found = next(values, None)
-            if found is None:  # the other side has sent an extension type of its own
+        # msgpack calls this for each placeholder, in order.
+        def next_large_value(code: int, data: bytes) -> bytes:
+            buffer = next(values, None)
+            if buffer is None:  # the other side has sent an extension type of its own
                 _refuse_extension(code, data)
-            return found.getvalue()
+            return buffer.getvalue()
 
-        return msgpack.unpackb(self.small, **{**options, "ext_hook": value, "max_ext_len": 1})
+        return msgpack.unpackb(self.small, **{**options, "ext_hook": next_large_value, "max_ext_len": 1})

@@ -14,19 +14,19 @@ _TREE_TYPE: Final = 0x31
 _FORMAT: Final = 1
 
 
-def _bytes(figure: Any) -> bytes:
-    return figure if isinstance(figure, bytes) else str(figure).encode()
+def _bytes(value: Any) -> bytes:
+    return value if isinstance(value, bytes) else str(value).encode()
 
 
 def status(store: Mapping[str, Any], database: int, count: int) -> dict[str, bytes]:
-    """Return the answer of ``KyotoTycoon.status``.
+    """Return the result of ``KyotoTycoon.status``. Fields that have no counterpart here get a constant.
 
     Arguments:
-        store: the answer of the operation ``status``.
+        store: the result of the operation ``status``.
         database: the number of the database.
         count: its live records.
     """
-    facts = {
+    fields = {
         "count": count,
         "size": store["used_bytes"],
         "path": store["path"],
@@ -46,12 +46,12 @@ def status(store: Mapping[str, Any], database: int, count: int) -> dict[str, byt
         "capsiz": store["max_bytes"],
         "records": store["records_by_database"][database] if database < len(store["records_by_database"]) else 0,
     }
-    return {name: _bytes(figure) for name, figure in facts.items()}
+    return {name: _bytes(value) for name, value in fields.items()}
 
 
 def report(store: Mapping[str, Any]) -> dict[str, bytes]:
-    """Return the answer of ``KyotoTycoon.report``. ``store`` is as for :func:`status`."""
-    facts = {
+    """Return the result of ``KyotoTycoon.report``. ``store`` is the result of the operation ``status``."""
+    fields = {
         "conf_version": __version__,
         "conf_durability": store["durability"],
         "db_total_count": store["records"],
@@ -63,8 +63,8 @@ def report(store: Mapping[str, Any]) -> dict[str, bytes]:
         "store_readers": store["readers"],
     }
     for number, records in enumerate(store["records_by_database"]):
-        facts[f"db_{number}"] = f"count={records} path={store['path']}"
-    return {name: _bytes(figure) for name, figure in facts.items()}
+        fields[f"db_{number}"] = f"count={records} path={store['path']}"
+    return {name: _bytes(value) for name, value in fields.items()}
 
 
 def tyrant_status(store: Mapping[str, Any], database: int, count: int) -> dict[str, Any]:

@@ -37,19 +37,23 @@ class LongFrame:
     def __len__(self) -> int:
         return self._size
 
-    def __getitem__(self, place: slice) -> bytes:
-        begin, end, _ = place.indices(self._size)
-        found: list[memoryview] = []
+    def __getitem__(self, span: slice) -> bytes:
+        begin, end, _ = span.indices(self._size)
+        pieces: list[memoryview] = []
         for part in self._parts:
             if begin < len(part) and end > 0:
-                found.append(part[max(begin, 0) : end])
+                pieces.append(part[max(begin, 0) : end])
+            # Make both offsets relative to the next part.
             begin -= len(part)
             end -= len(part)
-        return b"".join(found)
+        return b"".join(pieces)
 
 
 def long_frame(frame: tuple[Any, ...]) -> LongFrame | None:
-    """Return the frame for a message with a single large entry, and None for any other message."""
+    """Return the frame for a message between nodes that carries a single large log entry, and None for any other.
+
+    A message's entries are a tuple among its fields. Each entry is a tuple that ends with its data.
+    """
     for field in frame:
         if type(field) is not tuple or len(field) != 1:
             continue

@@ -24,23 +24,27 @@ class Pattern:
     """
 
     def __init__(self, pattern: bytes) -> None:
+        """Translate the pattern to a regular expression."""
+        # A token is a run of stars, or matches one byte: "?", a class, or a literal, which may be escaped.
         tokens = [token[0] for token in _TOKENS.finditer(pattern)]
-        plain = 0
-        while plain < len(tokens) and tokens[plain][:1] not in (b"*", b"?", b"["):
-            plain += 1
-        self.prefix = b"".join(token[-1:] for token in tokens[:plain])
-        self.is_prefix = tokens[plain:] == [b"*"]
+        prefix_length = 0
+        while prefix_length < len(tokens) and tokens[prefix_length][:1] not in (b"*", b"?", b"["):
+            prefix_length += 1
+        # A literal's last byte leaves out its backslash.
+        self.prefix = b"".join(token[-1:] for token in tokens[:prefix_length])
+        self.is_prefix = tokens[prefix_length:] == [b"*"]
         self.ends_in_star = bool(tokens) and tokens[-1].startswith(b"*")
-        parts: list[bytes] = [b""]
-        for token in tokens[plain:]:
+        # The expressions before, between and after the stars.
+        segments: list[bytes] = [b""]
+        for token in tokens[prefix_length:]:
             if token[:1] == b"*":
-                parts.append(b"")
+                segments.append(b"")
             else:
-                parts[-1] += _expression(token)
+                segments[-1] += _token_regex(token)
         # Atomic groups keep the time from growing exponentially with the number of stars.
-        middle = b"".join(b"(?>.*?%b)" % part for part in parts[1:-1])
-        end = b".*%b" % parts[-1] if len(parts) > 1 else b""
-        self._match = re.compile(re.escape(self.prefix) + parts[0] + middle + end, re.DOTALL).fullmatch
+        middle = b"".join(b"(?>.*?%b)" % segment for segment in segments[1:-1])
+        end = b".*%b" % segments[-1] if len(segments) > 1 else b""
+        self._match = re.compile(re.escape(self.prefix) + segments[0] + middle + end, re.DOTALL).fullmatch
 
     def matches(self, key: bytes) -> bool:
         """Return whether a key matches."""
@@ -65,16 +69,17 @@ def escape(text: str) -> str:
     return re.sub(r"[*?\[\\]", r"\\\g<0>", text)
 
 
-def _expression(token: bytes) -> bytes:
-    """Return the regular expression for a token that matches one byte."""
+def _token_regex(token: bytes) -> bytes:
+    """Return the regular expression for a token that matches one byte: ``?``, a literal, or a class."""
     if token == b"?":
         return b"."
     if token[:1] != b"[":
         return re.escape(token[-1:])
     members = set[int]()
     for escaped, low, high, single in _MEMBERS.findall(token[1:].removeprefix(b"^")):
-        ends = escaped + low + high + single
-        members.update(range(min(ends), max(ends) + 1))
+        # Either one byte or the two ends of a range have matched. Those may be in either order.
+        bounds = escaped + low + high + single
+        members.update(range(min(bounds), max(bounds) + 1))
     is_negated = token.startswith(b"[^")
     if is_negated:
         members = set(range(256)) - members

@@ -143,7 +143,7 @@ def test_many_event_loops_leave_nothing_behind(store_folder: Path) -> None:
         async_to_sync(cache.aset)(f"k{number % 5}", number)
     gc.collect()
     assert descriptors() <= before + 2
-    assert len(cache._alias_state.engine._pending) <= 2
+    assert len(cache._alias_state.engine._queued_writes) <= 2
 
 
 async def test_large_async_reads(store_folder: Path) -> None:

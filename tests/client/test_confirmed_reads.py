@@ -96,8 +96,10 @@ class Site:
         self.leader = self.nodes["a"]
         cluster = Cluster([Endpoint(name, 1) for name in VOTERS])
         for name in VOTERS:
-            cluster.met(Endpoint(name, 1), NodeHello(1, name, "c1", 16, 1000, 2000, extras=(CLAIM_EXTRA,)), now_s)
-        cluster.learned(MEMBERS, now_s)
+            cluster.record_hello(
+                Endpoint(name, 1), NodeHello(1, name, "c1", 16, 1000, 2000, extras=(CLAIM_EXTRA,)), now_s
+            )
+        cluster.record_members(MEMBERS, now_s)
         kind = LoopCluster if is_async else BlockingCluster
         self._driver = kind(cluster, lambda endpoint: self.nodes[endpoint.host], Sessions(), 600_000, None, NO_WAITING)
 

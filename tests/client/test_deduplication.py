@@ -248,12 +248,12 @@ def test_forked_children_have_sessions_of_their_own(shared_node: RunningNode, en
 
 def test_fork_without_hooks_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     mine = Sessions()
-    mine.met(1_000)
+    mine.record_log_clock(1_000)
     taken = mine.take()
     assert taken is not None
     monkeypatch.setattr("django_keyspace.client.deduplication.process_id", lambda: -1)
     assert mine.take() is None  # the child has not connected to a node
-    mine.met(1_000)
+    mine.record_log_clock(1_000)
     other = mine.take()
     assert other is not None and other[0].id != taken[0].id
 
@@ -279,7 +279,7 @@ def test_expired_session_is_renewed_silently(do: Call, age_s: float, engine: Rem
 def test_sequences_and_the_lowest_outstanding_one() -> None:
     mine = Sessions()
     assert mine.take() is None  # no node was contacted yet
-    mine.met(1_700_000_000_000)
+    mine.record_log_clock(1_700_000_000_000)
     places = [mine.take() for _ in range(4)]
     session = places[0][0]
     assert [place[1:] for place in places] == [(1, 1), (2, 1), (3, 1), (4, 1)]
@@ -294,7 +294,7 @@ def test_sequences_and_the_lowest_outstanding_one() -> None:
 
 def test_slow_write_does_not_block_the_others() -> None:
     mine = Sessions()
-    mine.met(1_000)
+    mine.record_log_clock(1_000)
     slow = mine.take()
     for _ in range(SESSION_WINDOW - 1):
         session, sequence, lowest = mine.take()
@@ -306,7 +306,7 @@ def test_slow_write_does_not_block_the_others() -> None:
 
 def test_idle_session_is_not_reused() -> None:
     mine = Sessions()
-    mine.met(1_000)
+    mine.record_log_clock(1_000)
     session, sequence, _ = mine.take()
     session.used_s -= deduplication.IDLE_S_MAX + 1
     assert mine.take()[0] is session  # a write is outstanding, so the session must be kept
@@ -318,9 +318,9 @@ def test_idle_session_is_not_reused() -> None:
 
 def test_reads_and_nodes_without_sessions_get_plain_requests() -> None:
     mine = Sessions()
-    mine.met(1_000)
+    mine.record_log_clock(1_000)
     assert Request(mine, "get", (0, b"k")).parts() == ("get", (0, b"k"))
-    mine.met(None)
+    mine.record_log_clock(None)
     request = Request(mine, "delete", (0, b"k"))
     assert request.parts() == ("delete", (0, b"k"))
     assert not request.has_session
@@ -328,7 +328,7 @@ def test_reads_and_nodes_without_sessions_get_plain_requests() -> None:
 
 def test_request_keeps_its_sequence_until_it_ends() -> None:
     mine = Sessions()
-    mine.met(1_000)
+    mine.record_log_clock(1_000)
     request = Request(mine, "delete", (0, b"k"))
     first = request.parts()
     request.again = True

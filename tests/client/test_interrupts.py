@@ -48,7 +48,7 @@ def cache(location: str) -> KeyspaceCache:
 
 def pools(cache: KeyspaceCache) -> list[BlockingPool]:
     blocking = cache._alias_state.safe_engine._blocking
-    return [blocking] if isinstance(blocking, BlockingPool) else list(blocking._nodes.values())
+    return [blocking] if isinstance(blocking, BlockingPool) else list(blocking._pools.values())
 
 
 def check_nothing_is_left(cache: KeyspaceCache) -> None:

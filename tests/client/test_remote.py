@@ -462,7 +462,7 @@ async def test_cancelled_call_does_not_affect_later_calls(engine: RemoteEngine) 
         found = await asyncio.gather(*tasks, return_exceptions=True)
         assert all(isinstance(record, asyncio.CancelledError) for record in found[::2])
         assert all(record.endswith(b"first") for record in found[1::2])
-    assert not next(iter(engine._loops._connections.values()))._waiting
+    assert not next(iter(engine._loops._connections.values()))._pending_calls
 
 
 async def test_cancelled_first_call_does_not_cancel_the_connection_of_the_others(engine: RemoteEngine) -> None:

@@ -229,7 +229,7 @@ def test_sent_write_is_retried_in_its_session_until_the_timeout() -> None:
             pause_s = call.after(BROKEN if tries % 2 == 0 else UNREACHABLE, now_s, has_session=True)
             assert now_s + pause_s < 105.0
             now_s, tries = now_s + pause_s, tries + 1
-    assert call.may_be_done
+    assert call.may_be_applied
     assert caught.value.__cause__ is not None
     assert now_s > 104.9
     assert ATTEMPTS_MAX < tries < 100

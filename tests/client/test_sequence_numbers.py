@@ -8,7 +8,7 @@ from django_keyspace.client.deduplication import Request, Sessions
 def test_a_write_names_the_oldest_one_that_may_still_be_retried() -> None:
     """The node forgets the results of all earlier writes, and refuses their retries."""
     mine = Sessions()
-    mine.met(1_000)
+    mine.record_log_clock(1_000)
     first, second, third = (Request(mine, "delete", (0, b"k")) for _ in range(3))
 
     def numbers_of(request: Request) -> tuple[int, int]:

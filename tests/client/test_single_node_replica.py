@@ -349,7 +349,7 @@ def test_replica_is_dropped_when_its_node_stops(site: Site) -> None:
         copy = await_beside(cache)
         node.stop()
         with pytest.raises(StorageError, match=r"has (ended|stopped)"):
-            copy._checked(module.clock.boot_ms())
+            copy._check_status(module.clock.boot_ms())
         with pytest.raises(KeyspaceError):
             cache.get("a")
         assert replica(cache).copy is None

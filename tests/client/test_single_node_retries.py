@@ -31,7 +31,7 @@ class Node:
         self.retries = SingleNode(HERE, 5000, leader_timeout_ms, RestartPolicy(wait_s=wait_s))
         self.attempt_s = 0.0
         self.sessions = Sessions()
-        self.sessions.met(1_700_000_000_000)
+        self.sessions.record_log_clock(1_700_000_000_000)
         self.outcomes = list(outcomes)
         self.asks: list[Ask] = []
         self.now_s = 100.0
@@ -69,7 +69,7 @@ def test_expired_session_is_renewed_unless_the_write_may_have_been_applied() -> 
     expired = (1, "session-expired", "over")
     node = Node(expired, DONE)
     assert node.call(*SET) is True
-    assert [ask.is_new for ask in node.asks] == [False, True]
+    assert [ask.needs_new_connection for ask in node.asks] == [False, True]
     with pytest.raises(UnknownOutcome):
         Node(BROKEN, expired).call(*SET)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from django_keyspace.client.retries import Ask
 from django_keyspace.client.topology import Cluster
-from django_keyspace.client.witnesses import ASIDE_S_MOST, BUSY_CALLS, BUSY_S, CHOICE_S, Witnesses
+from django_keyspace.client.witnesses import ASIDE_S_MAX, BUSY_CALLS, BUSY_S, CHOICE_S, Witnesses
 from django_keyspace.protocol.addresses import Endpoint
 from django_keyspace.protocol.frames import CLAIM_EXTRA, NodeHello
 
@@ -16,9 +16,9 @@ CLAIM = ("c1", 7, "a", ("a", "b", "c"))
 
 def witnesses_of(voters: str, extras: tuple[str, ...] = (CLAIM_EXTRA,)) -> Witnesses:
     cluster = Cluster([LEADER])
-    cluster.met(LEADER, NodeHello(1, "a", "c1", 16, 1000, 2000, extras=extras))
+    cluster.record_hello(LEADER, NodeHello(1, "a", "c1", 16, 1000, 2000, extras=extras))
     rows = [{"name": n, "address": f"{n}:1", "role": "voter" if n in voters else "learner"} for n in "z" + voters]
-    cluster.learned({"leader": "a", "nodes": rows}, 0)
+    cluster.record_members({"leader": "a", "nodes": rows}, 0)
     return Witnesses(cluster)
 
 
@@ -72,7 +72,7 @@ def test_a_removed_witness_is_not_asked_again() -> None:
     witnesses = witnesses_of("abc")
     assert names(choose(witnesses)) == "b"
     rows = [{"name": name, "address": f"{name}:1", "role": "voter"} for name in "ac"]
-    witnesses._cluster.learned({"leader": "a", "nodes": rows}, 0)
+    witnesses._cluster.record_members({"leader": "a", "nodes": rows}, 0)
     assert names(choose(witnesses)) == "c"
 
 
@@ -89,7 +89,7 @@ def test_failed_followers_are_left_alone_for_a_while() -> None:
     for report in (None, ("c1", 8, "c")):
         (witness,) = choose(witnesses)
         assert not witnesses.accepts(CLAIM, [(witness, report, 0)], 0, 0)
-    assert not choose(witnesses) and choose(witnesses, ASIDE_S_MOST)
+    assert not choose(witnesses) and choose(witnesses, ASIDE_S_MAX)
 
 
 def test_the_members_are_fetched_again_when_the_cluster_has_grown() -> None:

@@ -286,7 +286,7 @@ def test_a_stalled_disk_opens_the_circuit_breaker_only_for_durable_writes(disk: 
 
 
 def test_cancelled_durable_writes_stop_no_cache_either(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LoopConnection, "_listen", lambda self: None)  # the answer to a probe would close the breaker
+    monkeypatch.setattr(LoopConnection, "_check_silence", lambda self: None)  # a probe's answer would close the breaker
     records = durable(disk, timeout_ms=1000)
     cache = KeyspaceCache(disk.node.location.removesuffix("/0") + "/1", {"OPTIONS": {"timeout_ms": 1000}})
     breaker = records._alias_state.pending._remote._retries.loops.breaker

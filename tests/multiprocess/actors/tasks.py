@@ -54,7 +54,7 @@ def bridge(folder: str, times: int) -> None:
     while time.monotonic() < until_s and any(now > then + 1 for now, then in zip(after, before, strict=True)):
         time.sleep(0.02)  # threads of the last calls may still be on their way out, on a busy machine several
         after = figures()
-    say({"before": before, "after": after, "pending": len(cache._alias_state.engine._pending)})
+    say({"before": before, "after": after, "pending": len(cache._alias_state.engine._queued_writes)})
 
 
 def mix(folder: str, threads: int, tasks: int, times: int) -> None:

@@ -164,9 +164,9 @@ def test_a_client_refuses_the_replayed_hello_of_a_node(guarded: RunningNode) -> 
     first, second = (Link(endpoint, secret=SECRET.encode()) for _ in range(2))
     client, hello = greeted(guarded, first._nonce)
     client.close()
-    first._check(NodeHello.parse(hello))
+    first._verify_secret(NodeHello.parse(hello))
     with pytest.raises(AuthenticationFailed):
-        second._check(NodeHello.parse(hello))
+        second._verify_secret(NodeHello.parse(hello))
 
 
 def test_the_socket_is_private(guarded: RunningNode) -> None:
