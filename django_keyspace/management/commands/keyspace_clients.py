@@ -41,19 +41,19 @@ class Command(KeyspaceCommand):
         )
 
     def run(self, options: Options) -> None:
-        """Collect and print the clients."""
+        """Print the connections of each node, busiest first. For a folder, print the processes that have it open."""
         window_ms = window_of(options["seconds"])
         target = target_from(options)
         if target.nodes is None:
             self._show_processes(users_of(os.path.join(target.name, DATA_FILE)), options["json"])
             return
-        reports, silent = ask_reports(target.nodes, "clients", window_ms)
-        own = process_name()
+        reports, node_warnings = ask_reports(target.nodes, "clients", window_ms)
+        own_process = process_name()
         clients = [
             {"node": node, **client}
             for node, report in sorted(reports.items())
             for client in report
-            if client["process"] != own or client["calls_per_s"]  # leave out this command's own connections
+            if client["process"] != own_process or client["calls_per_s"]  # leave out this command's own connections
         ]
         clients.sort(key=lambda client: -(client["calls_per_s"] or 0))
         if options["json"]:
@@ -61,11 +61,12 @@ class Command(KeyspaceCommand):
         elif not clients:
             self.stdout.write("No other process is connected.")
         else:
-            self.write_lines(table(HEADS, [_row(client) for client in clients]))
-        for sentence in silent:
-            self.stderr.write(f"! {plain(sentence)}", self.style.WARNING)
+            self.write_lines(table(HEADS, [_client_row(client) for client in clients]))
+        for warning in node_warnings:
+            self.stderr.write(f"! {plain(warning)}", self.style.WARNING)
 
     def _show_processes(self, processes: list[dict[str, Any]], as_json: bool) -> None:
+        """Print the processes that have a folder's store open, as JSON or as a table."""
         if as_json:
             self.write_json(processes)
             return
@@ -74,23 +75,23 @@ class Command(KeyspaceCommand):
             return
         rows = [
             [
-                str(one["process"]),
-                one["site"] or "-",
-                duration(one["running_s"] * 1000),
-                one["command"][:COMMAND_CHARACTERS],
+                str(process["process"]),
+                process["site"] or "-",
+                duration(process["running_s"] * 1000),
+                process["command"][:COMMAND_CHARACTERS],
             ]
-            for one in processes
+            for process in processes
         ]
         self.write_lines(table(FOLDER_HEADS, rows))
 
 
-def _row(client: dict[str, Any]) -> list[str]:
-    calls = client["calls_per_s"]
+def _client_row(client: dict[str, Any]) -> list[str]:
+    calls_per_s = client["calls_per_s"]
     return [
         client["node"],
         client["address"],
         client["process"] or "-",
         client["site"] or "-",
-        "-" if calls is None else f"{calls:,.0f}",
+        "-" if calls_per_s is None else f"{calls_per_s:,.0f}",
         duration(client["connected_s"] * 1000),
     ]

@@ -25,9 +25,9 @@ class Command(KeyspaceCommand):
         add_database_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Count."""
+        """Print the number of keys."""
         keys = keys_from(options)
-        number = keys.count(options["prefix"])
-        if not number and (hint := keys.spelling_hint(options["prefix"])):
+        count = keys.count(options["prefix"])
+        if not count and (hint := keys.spelling_hint(options["prefix"])):
             self.stderr.write(hint, str)
-        self.stdout.write(json.dumps({"prefix": options["prefix"], "keys": number}) if options["json"] else str(number))
+        self.stdout.write(json.dumps({"prefix": options["prefix"], "keys": count}) if options["json"] else str(count))

@@ -32,13 +32,13 @@ class Command(KeyspaceCommand):
         """Read the key, and print its record."""
         key = options["key"]
         keys = keys_from(options)
-        found = keys.get(key)
-        if found is None:
+        record = keys.get(key)
+        if record is None:
             raise CommandError(f"There is no key {key!r}. {keys.spelling_hint(key)}".rstrip())
         if options["json"]:
-            self.write_json({"key": key, **found.as_json()})
+            self.write_json({"key": key, **record.as_json()})
             return
-        self.stdout.write(f"{plain(key)}: {found.summary}")
-        lines = found.value.split("\n") if isinstance(found.value, str) else [found.text()]
+        self.stdout.write(f"{plain(key)}: {record.summary}")
+        lines = record.value.split("\n") if isinstance(record.value, str) else [record.text()]
         for line in lines:
             self.stdout.write(plain(line))

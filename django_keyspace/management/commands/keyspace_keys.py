@@ -48,16 +48,18 @@ class Command(KeyspaceCommand):
             help=f"Maximum number of keys, or 0 for all (default: {ROWS_DEFAULT}).",
         )
         add_database_argument(parser)
-        form = parser.add_mutually_exclusive_group()
-        form.add_argument("--json", action="store_true", help="Print one JSON object per line, with complete values.")
-        form.add_argument(
+        output_format = parser.add_mutually_exclusive_group()
+        output_format.add_argument(
+            "--json", action="store_true", help="Print one JSON object per line, with complete values."
+        )
+        output_format.add_argument(
             "--csv",
             action="store_true",
             help="Print CSV, with complete values. Text that looks like a formula gets a leading apostrophe.",
         )
 
     def run(self, options: Options) -> None:
-        """List, page by page."""
+        """Print the keys up to the limit. After a table, also say if there are more keys, or model instances."""
         limit = options["limit"]
         if limit < 0:
             raise CommandError("--limit must be positive, or 0 for all keys.")
@@ -66,7 +68,7 @@ class Command(KeyspaceCommand):
         if hint and not keys.count(options["prefix"]):
             self.stderr.write(hint, str)
         rows = keys.rows(options["prefix"])
-        self._write(islice(rows, limit or None), options)
+        self._print_rows(islice(rows, limit or None), options)
         if options["json"] or options["csv"]:
             return
         if not options["prefix"] and (hint := keys.models_hint()):
@@ -74,10 +76,12 @@ class Command(KeyspaceCommand):
                 self.stderr.write(hint, str)
             else:
                 self.write_hint(hint, options)
+        # islice() has left any further rows in the iterator.
         if limit and next(rows, None) is not None:
             self.stderr.write("There are more keys. Use --limit 0 to list all.", str)
 
-    def _write(self, rows: Any, options: Options) -> None:
+    def _print_rows(self, rows: Any, options: Options) -> None:
+        """Print the rows as JSON lines, as CSV or as a table. ``row.shown`` is the key's record, decoded for display."""
         if options["json"]:
             for row in rows:
                 self.stdout.write(json.dumps({"key": row.key, **row.shown.as_json()}))
@@ -87,7 +91,7 @@ class Command(KeyspaceCommand):
                 cells = [row.key, row.shown.kind, str(row.shown.size_bytes), _expires_s(row), row.shown.text()]
                 self.stdout.write(csv_line(cells))
         else:
-            cells_of = [
+            table_rows = [
                 [
                     row.key,
                     row.shown.kind,
@@ -97,7 +101,7 @@ class Command(KeyspaceCommand):
                 ]
                 for row in rows
             ]
-            self.write_lines(table(HEADS, cells_of))
+            self.write_lines(table(HEADS, table_rows))
 
 
 def _expires_s(row: Row) -> str:

@@ -44,21 +44,24 @@ class Command(KeyspaceCommand):
         )
 
     def run(self, options: Options) -> None:
-        """Salvage, and print the report."""
+        """Copy the readable records into the new folder, and print the report."""
         source = find_folder(options["folder"])
         target = find_folder(options["to"])
         require_permission(source)
+        # A node's data folder has its store in a subfolder.
         if os.path.isdir(os.path.join(source, STORE_FOLDER)):
             source = os.path.join(source, STORE_FOLDER)
+        # If the store's list of databases is lost, database 0 is a safe guess only for a site that uses no other.
         only_database_0 = not any(config.database for config in valid_configs().values())
         report = salvage(source, target, guesses_databases=options["guess_databases"], only_database_0=only_database_0)
         if options["json"]:
             self.write_json({"folder": target, **asdict(report)})
         elif options["verbosity"]:
-            self.stdout.write("\n".join(_sentences(report, source, target)))
+            self.stdout.write("\n".join(_report_sentences(report, source, target)))
 
 
-def _sentences(report: Report, source: str, target: str) -> Iterator[str]:
+def _report_sentences(report: Report, source: str, target: str) -> Iterator[str]:
+    """Yield what was saved, what was left out, how far the copy can be trusted, and what to do next."""
     yield f"Saved {counted(report.records, 'record')} and {counted(report.model_records, 'record')} for models in {target}."
     if report.evictable:
         yield f"Left out {counted(report.evictable, 'record')} that may be evicted."

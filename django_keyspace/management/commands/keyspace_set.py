@@ -34,28 +34,28 @@ class Command(KeyspaceCommand):
         add_yes_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Store the value, and report what it replaced."""
+        """Convert and store the value. If the key exists, ask for confirmation first."""
         key = options["key"]
-        kind = options["type"]
+        type_name = options["type"]
         timeout = options["timeout"]
         try:
-            value = TYPES[kind](options["value"])
+            value = TYPES[type_name](options["value"])
         except (ValueError, KeyError):
-            raise CommandError(f"{options['value']!r:.80} is not a valid {kind}. Nothing was changed.") from None
+            raise CommandError(f"{options['value']!r:.80} is not a valid {type_name}. Nothing was changed.") from None
         if timeout is not None and not 0 < timeout < 10**11:
             raise CommandError(f"--timeout must be a positive number of seconds, not {timeout}. Nothing was changed.")
         keys = keys_from(options, may_be_new=True)
-        stored = keys.stored(key)
-        encoded = keys.encode(value)
-        before = keys.get(key)
-        if before is not None:
+        stored_key = keys.stored(key)
+        encoded_value = keys.encode(value)
+        existing = keys.get(key)
+        if existing is not None:
             confirm(
-                f"The value of {plain(key)} will be replaced: {before.summary}, {before.text(60)}",
+                f"The value of {plain(key)} will be replaced: {existing.summary}, {existing.text(60)}",
                 yes=options["yes"],
             )
-        expire = None if timeout is None else max(round(timeout * 1000), 1)
-        keys.target.engine.execute("set", keys.database, stored, encoded, expire, "always")
+        expire_ms = None if timeout is None else max(round(timeout * 1000), 1)
+        keys.target.engine.execute("set", keys.database, stored_key, encoded_value, expire_ms, "always")
         if options["json"]:
-            self.write_json({"key": key, "replaced": before is not None})
+            self.write_json({"key": key, "replaced": existing is not None})
         else:
-            self.stdout.write(f"{plain(key)} is {'replaced' if before is not None else 'stored'}.")
+            self.stdout.write(f"{plain(key)} is {'replaced' if existing is not None else 'stored'}.")

@@ -39,26 +39,27 @@ class Command(KeyspaceCommand):
         if options["limit"] < 1:
             raise CommandError("--limit must be at least 1.")
         target = target_from(options)
-        calls, silent = slow_calls(target)
+        calls, node_warnings = slow_calls(target)
         calls = calls[: options["limit"]]
         if options["json"]:
             self.write_json(calls)
         elif calls:
-            self.write_lines(table(HEADS, [_row(call) for call in calls]))
+            self.write_lines(table(HEADS, [_call_row(call) for call in calls]))
         else:
             self.stdout.write(f"No call took {SLOW_S * 1000:.0f} ms or more.")
-        for sentence in silent:
-            self.stderr.write(f"! {plain(sentence)}", self.style.WARNING)
+        for warning in node_warnings:
+            self.stderr.write(f"! {plain(warning)}", self.style.WARNING)
 
 
-def _row(call: dict[str, Any]) -> list[str]:
+def _call_row(call: dict[str, Any]) -> list[str]:
+    """Return the table cells of a slow call. The log holds only the first of a call's keys, and their total number."""
     keys = " ".join(model_key_label(key) or key for key in call["keys"])
-    more = call["keys_in_all"] - len(call["keys"])
+    omitted_count = call["keys_in_all"] - len(call["keys"])
     return [
         f"{datetime.fromtimestamp(call['at_s'], UTC):%Y-%m-%d %H:%M:%S}",
         f"{call['seconds'] * 1000:,.0f}",
         call["operation"],
-        f"{keys} and {more:,} more" if more else keys or "-",
+        f"{keys} and {omitted_count:,} more" if omitted_count else keys or "-",
         call["client"],
         call["node"],
     ]

@@ -41,7 +41,7 @@ class Command(KeyspaceCommand):
         add_database_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Show or invalidate."""
+        """Invalidate the given tags, or list the tags of the given key."""
         if (options["key"] is None) == (not options["invalidate"]):
             raise CommandError("Give either a key, or --invalidate with tags.")
         invalidates_at_location = options["location"] and options["invalidate"]
@@ -50,45 +50,54 @@ class Command(KeyspaceCommand):
         if options["invalidate"]:
             self._invalidate(options)
         else:
-            self._show(options["key"], options)
+            self._show_tags(options["key"], options)
 
-    def _show(self, key: str, options: Options) -> None:
+    def _show_tags(self, key: str, options: Options) -> None:
+        """Print the tags of a key, even if one of them has invalidated its value."""
         keys = keys_from(options)
-        found = keys.read(keys.stored(key), keys.now_ms())
-        if found is None:
+        record = keys.read(keys.stored(key), keys.now_ms())
+        if record is None:
             raise CommandError(f"There is no key {key!r}. {keys.spelling_hint(key)}".rstrip())
         if options["json"]:
-            self.write_json({"key": key, "tags": found.tags, "invalidated": found.kind == INVALIDATED})
+            self.write_json({"key": key, "tags": record.tags, "invalidated": record.kind == INVALIDATED})
             return
-        self.write_lines(map(plain, found.tags))
-        if found.kind == INVALIDATED:
+        self.write_lines(map(plain, record.tags))
+        if record.kind == INVALIDATED:
             self.stderr.write("The value is invalidated, so the site reads it as a miss.", str)
-        elif not found.tags:
+        elif not record.tags:
             self.stderr.write("The value has no tags.", str)
 
     def _invalidate(self, options: Options) -> None:
-        """Invalidate in each store, even if another one is unreachable."""
+        """Invalidate the tags in the named alias or location, or else in every evictable alias.
+
+        An unreachable store does not stop the others. All failures are raised together at the end.
+        """
         tags = sorted(names_of(options["invalidate"]))
-        named = options["location"] or options["using"]
-        names = [named] if named else [alias for alias in keyspace_aliases() if alias_config(alias).evictable]
-        if not names:
+        requested_name = options["location"] or options["using"]
+        store_names = (
+            [requested_name]
+            if requested_name
+            else [alias for alias in keyspace_aliases() if alias_config(alias).evictable]
+        )
+        if not store_names:
             raise CommandError("No evictable alias uses django-keyspace. Name the store with --location.")
-        in_use = set[str]()
-        done = list[str]()
+        used_tags = set[str]()
+        invalidated_stores = list[str]()
         failures = []
-        self.effects = lambda: listed("They were invalidated in", done)
-        for name in names:
+        self.effects = lambda: listed("They were invalidated in", invalidated_stores)
+        for name in store_names:
             try:
-                keys = keys_from(options if named else options | {"using": name})
-                in_use |= keys.invalidate(tags, options["key_prefix"] or "")
-                done.append(repr(str(name)))
+                keys = keys_from(options if requested_name else options | {"using": name})
+                used_tags |= keys.invalidate(tags, options["key_prefix"] or "")
+                invalidated_stores.append(repr(str(name)))
             except UnusedStore:
+                # The store does not exist yet, so it has no values to invalidate.
                 continue
             except (KeyspaceError, CommandError) as error:
                 failures.append(f"The tags were not invalidated in {str(name)!r}: {error}")
         if failures:
             raise CommandError("\n".join(failures))
         if options["json"]:
-            self.write_json({"invalidated": tags, "unused": [tag for tag in tags if tag not in in_use]})
+            self.write_json({"invalidated": tags, "unused": [tag for tag in tags if tag not in used_tags]})
         elif options["verbosity"]:
-            self.write_lines(plain(invalidation_sentence(tag, was_used=tag in in_use)) for tag in tags)
+            self.write_lines(plain(invalidation_sentence(tag, was_used=tag in used_tags)) for tag in tags)

@@ -49,70 +49,73 @@ class Command(KeyspaceCommand):
         flag("--limit", type=int, default=10, metavar="N", help="Number of prefixes and keys to show (default: 10).")
 
     def run(self, options: Options) -> None:
-        """Print the report."""
+        """Measure the store for ``--seconds``, and print the report, with a warning for each node that did not report."""
         limit = options["limit"]
         window_ms = window_of(options["seconds"])
         if limit < 1:
             raise CommandError("--limit must be at least 1.")
         target = target_from(options)
-        found = measure_top(target, window_ms)
+        top = measure_top(target, window_ms)
         if options["json"]:
-            self.write_json(found.as_json())
+            self.write_json(top.as_json())
         else:
-            self.write_lines(lines_of(found, limit))
-        for sentence in found.silent:
-            self.stderr.write(f"! {plain(sentence)}", self.style.WARNING)
+            self.write_lines(lines_of(top, limit))
+        for warning in top.silent:
+            self.stderr.write(f"! {plain(warning)}", self.style.WARNING)
 
 
 def lines_of(found: Top, limit: int) -> list[str]:
-    """The summary, and the tables."""
+    """Return the summary, and tables of the largest prefixes, the prefixes with most misses, and the most used keys.
+
+    Each table has at most ``limit`` rows, and an empty one is left out. A *group* holds the statistics of one prefix.
+    """
     lines = [found.summary]
-    groups = found.largest[:limit]
-    if groups:
+    largest_groups = found.largest[:limit]
+    if largest_groups:
         rows = [
             [
-                str(one["database"]),
-                one["prefix"] or "(none)",
-                f"{one['keys']:,}",
-                size(one["bytes"]),
-                size(one["largest_bytes"]),
-                _short(one["largest_key"]),
-                _rate(one["reads_per_s"]),
-                _rate(one["writes_per_s"]),
+                str(group["database"]),
+                group["prefix"] or "(none)",
+                f"{group['keys']:,}",
+                size(group["bytes"]),
+                size(group["largest_bytes"]),
+                _key_label(group["largest_key"]),
+                _format_rate(group["reads_per_s"]),
+                _format_rate(group["writes_per_s"]),
             ]
-            for one in groups
+            for group in largest_groups
         ]
         lines += ["", *table(HEADS, rows)]
-    if missing := found.missing[:limit]:
+    if groups_with_misses := found.missing[:limit]:
         rows = [
             [
-                str(one["database"]),
-                _short(one["prefix"]) or "(none)",
-                f"{one['keys']:,}",
-                _rate(one["reads_per_s"]),
-                _rate(one["misses_per_s"]),
-                f"{one['hit_ratio']:.1%}",
+                str(group["database"]),
+                _key_label(group["prefix"]) or "(none)",
+                f"{group['keys']:,}",
+                _format_rate(group["reads_per_s"]),
+                _format_rate(group["misses_per_s"]),
+                f"{group['hit_ratio']:.1%}",
             ]
-            for one in missing
+            for group in groups_with_misses
         ]
         lines += ["", *table(MISS_HEADS, rows)]
-    keys = found.keys[:limit]
-    if keys:
-        rows = [_key_row(key) for key in keys]
+    busiest_keys = found.keys[:limit]
+    if busiest_keys:
+        rows = [_key_row(key) for key in busiest_keys]
         lines += ["", *table(KEY_HEADS, rows)]
     return lines
 
 
 def _key_row(key: dict[str, Any]) -> list[str]:
-    reads = _rate(key["reads_per_s"])
-    writes = _rate(key["writes_per_s"])
-    return [str(key["database"]), _short(key["key"]), reads, writes]
+    reads = _format_rate(key["reads_per_s"])
+    writes = _format_rate(key["writes_per_s"])
+    return [str(key["database"]), _key_label(key["key"]), reads, writes]
 
 
-def _short(key: str) -> str:
+def _key_label(key: str) -> str:
     key = model_key_label(key) or key
     return key if len(key) <= KEY_CHARACTERS else f"{key[:KEY_CHARACTERS]}..."
 
 
-def _rate(calls_per_s: float | None) -> str:
+def _format_rate(calls_per_s: float | None) -> str:
     return "-" if calls_per_s is None else f"{calls_per_s:,.1f}"

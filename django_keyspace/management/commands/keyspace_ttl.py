@@ -29,17 +29,18 @@ class Command(KeyspaceCommand):
         add_database_argument(parser)
 
     def run(self, options: Options) -> None:
-        """Change the timeout if asked to, and print it."""
+        """Change the key's expiry if asked to, and print the time that is left."""
         key = options["key"]
         seconds = options["set"]
         if seconds is not None and not 0 < seconds < 10**11:
             raise CommandError(f"--set must be a positive number of seconds, not {seconds}. Nothing was changed.")
         keys = keys_from(options)
-        do = keys.target.engine.execute
-        stored = keys.stored(key)
+        execute = keys.target.engine.execute
+        stored_key = keys.stored(key)
         if seconds is not None or options["persist"]:
-            do("touch", keys.database, stored, None if seconds is None else max(round(seconds * 1000), 1))
-        left_ms = do("ttl", keys.database, stored)
+            execute("touch", keys.database, stored_key, None if seconds is None else max(round(seconds * 1000), 1))
+        # The result is None for a missing key, and negative for a key that never expires.
+        left_ms = execute("ttl", keys.database, stored_key)
         if left_ms is None:
             raise CommandError(f"There is no key {key!r}. {keys.spelling_hint(key)}".rstrip())
         if options["json"]:

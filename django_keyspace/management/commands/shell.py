@@ -15,4 +15,5 @@ class Command(shadowed("shell")):  # type: ignore[misc]
         if paths is None:
             return None
         paths = [path for path in paths if path != "django_keyspace.models.Store"]  # it would shadow a site's Store
+        # A later import replaces an earlier one of the same name, so the ORM's models come last.
         return [f"{model.__module__}.{model.__name__}" for model in reversed(defined_models())] + paths
