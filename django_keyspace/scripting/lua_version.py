@@ -27,11 +27,12 @@ _ESCAPES: Final = re.compile(r"\\(?:(x[0-9a-fA-F]{2}|u\{|z\s)|.)", re.DOTALL)
 @lru_cache(maxsize=64)
 def needs_lua54(source: str) -> bool:
     """Return whether a script relies on a name or an escape sequence that Lua 5.1 lacks. The worker detects other syntax."""
-    used: set[str] = set()
-    optional: set[str] = set()
+    required_names: set[str] = set()
+    optional_names: set[str] = set()
     for token in _TOKENS.finditer(source):
+        # Either an unmistakable use of Lua 5.4, or a string with an escape sequence that 5.1 lacks.
         if token["use"] or any(_ESCAPES.findall(token["string"] or "")):
             return True
         if token["name"]:
-            (optional if token["before"] or token["after"] else used).add(token["name"])
-    return bool(used - optional)
+            (optional_names if token["before"] or token["after"] else required_names).add(token["name"])
+    return bool(required_names - optional_names)

@@ -55,7 +55,7 @@ class OriginalsDatabase(ScriptDatabase):
         self.stash = stash
         self.lines: list[tuple[int, str]] = []
         self._savepoint: int | None = None
-        self._others: dict[int, OriginalsDatabase] = {}
+        self._other_databases: dict[int, OriginalsDatabase] = {}
 
     def log_lines(self) -> None:
         """Log the script's messages."""
@@ -64,10 +64,10 @@ class OriginalsDatabase(ScriptDatabase):
 
     def conditions(self) -> list[tuple[int, Condition]]:
         """Return conditions that hold while everything that the script has read is unchanged."""
-        found = super().conditions()
-        for other in self._others.values():
-            found += ScriptDatabase.conditions(other)
-        return found
+        conditions = super().conditions()
+        for other in self._other_databases.values():
+            conditions += ScriptDatabase.conditions(other)
+        return conditions
 
     # ------------------------------------------------------------------------------------------- the server
 
@@ -85,16 +85,17 @@ class OriginalsDatabase(ScriptDatabase):
         return self.methods[name.decode()](self._database(number), *arguments)
 
     def _database(self, number: int) -> OriginalsDatabase:
+        """Return the object for another database of the store. Its reads and writes become part of this script's commit."""
         if number == self._number:
             return self
         if number not in self._environment.databases or number >= MODELS_BASE:
             raise InvalidArgument(f"there is no database {number}")
-        if number not in self._others:
+        if number not in self._other_databases:
             other = copy.copy(self)  # with the same view, calls and context
             other._number = number
-            self._others[number] = other
+            self._other_databases[number] = other
             self._view.watch(self._environment.databases[number])
-        return self._others[number]
+        return self._other_databases[number]
 
     def log(self, kind: bytes, text: bytes) -> None:
         """Keep a line for the log."""
@@ -112,6 +113,7 @@ class OriginalsDatabase(ScriptDatabase):
         return [plain_bytes(record, self._environment.limits.value_bytes_max), expires_s]
 
     def _typed(self, data: bytes) -> Value:
+        """Return bytes as a value to store. If they spell an integer, they are stored as one."""
         value_type = int(ValueType.INTEGER) if is_integer(data) else self._value_type or text_type_of(data)
         return value_type, self._flags, data
 
@@ -131,32 +133,36 @@ class OriginalsDatabase(ScriptDatabase):
 
     def put(self, key: Any, data: bytes, expires_s: Any, presence: bytes) -> bool:
         """Store bytes always, or only if the key is absent or present. Returns whether they were stored."""
-        moment = _moment(expires_s)
+        expiry = _expire_of_original(expires_s)
         is_blind = presence == b"always" and expires_s != b"keep"
-        return bool(self._write("set", self._key(key), self._typed(data), moment, presence.decode(), is_blind=is_blind))
+        return bool(self._write("set", self._key(key), self._typed(data), expiry, presence.decode(), is_blind=is_blind))
 
     def count_up(self, key: Any, by: Any, base: Any, expires_s: Any) -> int:
         """Add to an integer. A missing key starts at ``base``, or is an error if that is nil."""
         base = None if base is None else integer_of(base, 0)
-        return int(self._write("incr", self._key(key), integer_of(by, 0), base, _kept(expires_s), self._flags))
+        return int(self._write("incr", self._key(key), integer_of(by, 0), base, _expire_change(expires_s), self._flags))
 
     def count_up_float(self, key: Any, by: Any, base: Any, expires_s: Any) -> float:
         """Like :meth:`count_up`, for floats."""
         base = None if base is None else float_of(base, 0.0)
-        return float(self._write("incr_float", self._key(key), float_of(by, 0.0), base, _kept(expires_s), self._flags))
+        return float(
+            self._write("incr_float", self._key(key), float_of(by, 0.0), base, _expire_change(expires_s), self._flags)
+        )
 
     def rows(self, prefix: Any, start: Any, skip: Any, forward: Any, rows: Any) -> dict[str, Any]:
         """Return one page of ``{key, bytes, expiry}``, and whether there are more."""
-        full = self._prefixed(prefix)
-        skipped = AFTER if skip else False
-        found, more = self._read("list", full, self._key(start) if start else b"", skipped, bool(forward), rows, True)
-        plain = ([key[len(self._prefix) :], *self._plain(record)] for key, record in found)
-        return {"rows": read_budget().collect(plain), "more": more}
+        stored_prefix = self._prefixed(prefix)
+        skip_mode = AFTER if skip else False
+        listed, has_more = self._read(
+            "list", stored_prefix, self._key(start) if start else b"", skip_mode, bool(forward), rows, True
+        )
+        plain_rows = ([key[len(self._prefix) :], *self._plain(record)] for key, record in listed)
+        return {"rows": read_budget().collect(plain_rows), "more": has_more}
 
     def match_regex(self, pattern: Any, most: Any) -> list[bytes]:
         """Return keys in which a regular expression is found."""
-        found = self._run(read_budget().run(match_regex(self._number, self._prefix, pattern, integer_of(most, -1))))
-        return [key[len(self._prefix) :] for key in found]
+        keys = self._run(read_budget().run(match_regex(self._number, self._prefix, pattern, integer_of(most, -1))))
+        return [key[len(self._prefix) :] for key in keys]
 
     def match_similar(self, origin: Any, distance: Any, most: Any) -> list[bytes]:
         """Return keys within an edit distance of a word, the nearest first."""
@@ -223,19 +229,20 @@ class OriginalsDatabase(ScriptDatabase):
 OriginalsDatabase.methods = {**ScriptDatabase.methods, **methods_of(OriginalsDatabase)}
 
 
-def _moment(expires_s: Any) -> Expire:
+def _expire_of_original(expires_s: Any) -> Expire:
     """Return the operation's ``expire`` for a script's expiry: nil (never), seconds from now, or a timestamp."""
     if expires_s is not None and expires_s != b"keep" and not isinstance(expires_s, bytes):
         if expires_s >= NEVER_S:
             return None
         if expires_s >= MOMENT_S:
+            # expire_of() takes a negative number for a timestamp.
             expires_s = -expires_s
     return expire_of(expires_s)
 
 
-def _kept(expires_s: Any) -> Any:
+def _expire_change(expires_s: Any) -> Any:
     """Convert an expiry for operations that keep the existing one by default."""
-    return None if expires_s == b"keep" else ("set", _moment(expires_s))
+    return None if expires_s == b"keep" else ("set", _expire_of_original(expires_s))
 
 
 def _printable(letter: str) -> str:

@@ -60,7 +60,7 @@ class WorkerEnded(ScriptError):
 
 
 class Worker:
-    """One worker process.
+    """One worker process, and the pipes to it. A *frame* is one message: its length in 4 bytes, and its content.
 
     Raises:
         NotSupported: lupa is not installed.
@@ -68,13 +68,15 @@ class Worker:
     """
 
     def __init__(self) -> None:
+        """Start ``worker.py`` in a new interpreter, and wait until it is ready."""
         if IS_WINDOWS:
             raise NotSupported(NO_LUA_ON_WINDOWS)
-        found = importlib.util.find_spec("lupa")
-        if found is None or found.origin is None:
+        lupa_spec = importlib.util.find_spec("lupa")
+        if lupa_spec is None or lupa_spec.origin is None:
             raise NotSupported(NO_LUA)
-        lupa_folder = str(Path(found.origin).resolve().parent.parent)
+        lupa_folder = str(Path(lupa_spec.origin).resolve().parent.parent)
         program = str(Path(__file__).resolve().parent / "worker.py")
+        # The flags isolate the interpreter from the environment and from site-packages, so it is told where lupa is.
         command = [_python(), "-I", "-S", "-B", program, lupa_folder, str(MEMORY_BYTES)]
         # Pass on only the variables that the interpreter needs to find its libraries.
         environment = {name: value for name in ("LD_LIBRARY_PATH", "SYSTEMROOT") if (value := os.environ.get(name))}
@@ -94,13 +96,14 @@ class Worker:
             raise ScriptError(f"The Lua worker failed to start: {error}. Nothing was changed.") from error
         self.pid = self._process.pid
         self.runs = 0
-        self._in = _descriptor(self._process.stdin)
-        self._out = _descriptor(self._process.stdout)
-        os.set_blocking(self._in, False)
+        self._stdin_fd = _descriptor(self._process.stdin)
+        self._stdout_fd = _descriptor(self._process.stdout)
+        os.set_blocking(self._stdin_fd, False)
         self._buffer = bytearray()
         self._await_ready()
 
     def _await_ready(self) -> None:
+        """Wait for the worker's first frame, which begins with ``K`` if it is ready. Otherwise, kill it and raise ScriptError."""
         try:
             frame = self.receive(steady_s() + START_TIMEOUT_S)
         except (WorkerEnded, ScriptTimeout) as error:
@@ -109,6 +112,7 @@ class Worker:
         if frame[:1] != b"K":
             self.kill()
             raise ScriptError(f"The Lua worker failed to start: {frame[1:]!r:.300}. Nothing was changed.")
+        # Text after the letter means that the worker could not give up starting processes.
         if frame != b"K":
             _warn_of_processes()
 
@@ -124,12 +128,12 @@ class Worker:
             ScriptTimeout: the worker did not read the frame in time.
             WorkerEnded: the worker has exited.
         """
-        rest = memoryview(_LENGTH.pack(len(frame)) + frame)
-        while rest:
+        unsent = memoryview(_LENGTH.pack(len(frame)) + frame)
+        while unsent:
             try:
-                rest = rest[os.write(self._in, rest[:_PIPE_BYTES]) :]
+                unsent = unsent[os.write(self._stdin_fd, unsent[:_PIPE_BYTES]) :]
             except BlockingIOError:
-                self._wait(self._in, select.POLLOUT, deadline_s, None)
+                self._wait_for_pipe(self._stdin_fd, select.POLLOUT, deadline_s, None)
             except OSError as error:
                 raise WorkerEnded("The Lua worker exited.") from error
 
@@ -144,32 +148,37 @@ class Worker:
             ScriptLimit: the frame is too large.
             WorkerEnded: the worker is gone.
         """
-        wanted = _LENGTH.size
-        length = -1
+        # First the length is needed, and then the whole frame. -1 means that the length has not been read yet.
+        needed_bytes = _LENGTH.size
+        frame_length = -1
         while True:
-            if len(self._buffer) >= wanted:
-                if length >= 0:
-                    frame = bytes(self._buffer[_LENGTH.size : wanted])
-                    del self._buffer[:wanted]
+            if len(self._buffer) >= needed_bytes:
+                if frame_length >= 0:
+                    frame = bytes(self._buffer[_LENGTH.size : needed_bytes])
+                    del self._buffer[:needed_bytes]
                     return frame
-                (length,) = _LENGTH.unpack_from(self._buffer)
-                if length > FRAME_BYTES_MAX:
+                (frame_length,) = _LENGTH.unpack_from(self._buffer)
+                if frame_length > FRAME_BYTES_MAX:
                     raise ScriptLimit(
-                        f"The script passes {length:,} bytes at once, and the limit is {FRAME_BYTES_MAX:,}. Nothing was "
+                        f"The script passes {frame_length:,} bytes at once, and the limit is {FRAME_BYTES_MAX:,}. Nothing was "
                         "changed."
                     )
-                wanted += length
+                needed_bytes += frame_length
                 continue
-            self._wait(self._out, select.POLLIN, deadline_s, interrupted)
+            self._wait_for_pipe(self._stdout_fd, select.POLLIN, deadline_s, interrupted)
             try:
-                data = os.read(self._out, _PIPE_BYTES)
+                data = os.read(self._stdout_fd, _PIPE_BYTES)
             except OSError:
                 data = b""
             if not data:
                 raise WorkerEnded("The Lua worker exited.")
             self._buffer += data
 
-    def _wait(self, descriptor: int, event: int, deadline_s: float, interrupted: Interrupted | None) -> None:
+    def _wait_for_pipe(self, descriptor: int, event: int, deadline_s: float, interrupted: Interrupted | None) -> None:
+        """Wait until a pipe is ready for the poll ``event``. Raises ScriptTimeout at the deadline.
+
+        ``interrupted``, if given, is called every ``SLICE_S`` seconds, and may raise to end the wait.
+        """
         poll = select.poll()
         poll.register(descriptor, event)
         while True:
@@ -216,15 +225,15 @@ class WorkerPool:
 
     def _reset(self) -> None:
         self._changed = threading.Condition()
-        self._all: set[Worker] = set()
+        self._workers: set[Worker] = set()
         self._idle: list[Worker] = []
-        self._starting = 0
+        self._starting_count = 0
 
     def take(self, deadline_s: float) -> Worker:
-        """Acquire an idle worker. The caller must call :meth:`give_back` or :meth:`discard`.
+        """Acquire an idle worker, or start one. The caller must call :meth:`give_back` or :meth:`discard`.
 
         Arguments:
-            deadline_s: how long to wait for one, by the steady clock.
+            deadline_s: how long to wait if all workers are busy, by the steady clock.
         Raises:
             ScriptTimeout: no worker became free in time.
             NotSupported, ScriptError: no worker can be started.
@@ -235,10 +244,11 @@ class WorkerPool:
                     worker = self._idle.pop()
                     if worker.is_alive():
                         return worker
-                    self._all.discard(worker)
+                    self._workers.discard(worker)
                     worker.kill()
-                if len(self._all) + self._starting < self._workers_max:
-                    self._starting += 1
+                if len(self._workers) + self._starting_count < self._workers_max:
+                    # Reserve a slot, so that the slow start can happen outside the lock.
+                    self._starting_count += 1
                     break
                 left_s = max(deadline_s - steady_s(), 0)
                 was_notified = self._changed.wait(left_s)
@@ -246,15 +256,15 @@ class WorkerPool:
                     raise ScriptTimeout(
                         f"The script timed out while all {self._workers_max} workers were busy. Nothing was changed."
                     )
-        worker_or_none: Worker | None = None
+        new_worker: Worker | None = None
         try:
-            worker_or_none = Worker()  # the startup time does not count against the script
-            return worker_or_none
+            new_worker = Worker()  # the startup time does not count against the script
+            return new_worker
         finally:
             with self._changed:
-                self._starting -= 1
-                if worker_or_none is not None:
-                    self._all.add(worker_or_none)
+                self._starting_count -= 1
+                if new_worker is not None:
+                    self._workers.add(new_worker)
                 self._changed.notify()
 
     def give_back(self, worker: Worker) -> None:
@@ -270,19 +280,19 @@ class WorkerPool:
         """End a worker that may still be busy."""
         worker.kill()
         with self._changed:
-            self._all.discard(worker)
+            self._workers.discard(worker)
             self._changed.notify()
 
     def pids(self) -> list[int]:
         """Return process ids of all workers."""
         with self._changed:
-            return [worker.pid for worker in self._all]
+            return [worker.pid for worker in self._workers]
 
     def shutdown(self) -> None:
         """Stop all idle workers. The next script starts a new one."""
         with self._changed:
             idle, self._idle = self._idle, []
-            self._all.difference_update(idle)
+            self._workers.difference_update(idle)
         for worker in idle:
             worker.kill()
 
@@ -291,7 +301,7 @@ class WorkerPool:
 
         The workers belong to the parent, and one of its threads may hold the lock.
         """
-        workers = list(self._all)
+        workers = list(self._workers)
         self._reset()
         for worker in workers:
             worker.forget()

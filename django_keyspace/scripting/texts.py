@@ -33,10 +33,13 @@ def _compress(form: int) -> Callable[[bytes], bytes]:
     return lambda text: zlib.compress(text, wbits=form)
 
 
-def _decompress(make: Callable[[], Any]) -> Callable[[bytes], bytes]:
+def _decompress(make_decoder: Callable[[], Any]) -> Callable[[bytes], bytes]:
+    """Return a function that decompresses a text with a new decoder, up to ``TEXT_BYTES_MAX``."""
+
     def decompress(text: bytes) -> bytes:
-        decoder = make()
+        decoder = make_decoder()
         data: bytes = decoder.decompress(text, TEXT_BYTES_MAX)
+        # The decoder has stopped early: either at the limit, or because the input is truncated.
         if not decoder.eof:
             if len(data) >= TEXT_BYTES_MAX:
                 raise _too_long(TEXT_BYTES_MAX)
@@ -91,8 +94,8 @@ def digest(mode: str, text: bytes) -> bytes | int:
         return zlib.crc32(text)
     if mode not in ("md5", "md5raw"):
         raise InvalidArgument(f"there is no checksum {mode!r:.20}; choose from md5, md5raw and crc32")
-    found = hashlib.md5(text, usedforsecurity=False)
-    return found.digest() if mode == "md5raw" else found.hexdigest().encode()
+    md5 = hashlib.md5(text, usedforsecurity=False)
+    return md5.digest() if mode == "md5raw" else md5.hexdigest().encode()
 
 
 @lru_cache(maxsize=128)
@@ -116,22 +119,22 @@ def replaced(text: bytes, pattern: bytes, other: bytes) -> bytes:
     parts = re.findall(rb"\\[1-9]|\\.|&|[^\\&]+", other, re.DOTALL)
     budget = ReplyBudget(4 * TEXT_BYTES_MAX, _too_long)
 
-    def expand(found: Any) -> bytes:
-        return b"".join(budget.collect(_part(found, part) for part in parts))
+    def expand(match: Any) -> bytes:
+        return b"".join(budget.collect(_expand_part(match, part) for part in parts))
 
     result: bytes = _compiled(pattern).sub(expand, text)
     return result
 
 
-def _part(found: Any, part: bytes) -> bytes:
+def _expand_part(match: Any, part: bytes) -> bytes:
     """Return what one part of a replacement stands for: the match, a group, an escaped character or itself."""
     if part == b"&":
-        return bytes(found.group(0))
+        return bytes(match.group(0))
     if part[:1] != b"\\":
         return part
     if not part[1:].isdigit():
         return part[1:]
-    number = int(part[1:])
-    if number > len(found.groups()):
+    group_number = int(part[1:])
+    if group_number > len(match.groups()):
         return b""
-    return bytes(found.group(number) or b"")
+    return bytes(match.group(group_number) or b"")

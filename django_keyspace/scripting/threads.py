@@ -50,10 +50,10 @@ class ScriptThreads:
                 self._executor = ThreadPoolExecutor(self._threads_max, thread_name_prefix="keyspace-script")
             self._waiting += 1
             future = call_with_signals_blocked(partial(self._executor.submit, work))  # it may start a thread
-        future.add_done_callback(self._one_less)
+        future.add_done_callback(self._on_script_done)
         return future
 
-    def _one_less(self, future: Future[R]) -> None:
+    def _on_script_done(self, future: Future[R]) -> None:
         with self._lock:
             self._waiting -= 1
 

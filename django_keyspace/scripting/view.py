@@ -2,6 +2,9 @@
 
 :class:`ViewTransaction` imitates an LMDB transaction, so the functions of ``apply.py`` and ``queries.py`` run on it unchanged.
 It keeps their writes in memory, and records their reads as the conditions of the commit.
+
+A *span* is a range of keys that a cursor has passed over: ``(low, high)``, both inclusive. An empty ``high`` means that it
+has no upper bound. State is kept for each LMDB database by the ``id()`` of its handle.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
 
 Condition = tuple[Any, ...]
 _CHANGE_BYTES: Final = 128
-_NOTES_PER_CHECK: Final = 1_000
+_CHANGES_PER_CHECK: Final = 1_000
 
 
 class _Changes:
@@ -38,6 +41,7 @@ class _Changes:
         self._jumps: dict[tuple[bytes, bool], bytes | None] = {}
 
     def note(self, key: bytes, record: bytes | None) -> None:
+        """Set a key's new record, or None for a delete, and keep ``live_keys`` up to date."""
         was_live = self.records.get(key) is not None
         if record is not None and not was_live:
             insort(self.live_keys, key)
@@ -59,7 +63,11 @@ class _Changes:
         skipped = []
         while key is not None and key in self.records:
             skipped.append(start := (key, forward))
-            key = self._jumps[start] if start in self._jumps else _step(cursor, key, forward, inclusive=False)
+            key = (
+                self._jumps[start]
+                if start in self._jumps
+                else _next_snapshot_key(cursor, key, forward, inclusive=False)
+            )
         self._jumps.update(dict.fromkeys(skipped, key))
         return key
 
@@ -80,32 +88,35 @@ class ViewTransaction:
     def __init__(self, base: Any, watched: Any) -> None:
         self.base = base
         self.is_watching = True
-        self.changed_bytes = self._notes = 0
+        self.changed_bytes = self._change_count = 0
         self.check: Callable[[], None] = lambda: None
         self._changes: dict[int, _Changes] = {}
-        self._seen: dict[int, set[bytes]] = {}
-        self._spans: dict[int, list[tuple[bytes, bytes]]] = {}
+        self._read_keys: dict[int, set[bytes]] = {}
+        self._read_spans: dict[int, list[tuple[bytes, bytes]]] = {}
         self._undo: list[Callable[[], None]] | None = None
         self._cleared: set[int] = set()
         self.watch(watched)
 
     def watch(self, db: Any) -> None:
         """Also record the reads of another LMDB database as conditions."""
-        self._seen.setdefault(id(db), set())
-        self._spans.setdefault(id(db), [])
+        self._read_keys.setdefault(id(db), set())
+        self._read_spans.setdefault(id(db), [])
 
     # --- LMDB's transaction interface
 
     def get(self, key: bytes, default: Any = None, db: Any = None) -> Any:
-        """Return the record under a key."""
+        """Return the record under a key: the script's own if it has written one, or else the snapshot's.
+
+        Only a read of the snapshot is recorded as a condition, since other writers cannot affect the script's own changes.
+        """
         changes = self._changes.get(id(db))
         if changes is not None and key in changes.records:
             record = changes.records[key]
             return default if record is None else record
         if id(db) in self._cleared:
             return default
-        if self.is_watching and id(db) in self._seen:
-            self._seen[id(db)].add(key)
+        if self.is_watching and id(db) in self._read_keys:
+            self._read_keys[id(db)].add(key)
         return self.base.get(key, default, db)
 
     def put(
@@ -118,15 +129,15 @@ class ViewTransaction:
         db: Any = None,
     ) -> bool:
         """Write a record."""
-        self._note(db, bytes(key), value)
+        self._record_change(db, bytes(key), value)
         return True
 
     def delete(self, key: bytes, value: bytes = b"", db: Any = None) -> bool:
         """Delete a key. Returns whether it existed."""
-        is_there = self.peek(key, db) is not None
-        if is_there:
-            self._note(db, bytes(key), None)
-        return is_there
+        exists = self.peek(key, db) is not None
+        if exists:
+            self._record_change(db, bytes(key), None)
+        return exists
 
     def cursor(self, db: Any = None) -> ViewCursor:
         """Return a cursor over a database."""
@@ -134,12 +145,12 @@ class ViewTransaction:
 
     def stat(self, db: Any = None) -> dict[str, int]:
         """Return LMDB's statistics, with the number of entries as the script sees it."""
-        figures: dict[str, int] = dict(self.base.stat(db))
+        statistics: dict[str, int] = dict(self.base.stat(db))
         changes = self._changes.get(id(db))
         if changes is not None:
             for key, record in changes.records.items():
-                figures["entries"] += (record is not None) - (self.base.get(key, None, db) is not None)
-        return figures
+                statistics["entries"] += (record is not None) - (self.base.get(key, None, db) is not None)
+        return statistics
 
     def peek(self, key: bytes, db: Any) -> bytes | None:
         """Like :meth:`get`, but do not record the read."""
@@ -170,16 +181,21 @@ class ViewTransaction:
             self._undo.pop()()
         self._undo = None
 
-    def _note(self, db: Any, key: bytes, record: bytes | None) -> None:
+    def _record_change(self, db: Any, key: bytes, record: bytes | None) -> None:
+        """Record a write, or a delete if ``record`` is None. Within a savepoint, also record how to undo it."""
         changes = self._changes.get(id(db)) or self._changes.setdefault(id(db), _Changes())
         if self._undo is not None:
-            old = changes.records
-            self._undo.append(partial(changes.note, key, old[key]) if key in old else partial(changes.forget, key))
+            changed_records = changes.records
+            self._undo.append(
+                partial(changes.note, key, changed_records[key])
+                if key in changed_records
+                else partial(changes.forget, key)
+            )
         if key not in changes.records:
             self.changed_bytes += len(key) + _CHANGE_BYTES
         changes.note(key, record)
-        self._notes += 1
-        if not self._notes % _NOTES_PER_CHECK:
+        self._change_count += 1
+        if not self._change_count % _CHANGES_PER_CHECK:
             self.check()
 
     # ------------------------------------------------------------------------------------------- for the cursor
@@ -191,17 +207,22 @@ class ViewTransaction:
         """
         changes = self._changes.get(id(db))
         cursor = self.base.cursor(db=db)
-        stored = None if id(db) in self._cleared else _step(cursor, key, forward, inclusive)
+        snapshot_key = None if id(db) in self._cleared else _next_snapshot_key(cursor, key, forward, inclusive)
         if changes is None:
-            return stored
-        candidates = changes.skip_changed(cursor, stored, forward), _nearest(changes.live_keys, key, forward, inclusive)
+            return snapshot_key
+        # The next key is the nearer of two: the snapshot's next unchanged key, and the next key that the script has written.
+        candidates = (
+            changes.skip_changed(cursor, snapshot_key, forward),
+            _next_changed_key(changes.live_keys, key, forward, inclusive),
+        )
         return (min if forward else max)(filter(None, candidates), default=None)
 
     def note_span(self, low: bytes, high: bytes, db: Any) -> None:
         """Record a read of the keys from ``low`` to ``high``, inclusive. An empty ``high`` means no upper bound."""
-        spans = self._spans.get(id(db))
+        spans = self._read_spans.get(id(db))
         if spans is None or not self.is_watching or id(db) in self._cleared:
             return
+        # A moving cursor reports one small span per step, so extend the previous span where possible.
         if spans:
             last_low, last_high = spans[-1]
             starts_before_its_end = not last_high or low <= last_high
@@ -215,7 +236,9 @@ class ViewTransaction:
     # ------------------------------------------------------------------------------------------- what was read
 
     def conditions(self, environment: Environment, database: int, now_ms: int) -> list[tuple[int, Condition]]:
-        """Return conditions that hold while everything that the script has read is unchanged.
+        """Return conditions that hold while everything that the script has read is unchanged, each with its database.
+
+        A key that was read must still be absent, or have the same revision. A span must still have the same digest.
 
         Arguments:
             environment: provides the database handles.
@@ -223,25 +246,26 @@ class ViewTransaction:
             now_ms: the time of the snapshot: what was expired then counts as absent.
         """
         watched = environment.databases[database]
-        spans = _merged(self._spans[id(watched)])
+        spans = _merge_spans(self._read_spans[id(watched)])
         starts = [low for low, _ in spans]
-        found: list[tuple[int, Condition]] = []
-        for key in sorted(self._seen[id(watched)]):
-            at = bisect_right(starts, key) - 1
-            if at >= 0:
-                _, high = spans[at]
+        conditions: list[tuple[int, Condition]] = []
+        for key in sorted(self._read_keys[id(watched)]):
+            # Only the last span that starts at or before the key can contain it.
+            span_index = bisect_right(starts, key) - 1
+            if span_index >= 0:
+                _, high = spans[span_index]
                 if not high or key <= high:
                     continue  # the span's condition covers it
             record = self.base.get(key, None, watched)
             if record is None or 0 < deadline_of(record)[0] <= now_ms:
-                found.append((database, ("absent", key)))
+                conditions.append((database, ("absent", key)))
             else:
                 (revision,) = revision_of(record)
-                found.append((database, ("revision", key, revision)))
+                conditions.append((database, ("revision", key, revision)))
         for low, high in spans:
             digest = range_digest(self.base, environment, now_ms, database, low, high)
-            found.append((database, ("range", low, high, digest)))
-        return found
+            conditions.append((database, ("range", low, high, digest)))
+        return conditions
 
 
 class ViewCursor:
@@ -335,36 +359,43 @@ class ViewCursor:
         return self._key is not None
 
 
-def _step(cursor: Any, key: bytes | None, forward: bool, inclusive: bool) -> bytes | None:
-    """Return the key of the snapshot that is next to ``key``."""
+def _next_snapshot_key(cursor: Any, key: bytes | None, forward: bool, inclusive: bool) -> bytes | None:
+    """Move an LMDB cursor to the snapshot's next key after ``key``, or before it if not ``forward``. Returns None at the end.
+
+    A ``key`` of None starts from the first or last key. With ``inclusive``, a forward step may return ``key`` itself.
+    """
     if forward:
         if key is None or not key:
-            found = cursor.first()
+            has_key = cursor.first()
         else:
-            found = cursor.set_range(key)
-            if found and not inclusive and cursor.key() == key:
-                found = cursor.next()
+            has_key = cursor.set_range(key)
+            if has_key and not inclusive and cursor.key() == key:
+                has_key = cursor.next()
     elif key is None:
-        found = cursor.last()
+        has_key = cursor.last()
     else:
-        found = cursor.prev() if cursor.set_range(key) else cursor.last()
-    return bytes(cursor.key()) if found else None
+        # set_range() goes to the first key that is not below ``key``. If there is none, all keys are below it.
+        has_key = cursor.prev() if cursor.set_range(key) else cursor.last()
+    return bytes(cursor.key()) if has_key else None
 
 
-def _nearest(keys: Sequence[bytes], key: bytes | None, forward: bool, inclusive: bool) -> bytes | None:
-    """Return the changed key that is next to ``key``."""
+def _next_changed_key(keys: Sequence[bytes], key: bytes | None, forward: bool, inclusive: bool) -> bytes | None:
+    """Return the next of the sorted ``keys`` after ``key``, or before it if not ``forward``; None if there is none.
+
+    A ``key`` of None starts from the first or last key. With ``inclusive``, a forward step may return ``key`` itself.
+    """
     if key is None:
-        at = 0 if forward else len(keys) - 1
+        index = 0 if forward else len(keys) - 1
     elif not forward:
-        at = bisect_left(keys, key) - 1
+        index = bisect_left(keys, key) - 1
     elif inclusive:
-        at = bisect_left(keys, key)
+        index = bisect_left(keys, key)
     else:
-        at = bisect_right(keys, key)
-    return keys[at] if 0 <= at < len(keys) else None
+        index = bisect_right(keys, key)
+    return keys[index] if 0 <= index < len(keys) else None
 
 
-def _merged(spans: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+def _merge_spans(spans: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     """Sort spans, and merge those that overlap."""
     merged: list[tuple[bytes, bytes]] = []
     for low, high in sorted(spans):

@@ -73,6 +73,7 @@ def read_frame() -> bytes:
 
 
 def _read(size: int) -> bytes:
+    """Read exactly ``size`` bytes from standard input. The process ends if the host has closed it."""
     parts: list[bytes] = []
     while size:
         data = os.read(0, min(size, _MIB))
@@ -85,9 +86,9 @@ def _read(size: int) -> bytes:
 
 def write_frame(letter: bytes, data: bytes) -> None:
     """Send a frame to the host."""
-    rest = memoryview(_LENGTH.pack(len(data) + 1) + letter + data)
-    while rest:
-        rest = rest[os.write(1, rest) :]
+    unsent = memoryview(_LENGTH.pack(len(data) + 1) + letter + data)
+    while unsent:
+        unsent = unsent[os.write(1, unsent) :]
 
 
 def ask(question: bytes) -> bytes:
@@ -120,31 +121,33 @@ class Interpreter:
     """
 
     def __init__(self, lua: Any, prelude: Sequence[str] = _PRELUDE, libraries: Sequence[str] | None = None) -> None:
-        here = os.path.dirname(os.path.abspath(__file__))
+        package_folder = os.path.dirname(os.path.abspath(__file__))
         runtime_class = lua.LuaRuntime
         self._lua = lua
-        self._prelude = compiled(b"".join(_source(here, "lua", name) for name in prelude), runtime_class)
+        self._prelude = compiled(b"".join(_source(package_folder, "lua", name) for name in prelude), runtime_class)
         self._sources: dict[bytes, bytes] = {}
-        folder = os.path.join(here, "library")
-        lines = []
-        for library in libraries or sorted(os.listdir(folder)):
-            for name in sorted(os.listdir(os.path.join(folder, library))):
-                source = _source(folder, library, name)
+        library_folder = os.path.join(package_folder, "library")
+        index_lines = []
+        for library in libraries or sorted(os.listdir(library_folder)):
+            for name in sorted(os.listdir(os.path.join(library_folder, library))):
+                source = _source(library_folder, library, name)
                 path = f"{library}/{name}".encode()
                 self._sources[path] = compiled(source, runtime_class, path)
+                # Running the file once shows which functions it defines.
                 functions = runtime_class(encoding=None).execute(source)
-                lines += [b"%s.%s %s" % (library.encode(), function, path) for function in sorted(functions)]
-        self.index = b"\n%s\n" % b"\n".join(lines)
+                index_lines += [b"%s.%s %s" % (library.encode(), function, path) for function in sorted(functions)]
+        self.index = b"\n%s\n" % b"\n".join(index_lines)
 
     def fetch(self, path: bytes) -> bytes:
         """Return a file's bytecode, or empty bytes. Lua calls this, so it must not raise."""
         return self._sources.get(path, b"") if isinstance(path, bytes) else b""
 
     def run(self, request: bytes, memory_bytes: int) -> bytes:
-        """Run one script in a Lua state of its own. Returns its final frame."""
+        """Run one script in a Lua state of its own. Returns its final frame: ``R`` and the result, or ``X`` and a failure."""
         lua = self._lua
         seed = int.from_bytes(os.urandom(6), "little")
         try:
+            # These options keep Python out of the script's reach, and limit its memory.
             runtime = lua.LuaRuntime(
                 encoding=None,
                 register_eval=False,
@@ -153,12 +156,12 @@ class Interpreter:
                 attribute_filter=refuse_attribute,
                 max_memory=memory_bytes,
             )
-            answer: bytes = runtime.execute(self._prelude, ask, self.fetch, self.index, request, seed)
+            final_frame: bytes = runtime.execute(self._prelude, ask, self.fetch, self.index, request, seed)
         except (lua.LuaMemoryError, MemoryError):
             return b"Xlimit\0not enough memory"
         except lua.LuaError as error:
             return b"Xfailed\0" + str(error).encode(errors="replace")[:1000]
-        return answer
+        return final_frame
 
 
 def run(order: bytes, lua54: Interpreter, lua51: Interpreter) -> tuple[bytes, bytes]:
@@ -166,25 +169,28 @@ def run(order: bytes, lua54: Interpreter, lua51: Interpreter) -> tuple[bytes, by
     memory_bytes, cpu_s = _ORDER.unpack_from(order)
     _limit_cpu(cpu_s)
     request = order[_ORDER.size :].removeprefix(LUA51)
-    answer = lua51.run(request, memory_bytes) if order.startswith(LUA51, _ORDER.size) else None
-    if answer is None or answer.startswith(b"Xsyntax"):  # the script may use the syntax of Lua 5.4
-        answer = lua54.run(request, memory_bytes)
-    return answer[:1], answer[1:]
+    final_frame = lua51.run(request, memory_bytes) if order.startswith(LUA51, _ORDER.size) else None
+    if final_frame is None or final_frame.startswith(b"Xsyntax"):  # the script may use the syntax of Lua 5.4
+        final_frame = lua54.run(request, memory_bytes)
+    return final_frame[:1], final_frame[1:]
 
 
 # ------------------------------------------------------------------------------------------------ limits of the process
 
 
-def _limit(limits: Any, name: str, soft: int, hard: int) -> None:
-    """Set a resource limit, if the system supports it and the current one is not lower."""
-    number = getattr(limits, name, None)
-    if number is None:
+def _limit(resource: Any, name: str, soft: int, hard: int) -> None:
+    """Set the resource limit called ``name``, if the system has it. Neither value is raised above the current hard limit.
+
+    ``resource`` is the standard module of that name.
+    """
+    resource_id = getattr(resource, name, None)
+    if resource_id is None:
         return
-    _, most = limits.getrlimit(number)
-    if most != limits.RLIM_INFINITY:
-        soft, hard = min(soft, most), min(hard, most)
+    _, current_hard = resource.getrlimit(resource_id)
+    if current_hard != resource.RLIM_INFINITY:
+        soft, hard = min(soft, current_hard), min(hard, current_hard)
     try:
-        limits.setrlimit(number, (soft, hard))
+        resource.setrlimit(resource_id, (soft, hard))
     except (OSError, ValueError):  # the other limits still apply
         return
 
@@ -197,6 +203,7 @@ def enter_sandbox(memory_bytes_max: int) -> None:
     """
     import resource
 
+    # The limit on the address space must include what the process uses already. Where that is unknown, none is set.
     used_bytes = 0
     try:
         with open("/proc/self/statm", "rb") as file:
@@ -204,8 +211,8 @@ def enter_sandbox(memory_bytes_max: int) -> None:
     except (OSError, ValueError):
         pass
     if used_bytes:  # Lua's memory, and frames on their way in and out
-        most = used_bytes + 4 * memory_bytes_max + 64 * _MIB
-        _limit(resource, "RLIMIT_AS", most, most)
+        address_space_bytes = used_bytes + 4 * memory_bytes_max + 64 * _MIB
+        _limit(resource, "RLIMIT_AS", address_space_bytes, address_space_bytes)
     _limit(resource, "RLIMIT_CORE", 0, 0)
     _limit(resource, "RLIMIT_FSIZE", 0, 0)
     _limit(resource, "RLIMIT_NPROC", 0, 0)
@@ -254,29 +261,34 @@ def filter_system_calls(control: Any) -> None:
     Arguments:
         control: as in :func:`confine`.
     """
-    known = _MACHINES.get(os.uname().machine)
-    if control is None or known is None:
+    machine = _MACHINES.get(os.uname().machine)
+    if control is None or machine is None:
         return
-    column, architecture = known
+    column, architecture = machine
     prlimit = _PRLIMIT64[column]
-    numbers_here = [numbers[column] for numbers in _REFUSED_CALLS.values()]
-    refused = [number for number in numbers_here if number is not None]  # some architectures lack a call
+    machine_numbers = [numbers[column] for numbers in _REFUSED_CALLS.values()]
+    refused = [number for number in machine_numbers if number is not None]  # some architectures lack a call
     # Classic BPF over struct seccomp_data: the number of the call is at 0, the architecture at 4, the second argument at 24.
     load = 0x20
-    equal = 0x15
-    at_least = 0x35
-    answer = 0x06
-    steps = [(load, 0, 0, 4), (equal, 0, len(refused) + 6, architecture), (load, 0, 0, 0)]
+    jump_if_equal = 0x15
+    jump_if_at_least = 0x35
+    return_action = 0x06
+    # An instruction is (opcode, how many to skip if true, how many if false, operand). The program ends with "allow" and
+    # then "refuse", and the jumps count towards those. It begins by refusing calls of another architecture.
+    instructions = [(load, 0, 0, 4), (jump_if_equal, 0, len(refused) + 6, architecture), (load, 0, 0, 0)]
     # x32 system calls, which are the same calls under other numbers.
-    steps.append((at_least, len(refused) + 4, 0, 0x40000000))
-    steps += [(equal, len(refused) + 3 - index, 0, number) for index, number in enumerate(refused)]
+    instructions.append((jump_if_at_least, len(refused) + 4, 0, 0x40000000))
+    instructions += [(jump_if_equal, len(refused) + 3 - index, 0, number) for index, number in enumerate(refused)]
     # Allow changing only the processor time limit.
-    steps += [(equal, 0, 2, prlimit), (load, 0, 0, 24), (equal, 0, 1, 0)]
-    steps += [(answer, 0, 0, 0x7FFF0000), (answer, 0, 0, 0x00050000 | 1)]  # allowed; refused with EPERM
+    instructions += [(jump_if_equal, 0, 2, prlimit), (load, 0, 0, 24), (jump_if_equal, 0, 1, 0)]
+    instructions += [
+        (return_action, 0, 0, 0x7FFF0000),
+        (return_action, 0, 0, 0x00050000 | 1),
+    ]  # allowed; refused with EPERM
     import ctypes
 
-    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
-    program = ctypes.create_string_buffer(struct.pack("@HP", len(steps), ctypes.addressof(code)))
+    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *instruction) for instruction in instructions))
+    program = ctypes.create_string_buffer(struct.pack("@HP", len(instructions), ctypes.addressof(code)))
     if control(38, 1, None, 0, 0) == 0:  # PR_SET_NO_NEW_PRIVS, without which only root may install a filter
         control(22, 2, program, 0, 0)  # PR_SET_SECCOMP with SECCOMP_MODE_FILTER
 
@@ -297,8 +309,9 @@ def _limit_cpu(cpu_s: int) -> None:
     import resource
 
     usage = resource.getrusage(resource.RUSAGE_SELF)
-    _, most = resource.getrlimit(resource.RLIMIT_CPU)
-    _limit(resource, "RLIMIT_CPU", int(usage.ru_utime + usage.ru_stime) + 1 + cpu_s, most)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_CPU)
+    # The limit counts the whole life of the process, so the time used so far is added.
+    _limit(resource, "RLIMIT_CPU", int(usage.ru_utime + usage.ru_stime) + 1 + cpu_s, hard_limit)
 
 
 def serve(read: Callable[[], bytes], handle: Callable[[bytes], tuple[bytes, bytes]], warning: bytes = b"") -> None:

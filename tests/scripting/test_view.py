@@ -155,6 +155,6 @@ def test_blind_write_never_conflicts(store: Store) -> None:
 )
 def test_queue_functions_visit_few_keys(run: Any, library: Any, body: str, result: int, steps_max: int) -> None:
     library("queue_madd", queue="q", **{str(number): number for number in range(300)})
-    with patch.object(view_module, "_step", wraps=view_module._step) as step:
+    with patch.object(view_module, "_next_snapshot_key", wraps=view_module._next_snapshot_key) as step:
         assert run(f"function f() {body} end") == result
     assert step.call_count <= steps_max
