@@ -76,7 +76,10 @@ class ReplyBudget:
         return list(parts if self._limit_bytes >= NO_LIMIT else map(self.spend, parts))
 
     def run(self, steps: Steps[T]) -> Steps[T]:
-        """Run steps that gather the results of their reads, and count those results."""
+        """Run steps that gather the results of their reads, and count those results.
+
+        Each call, result and error passes through unchanged, until a result exceeds the limit.
+        """
         try:
             call = next(steps)
             while True:
@@ -92,20 +95,21 @@ class ReplyBudget:
 
 
 def apply_block(apply: Callable[[Call], Any], calls: Sequence[Call], limit_bytes: int) -> list[Any] | UnknownOutcome:
-    """Apply all operations of a batch or an atomic block. Returns their results, or a dropped reply."""
+    """Apply all operations of a batch or an atomic block. Returns their results, or a dropped reply if those exceed the limit."""
     if limit_bytes == NO_LIMIT:
         return list(map(apply, calls))
     results = []
-    rest = iter(calls)
-    for call in rest:
+    remaining_calls = iter(calls)
+    for call in remaining_calls:
         results.append(apply(call))
         limit_bytes -= size_of(results[-1])
         if limit_bytes < 0:
             break
     else:
         return results
+    # The reply is too large. The remaining writes must still be applied, but no result is kept in memory.
     results.clear()
-    for call in rest:
+    for call in remaining_calls:
         if call[0] not in _HARMLESS_READS:
             apply(call)
     return dropped_reply()
@@ -115,12 +119,12 @@ def drop_excess(results: Iterable[Any], limit_bytes: int) -> list[Any]:
     """Return the results of independent writes, and drop each reply that would take their total over the limit."""
     if limit_bytes == NO_LIMIT:
         return list(results)
-    kept = []
+    replies = []
     for result in results:
         size_bytes = 0 if result is True else size_of(result)
         if size_bytes <= limit_bytes:
             limit_bytes -= size_bytes
-            kept.append(result)
+            replies.append(result)
         else:
-            kept.append(result if isinstance(result, KeyspaceError) else dropped_reply())
-    return kept
+            replies.append(result if isinstance(result, KeyspaceError) else dropped_reply())
+    return replies

@@ -39,10 +39,10 @@ class RevisionHistory:
 
     def _thin(self, now_ms: int) -> None:
         """Thin the samples from newest to oldest, which keeps the last one before each pause in the writes."""
-        kept = [self._samples[-1]]
+        thinned = [self._samples[-1]]
         for sample in self._samples[-2::-1]:
-            kept_ms, _ = kept[-1]
+            newer_ms, _ = thinned[-1]
             sample_ms, _ = sample
-            if kept_ms - sample_ms > (now_ms - sample_ms) // _PRECISION:
-                kept.append(sample)
-        self._samples = kept[::-1]
+            if newer_ms - sample_ms > (now_ms - sample_ms) // _PRECISION:
+                thinned.append(sample)
+        self._samples = thinned[::-1]

@@ -40,9 +40,9 @@ class BackgroundThread:
     def __init__(self, name: str) -> None:
         self.is_running = self.is_stopping = False
         self._name = name
-        self._turn = threading.Lock()  # held by the running thread; never waited for
-        self._asleep = threading.Lock()  # released to wake the thread
-        self._asleep.acquire()
+        self._running_lock = threading.Lock()  # held by the running thread; never waited for
+        self._wake_lock = threading.Lock()  # released to wake the thread
+        self._wake_lock.acquire()
         self._thread: threading.Thread | None = None  # the running thread
 
     def work(self) -> None:
@@ -75,6 +75,7 @@ class BackgroundThread:
 
     def stop(self) -> None:
         """End the thread and wait for it; does not wait in the thread itself."""
+        # A thread that began the work later would reset is_stopping, and keep running.
         while self.is_starting:
             time.sleep(0.0001)
         thread = self._thread
@@ -88,15 +89,16 @@ class BackgroundThread:
 
     def sleep(self, wait_s: float) -> bool:
         """Put the thread to sleep until the time is up or :meth:`wake` is called. Return True if it was woken."""
-        return self._asleep.acquire(timeout=wait_s)
+        return self._wake_lock.acquire(timeout=wait_s)
 
     def wake(self) -> None:
         """Interrupt the thread's current or next :meth:`sleep`."""
         with contextlib.suppress(RuntimeError):  # it was woken already
-            self._asleep.release()
+            self._wake_lock.release()
 
     def _run(self) -> None:
-        if not self._turn.acquire(False):
+        """The body of each thread that :meth:`start` has started. It exits at once if another thread is doing the job."""
+        if not self._running_lock.acquire(False):
             return
         self._thread = threading.current_thread()
         self.is_stopping = False
@@ -105,7 +107,8 @@ class BackgroundThread:
             self.work()
         finally:
             self.is_running = False
-            self._turn.release()
+            self._running_lock.release()
+        # A caller that saw is_running just before it was reset has started no thread for its work.
         if self.is_needed():
             self.start()
 

@@ -28,8 +28,8 @@ class ReaderWatch:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._since: dict[tuple[str, str, str], float] = {}
-        self._logged: set[tuple[str, str, str]] = set()
+        self._first_seen_s: dict[tuple[str, str, str], float] = {}
+        self._logged_readers: set[tuple[str, str, str]] = set()
         self.oldest_s = 0.0
 
     def check(self, table: str, last_transaction: int, now_s: float, *, is_copying: bool = False) -> None:
@@ -41,20 +41,21 @@ class ReaderWatch:
             now_s: the monotonic clock.
             is_copying: this process is making a snapshot or a backup, whose read may take minutes.
         """
-        held = {}
+        first_seen_s = {}
         for line in table.splitlines()[1:]:
             process, thread, transaction = line.split()
             if is_copying and process == str(os.getpid()):
                 continue
+            # LMDB prints a dash for a slot without a transaction.
             if transaction.isdigit() and int(transaction) < last_transaction:
                 reader = process, thread, transaction
-                held[reader] = self._since.get(reader, now_s)
-        self._since = held
-        self._logged &= held.keys()
-        self.oldest_s = now_s - min(held.values(), default=now_s)
-        for reader, since_s in held.items():
-            if now_s - since_s >= OLD_S and reader not in self._logged:
-                self._logged.add(reader)
+                first_seen_s[reader] = self._first_seen_s.get(reader, now_s)
+        self._first_seen_s = first_seen_s
+        self._logged_readers &= first_seen_s.keys()
+        self.oldest_s = now_s - min(first_seen_s.values(), default=now_s)
+        for reader, since_s in first_seen_s.items():
+            if now_s - since_s >= OLD_S and reader not in self._logged_readers:
+                self._logged_readers.add(reader)
                 logger.warning(
                     "Process %s has been reading an old state of %s for %d s. The data file grows with each write "
                     "until that read ends. Check whether the process is paused.",

@@ -21,7 +21,7 @@ from typing import Any, Final
 from django_keyspace.store.clock import steady_s
 
 _POLL_S: Final = 0.0005
-_DOUBT_S: Final = 0.25
+_STALE_AFTER_S: Final = 0.25
 """An older registration may be a leftover of an interrupted thread: see :meth:`TransactionGate._forget_interrupted`."""
 _PACKAGE: Final = __name__.partition(".")[0] + "."
 
@@ -37,7 +37,7 @@ class TransactionGate:
     def __init__(self) -> None:
         self.active: dict[int, str] = {}
         self.is_shut = False
-        self._shutter: Any = threading.RLock()
+        self._shutting_lock: Any = threading.RLock()
 
     def enter(self, what: str) -> str | None:
         """Register this thread's transaction. Waits while the gate is shut.
@@ -49,7 +49,7 @@ class TransactionGate:
         outer = self.active.get(ident)
         while True:
             self.active[ident] = what
-            if not self.is_shut or outer is not None or self._shutter._is_owned():
+            if not self.is_shut or outer is not None or self._shutting_lock._is_owned():
                 return outer
             self.active.pop(ident, None)
             while self.is_shut:  # not an Event, whose wait() must not be reentered by a signal handler
@@ -76,7 +76,7 @@ class TransactionGate:
             The transactions that are still running after that time, by thread id. The gate is shut either way, and
             :meth:`open` must follow.
         """
-        self._shutter.acquire()
+        self._shutting_lock.acquire()
         self.is_shut = True
         ident = get_ident()
         started_s = steady_s()
@@ -85,19 +85,22 @@ class TransactionGate:
             waited_s = steady_s() - started_s
             if not running or waited_s >= wait_s:
                 return running
-            if waited_s >= _DOUBT_S:
+            if waited_s >= _STALE_AFTER_S:
                 self._forget_interrupted(running)
             # Transactions last microseconds. Polling saves each of them the cost of a condition variable.
             time.sleep(_POLL_S)
 
     def open(self) -> None:
         """Let transactions pass again. Does nothing in a thread that has not shut the gate, so it may be repeated."""
-        if self._shutter._is_owned():
+        if self._shutting_lock._is_owned():
             self.is_shut = False
-            self._shutter.release()
+            self._shutting_lock.release()
 
     def _forget_interrupted(self, running: dict[int, str]) -> None:
-        """Remove registrations that threads left behind because a signal handler raised."""
+        """Remove registrations that threads left behind because a signal handler raised.
+
+        A registration is stale if its thread has ended, or has no function of this package on its stack.
+        """
         frames = sys._current_frames()
         for thread, what in running.items():
             frame = frames.get(thread)

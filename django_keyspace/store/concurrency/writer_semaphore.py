@@ -87,7 +87,10 @@ class WriterSemaphore:
         self._unlock()
 
     def guard(self, begin: Callable[[], Any]) -> Callable[[], Any]:
-        """Return what ``lru_cache`` would make of ``begin``, but with the guard locked until its ``cache_clear``."""
+        """Return a replacement for the ``lru_cache`` of ``begin`` in ``WriterLock.bind``.
+
+        It remembers its transaction likewise, but also keeps the guard locked from its first call until its ``cache_clear``.
+        """
         cached = lru_cache(maxsize=None)(self._semaphore.when_free(begin))
 
         def guarded() -> Any:
@@ -108,7 +111,11 @@ class WriterSemaphore:
         return guarded
 
     def _wait_for(self, call: Callable[[], T]) -> T:
-        """Retry a function from ``when_free`` until the guard and the semaphore are free."""
+        """Retry a function from ``when_free`` until the guard and the semaphore are free.
+
+        That function raises BlockingIOError or PermissionError while another process has the guard. It raises KeyError if it has
+        the guard, but the semaphore is taken. Its holder is then dead, unless it may be a program that ignores the guard.
+        """
         ends_s = steady_s() + self._wait_s
         while True:
             try:
