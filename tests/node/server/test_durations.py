@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import http.client
+from contextlib import closing
 
 import pytest
 
 from django_keyspace.node.server.monitoring.metrics import GETS_PER_TIMED_ONE
 from django_keyspace.testing import RunningCluster, RunningNode, running_cluster, running_node
 from tests.node.conftest import engine_for
+from tests.node.redis.helpers import address_of
 
 pytestmark = pytest.mark.node
 
@@ -35,6 +37,19 @@ def test_each_call_is_counted_once() -> None:
         engine.execute("at", "safe", 0, None, ("exists", 0, b"k"))
         assert durations(node) == {"set": 1, "get": wanted, "get_many": 1, "exists": 1}
         engine.close()
+
+
+def test_gets_of_redis_clients_and_native_ones_are_counted_once() -> None:
+    redis = pytest.importorskip("redis")
+    with (
+        running_node(http="127.0.0.1:0", redis="127.0.0.1:0") as node,
+        closing(engine_for(node)) as engine,
+        redis.Redis(*address_of(node)) as client,
+    ):
+        for _ in range(3):
+            engine.execute("get", 0, b"k")
+            client.get("k")
+        assert durations(node)["get"] == 6
 
 
 @pytest.mark.slow
