@@ -1,8 +1,11 @@
 """Fast path: recognizes the most common calls as valid, without ``operations.check_call``.
 
-A node validates every call. Nearly all calls use a few operations with simple arguments. For these, one expression replaces a
-function call per argument, and lists are checked as a whole. The result is either "certainly valid" or "unknown": only
-``check_call`` defines validity and raises errors. A test compares the two.
+A node validates every call, which is a tuple ``(name, *arguments)``. Nearly all calls use a few operations with simple
+arguments. For these, one expression replaces a function call per argument, and lists are checked as a whole.
+
+Each check returns True for "certainly valid" and False for "unknown", so it may leave out rare forms of an argument. It
+may also fail to unpack a malformed call, which ``passes_fast_check`` takes for False. Only ``check_call`` defines
+validity and reports errors. A test compares the two.
 """
 
 from __future__ import annotations
@@ -38,12 +41,12 @@ def passes_fast_check(call: Any, limits: Limits) -> bool:
         False if the call needs ``check_call``. It may still be valid.
     """
     try:
-        return _ORDINARY[call[0]](call, limits)
+        return _FAST_CHECKS[call[0]](call, limits)
     except (LookupError, TypeError, ValueError):  # another operation, or another number of arguments
         return False
 
 
-def _is_of_key(call: Any, limits: Limits) -> bool:
+def _is_valid_key_call(call: Any, limits: Limits) -> bool:
     """Check a call with a database and a key."""
     _, database, key = call
     return (
@@ -54,7 +57,7 @@ def _is_of_key(call: Any, limits: Limits) -> bool:
     )
 
 
-def _is_get(call: Any, limits: Limits) -> bool:
+def _is_valid_get(call: Any, limits: Limits) -> bool:
     _, database, key, held = call if len(call) == 4 else (*call, b"")
     return (
         type(database) is int
@@ -64,13 +67,13 @@ def _is_get(call: Any, limits: Limits) -> bool:
     )
 
 
-def _is_of_keys(call: Any, limits: Limits) -> bool:
+def _is_valid_keys_call(call: Any, limits: Limits) -> bool:
     """Check a call with a database and a list of keys."""
     _, database, keys = call
-    return type(database) is int and 0 <= database < limits.databases and _are_keys(keys)
+    return type(database) is int and 0 <= database < limits.databases and _are_valid_keys(keys)
 
 
-def _are_keys(keys: Any) -> bool:
+def _are_valid_keys(keys: Any) -> bool:
     if type(keys) is not tuple or not 0 < len(keys) <= BATCH_OPERATIONS_MAX:
         return False
     if set(map(type, keys)) != _BYTES:
@@ -79,7 +82,8 @@ def _are_keys(keys: Any) -> bool:
     return min(lengths) > 0 and max(lengths) <= KEY_BYTES_MAX
 
 
-def _is_set(call: Any, limits: Limits) -> bool:
+def _is_valid_set(call: Any, limits: Limits) -> bool:
+    """Return True if a ``set`` is certainly valid. Its ``expire`` must be None or a timeout to pass here."""
     _, database, key, value, expire, presence = call
     if type(value) is not tuple:
         return False
@@ -100,16 +104,17 @@ def _is_set(call: Any, limits: Limits) -> bool:
     )
 
 
-def _is_set_tagged(call: Any, limits: Limits) -> bool:
+def _is_valid_set_tagged(call: Any, limits: Limits) -> bool:
     start, tag_record = call[6:]
     return (
         type(start) is type(tag_record) is bytes
         and len(start) <= KEY_BYTES_MAX >= len(tag_record)
-        and _is_set(call[:6], limits)
+        and _is_valid_set(call[:6], limits)
     )
 
 
-def _is_set_many(call: Any, limits: Limits) -> bool:
+def _is_valid_set_many(call: Any, limits: Limits) -> bool:
+    """Return True if a ``set_many`` is certainly valid. Each pair is ``(key, (value_type, flags, payload))``."""
     _, database, pairs, expire = call
     if not (type(database) is int and 0 <= database < limits.databases):
         return False
@@ -117,38 +122,40 @@ def _is_set_many(call: Any, limits: Limits) -> bool:
         return False
     if type(pairs) is not tuple or not 0 < len(pairs) <= BATCH_OPERATIONS_MAX:
         return False
-    if not _are_tuples(pairs, 2):
+    if not _are_tuples_of_length(pairs, 2):
         return False
+    # Transpose the pairs, so that each column is checked as a whole, without a loop in Python.
     keys, values = zip(*pairs, strict=True)
-    if not _are_keys(keys) or not _are_tuples(values, 3):
+    if not _are_valid_keys(keys) or not _are_tuples_of_length(values, 3):
         return False
     value_types, flags, payloads = zip(*values, strict=True)
-    return _are_octets(value_types) and _are_octets(flags) and _are_payloads(payloads, limits)
+    return _fit_in_one_byte(value_types) and _fit_in_one_byte(flags) and _are_valid_payloads(payloads, limits)
 
 
-def _are_tuples(items: tuple[Any, ...], length: int) -> bool:
+def _are_tuples_of_length(items: tuple[Any, ...], length: int) -> bool:
     if set(map(type, items)) != _TUPLE:
         return False
     return set(map(len, items)) == {length}
 
 
-def _are_octets(numbers: tuple[Any, ...]) -> bool:
+def _fit_in_one_byte(numbers: tuple[Any, ...]) -> bool:
     if set(map(type, numbers)) != _INT:
         return False
-    different = set(numbers)
-    lowest: int = min(different)
-    highest: int = max(different)
+    distinct = set(numbers)
+    lowest: int = min(distinct)
+    highest: int = max(distinct)
     return lowest >= 0 and highest <= 255
 
 
-def _are_payloads(payloads: tuple[Any, ...], limits: Limits) -> bool:
+def _are_valid_payloads(payloads: tuple[Any, ...], limits: Limits) -> bool:
     if set(map(type, payloads)) != _BYTES:
         return False
     longest: int = max(map(len, payloads))
     return longest <= limits.value_bytes_max
 
 
-def _is_incr(call: Any, limits: Limits) -> bool:
+def _is_valid_incr(call: Any, limits: Limits) -> bool:
+    """Return True if an ``incr`` is certainly valid. Its ``expire`` must be None or a timeout to pass here."""
     _, database, key, delta, default, expire, flags = call
     return (
         type(database) is type(delta) is type(flags) is int
@@ -162,19 +169,24 @@ def _is_incr(call: Any, limits: Limits) -> bool:
     )
 
 
-def _is_changes(call: Any, limits: Limits) -> bool:
-    _, database, identity, position, wanted, uses = call
-    if type(wanted) is not tuple or type(uses) is not tuple:
+def _is_valid_changes(call: Any, limits: Limits) -> bool:
+    """Return True if a ``changes`` is certainly valid. That call asks which keys were written since a position.
+
+    It also requests some records, each as ``(key, whether the client holds a copy)``, and reports the reads that the
+    client has served from its own copies, as ``(hits, misses, keys)``.
+    """
+    _, database, identity, position, requested_keys, usage_report = call
+    if type(requested_keys) is not tuple or type(usage_report) is not tuple:
         return False
-    if len(wanted) > BATCH_OPERATIONS_MAX:
+    if len(requested_keys) > BATCH_OPERATIONS_MAX:
         return False
-    for pair in wanted:
+    for pair in requested_keys:
         key, is_held = pair
         if type(pair) is not tuple or type(is_held) is not bool:
             return False
         if type(key) is not bytes or not 0 < len(key) <= KEY_BYTES_MAX:
             return False
-    hits, misses, used = uses
+    hits, misses, used_keys = usage_report
     return (
         type(database) is type(position) is type(hits) is type(misses) is int
         and 0 <= database < limits.databases
@@ -183,22 +195,22 @@ def _is_changes(call: Any, limits: Limits) -> bool:
         and 0 <= position <= INT64_MAX
         and 0 <= hits <= REPORTED_READS_MAX
         and 0 <= misses <= REPORTED_READS_MAX
-        and (used == () or _are_keys(used))
+        and (used_keys == () or _are_valid_keys(used_keys))
     )
 
 
-def _is_once(call: Any, limits: Limits) -> bool:
-    _, session, sequence, lowest, again, inner, answer = call
+def _is_valid_once(call: Any, limits: Limits) -> bool:
+    _, session, sequence, lowest, is_retry, inner, script_result = call
     return (
-        (type(session), type(sequence), type(lowest), type(again), type(inner)) == _ONCE_TYPES
+        (type(session), type(sequence), type(lowest), type(is_retry), type(inner)) == _ONCE_TYPES
         and len(session) == SESSION_ID_BYTES
         and 1 <= lowest <= sequence <= INT64_MAX
-        and answer is None
-        and _ORDINARY_WRITES[inner[0]](inner, limits)
+        and script_result is None
+        and _FAST_WRITE_CHECKS[inner[0]](inner, limits)
     )
 
 
-def _is_at(call: Any, limits: Limits) -> bool:
+def _is_valid_at(call: Any, limits: Limits) -> bool:
     _, level, min_index, max_staleness_ms, inner = call
     return (
         type(inner) is tuple
@@ -207,35 +219,35 @@ def _is_at(call: Any, limits: Limits) -> bool:
         and type(min_index) is int
         and 0 <= min_index <= INT64_MAX
         and (max_staleness_ms is None or (type(max_staleness_ms) is int and 0 <= max_staleness_ms <= INT64_MAX))
-        and _ORDINARY_READS[inner[0]](inner, limits)
+        and _FAST_READ_CHECKS[inner[0]](inner, limits)
     )
 
 
 _Check = Callable[[Any, Limits], bool]
 
-_ORDINARY_WRITES: Final[dict[str, _Check]] = {
-    "set": _is_set,
-    "set_tagged": _is_set_tagged,
-    "set_many": _is_set_many,
-    "delete": _is_of_key,
-    "delete_many": _is_of_keys,
-    "remove": _is_of_key,
-    "incr": _is_incr,
+_FAST_WRITE_CHECKS: Final[dict[str, _Check]] = {
+    "set": _is_valid_set,
+    "set_tagged": _is_valid_set_tagged,
+    "set_many": _is_valid_set_many,
+    "delete": _is_valid_key_call,
+    "delete_many": _is_valid_keys_call,
+    "remove": _is_valid_key_call,
+    "incr": _is_valid_incr,
 }
 
-_ORDINARY_READS: Final[dict[str, _Check]] = {
-    "get": _is_get,
-    "get_many": _is_of_keys,
-    "exists": _is_of_key,
-    "length": _is_of_key,
-    "ttl": _is_of_key,
-    "changes": _is_changes,
+_FAST_READ_CHECKS: Final[dict[str, _Check]] = {
+    "get": _is_valid_get,
+    "get_many": _is_valid_keys_call,
+    "exists": _is_valid_key_call,
+    "length": _is_valid_key_call,
+    "ttl": _is_valid_key_call,
+    "changes": _is_valid_changes,
 }
 
-_ORDINARY: Final[dict[str, _Check]] = {
-    **_ORDINARY_READS,
-    **_ORDINARY_WRITES,
-    "once": _is_once,
-    "at": _is_at,
+_FAST_CHECKS: Final[dict[str, _Check]] = {
+    **_FAST_READ_CHECKS,
+    **_FAST_WRITE_CHECKS,
+    "once": _is_valid_once,
+    "at": _is_valid_at,
     "node_term": lambda call, limits: len(call) == 1,
 }

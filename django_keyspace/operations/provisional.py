@@ -23,17 +23,20 @@ _KEYED_READS: Final = (BY_KEY & DATA_READS) | {"changes"}
 
 
 def is_confirmed(claim: Claim, reports: Iterable[TermReport | None]) -> bool:
-    """Return whether a provisional answer is linearizable (rule 60).
+    """Return whether a majority of the voters was in the leader's term, which makes a provisional answer linearizable.
+
+    The numbers refer to the rules in ``docs/internals/consensus.md``. This is rule 60.
 
     Arguments:
-        claim: what the leader sent with the answer.
-        reports: the replies to questions that were sent after the read began (rule 61).
+        claim: what the leader sent with the answer: cluster id, term, its own member id, and the ids of the voters.
+        reports: the followers' replies to questions that were sent after the read began (rule 61).
     """
     _, _, leader, voters = claim
-    agreeing: set[str | None] = {leader}
+    supporters: set[str | None] = {leader}
     for report in reports:
-        agreeing.add(supporter(claim, report))
-    return 2 * len(agreeing.intersection(voters)) > len(voters)
+        # This adds None unless the report is from a voter in the same cluster and term. The intersection drops None.
+        supporters.add(supporter(claim, report))
+    return 2 * len(supporters.intersection(voters)) > len(voters)
 
 
 def supporter(claim: Claim, report: TermReport | None) -> str | None:
@@ -66,10 +69,10 @@ def missed_addresses(lookup: Call, result: Any) -> list[tuple[int, bytes]]:
 
 
 def addresses_of(read: Call) -> list[tuple[int, bytes]]:
-    """Return the database and key of each record that such a read uses."""
+    """Return the database and key of each record that a read uses. The read must pass :func:`may_be_provisional`."""
     if read[0] == "batch":
         return [address for inner in read[1] for address in addresses_of(inner)]
     if read[0] == "changes":
-        _, database, _, _, wanted, _ = read
-        return [(database, key) for key, _ in wanted]
+        _, database, _, _, requested_keys, _ = read
+        return [(database, key) for key, _ in requested_keys]
     return [(read[1], key) for key in named_keys(read) or ()]

@@ -18,16 +18,17 @@ def count_keys(database: int, prefix: bytes = b"") -> Steps[int]:
 def match_regex(database: int, prefix: bytes, pattern: bytes, limit: int | None) -> Steps[list[bytes]]:
     """Return the keys that contain a match of an RE2 expression after the prefix, in byte order.
 
-    A ``limit`` that is None or negative means all keys.
+    A ``limit`` that is None or negative means all keys. Each call to the store searches one slice, and returns the key
+    after which to resume, or None at the end.
     """
     keys: list[bytes] = []
-    last: bytes | None = b""
-    while last is not None and len(keys) != limit:
-        rows = PAGE_ROWS_MAX
+    resume_key: bytes | None = b""
+    while resume_key is not None and len(keys) != limit:
+        keys_max = PAGE_ROWS_MAX
         if limit is not None and limit >= 0:
-            rows = min(limit - len(keys), PAGE_ROWS_MAX)
-        found, last = yield from ops.match_regex(database, prefix, pattern, last, rows)
-        keys += found
+            keys_max = min(limit - len(keys), PAGE_ROWS_MAX)
+        matching_keys, resume_key = yield from ops.match_regex(database, prefix, pattern, resume_key, keys_max)
+        keys += matching_keys
     return keys
 
 
@@ -36,17 +37,19 @@ def match_similar(
 ) -> Steps[list[tuple[int, bytes]]]:
     """Return sorted ``(edits, key)`` for the keys that are, after the prefix, within an edit distance of ``origin``.
 
-    A ``limit`` that is None or negative means all keys.
+    ``limit`` keeps only that many of the nearest keys; None or a negative number means all. Each call to the store
+    searches one slice, and returns the key after which to resume, or None at the end.
     """
     nearest: list[tuple[int, bytes]] = []
-    last: bytes | None = b""
-    while last is not None and limit != 0:
-        found, last = yield from ops.match_similar(database, prefix, origin, distance, last)
-        nearest += [(edits, key) for key, edits in found]
-        if found and limit is not None and 0 < limit <= len(nearest):
+    resume_key: bytes | None = b""
+    while resume_key is not None and limit != 0:
+        matches, resume_key = yield from ops.match_similar(database, prefix, origin, distance, resume_key)
+        nearest += [(edits, key) for key, edits in matches]
+        if matches and limit is not None and 0 < limit <= len(nearest):
+            # There are enough keys, so narrow the search. After enough exact matches, no better key can come.
             nearest = sorted(nearest)[:limit]
-            most_edits, _ = nearest[-1]
-            distance = most_edits - 1  # a later key must be closer to replace one of these
+            worst_edits, _ = nearest[-1]
+            distance = worst_edits - 1  # a later key must be closer to replace one of these
             if distance < 0:
                 break
     return sorted(nearest)

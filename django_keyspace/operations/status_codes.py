@@ -37,7 +37,7 @@ class Status(IntEnum):
     """The command ran and failed, for example on a missing key or a failed comparison."""
 
 
-_BY_ERROR: tuple[tuple[type[exceptions.KeyspaceError], Status], ...] = (
+_STATUS_BY_ERROR: tuple[tuple[type[exceptions.KeyspaceError], Status], ...] = (
     (exceptions.MissingKey, Status.FAILED),
     (exceptions.NotANumber, Status.FAILED),
     (exceptions.NumberOverflow, Status.FAILED),
@@ -51,20 +51,20 @@ _BY_ERROR: tuple[tuple[type[exceptions.KeyspaceError], Status], ...] = (
 
 def status_of_error(error: exceptions.KeyspaceError) -> Status:
     """Return the command status for an error of this package."""
-    return next(status for cls, status in _BY_ERROR if isinstance(error, cls))
+    return next(status for cls, status in _STATUS_BY_ERROR if isinstance(error, cls))
 
 
 _SUCCESS, _FAILED = Status.SUCCESS, Status.FAILED  # a member of an enum is slow to look up
 _SEQUENCES = (list, tuple)
 
 
-def status_of_answer(answer: object) -> Status:
+def status_of_answer(result: object) -> Status:
     """Return the command status for an operation's result: FAILED if it found nothing or its condition failed."""
-    if answer is None or answer is False:
+    if result is None or result is False:
         return _FAILED
-    if isinstance(answer, _SEQUENCES) and len(answer) == 2:
+    if isinstance(result, _SEQUENCES) and len(result) == 2:
         # cas and atomic answer a pair whose first part tells whether their conditions held.
-        return _FAILED if answer[0] is False else _SUCCESS
+        return _FAILED if result[0] is False else _SUCCESS
     return _SUCCESS
 
 
@@ -111,18 +111,21 @@ _OUTAGES: Final = (
 
 
 def statuses_of_error(error: exceptions.KeyspaceError) -> Statuses:
-    """Return the four statuses of a call that raised an error of this package."""
+    """Return the four statuses (command, transport, connectivity, timeout) of a call that raised an error."""
     command = status_of_error(error)
     if command is Status.FAILED:
+        # The command ran, so the other three statuses are SUCCESS.
         return Statuses(command)
     if command is Status.API_ERROR:
+        # Nothing was sent. None leaves the previous statuses of connectivity and timeout.
         return Statuses(command, Status.FAILURE, None, None)
     cause: BaseException = error
     if isinstance(error, exceptions.UnknownOutcome) and error.__cause__ is not None:
         cause = error.__cause__  # this tells why the outcome is unknown
-    reached = getattr(cause, "reached", False)
-    rows = [row for row in _OUTAGES if isinstance(cause, row.error_class)]
-    outage = next(row for row in rows if reached or not row.only_if_reached)
+    has_reached_node = getattr(cause, "reached", False)
+    # The first row of the table that applies gives the other statuses. Its last row matches any error of this package.
+    matching_outages = [row for row in _OUTAGES if isinstance(cause, row.error_class)]
+    outage = next(row for row in matching_outages if has_reached_node or not row.only_if_reached)
     timeout = outage.timeout
     # If the search for a leader took all the call's time, Keyspace reports the call's own timeout.
     if timeout is Status.MASTER_TIMEOUT and getattr(cause, "took_all", False):

@@ -9,7 +9,7 @@ import pytest
 
 from django_keyspace.operations import CONTROLS, OPERATIONS, check_call
 from django_keyspace.operations.arguments import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEY_BYTES_MAX, Limits
-from django_keyspace.operations.fast_check import _ORDINARY, passes_fast_check
+from django_keyspace.operations.fast_check import _FAST_CHECKS, passes_fast_check
 
 LIMITS = Limits(databases=3, value_bytes_max=50)
 VALUE = (2, 4, b"payload")
@@ -116,4 +116,4 @@ def is_as_check_call_says(call: tuple[Any, ...]) -> bool:
 
 
 def test_only_operations_of_the_table_are_ordinary() -> None:
-    assert set(_ORDINARY) <= {*OPERATIONS, *CONTROLS}
+    assert set(_FAST_CHECKS) <= {*OPERATIONS, *CONTROLS}
