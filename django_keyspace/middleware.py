@@ -45,16 +45,16 @@ class SessionTokenMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         if self._is_async:
             return self._acall(request)
-        known = read_token(request.COOKIES.get(COOKIE_NAME))
-        with session(known) as seen:
+        cookie_indexes = read_token(request.COOKIES.get(COOKIE_NAME))
+        with session(cookie_indexes) as seen:
             response: HttpResponseBase = self.get_response(request)
-        return _with_cookie(response, known, seen)
+        return _update_cookie(response, cookie_indexes, seen)
 
     async def _acall(self, request: HttpRequest) -> HttpResponseBase:
-        known = read_token(request.COOKIES.get(COOKIE_NAME))
-        with session(known) as seen:
+        cookie_indexes = read_token(request.COOKIES.get(COOKIE_NAME))
+        with session(cookie_indexes) as seen:
             response: HttpResponseBase = await self.get_response(request)
-        return _with_cookie(response, known, seen)
+        return _update_cookie(response, cookie_indexes, seen)
 
 
 def read_token(text: str | None) -> dict[str, int]:
@@ -66,6 +66,7 @@ def read_token(text: str | None) -> dict[str, int]:
     except BadSignature:
         return {}
     indexes: dict[str, int] = {}
+    # A token has the form "CLUSTER-INDEX.CLUSTER-INDEX".
     for part in token.split("."):
         cluster, _, index = part.rpartition("-")
         is_number = index.isascii() and index.isdigit() and len(index) <= _DIGITS_MAX
@@ -82,9 +83,14 @@ def make_token(indexes: dict[str, int]) -> str:
     return _signer().sign(".".join(parts))
 
 
-def _with_cookie(response: HttpResponseBase, known: dict[str, int], seen: Seen) -> HttpResponseBase:
+def _update_cookie(response: HttpResponseBase, cookie_indexes: dict[str, int], seen: Seen) -> HttpResponseBase:
+    """Set the cookie on a response if the request has advanced the visitor's position in some cluster's log.
+
+    ``cookie_indexes`` has the log index for each cluster as the request's cookie gave it. ``seen`` has them after the
+    request's reads and writes.
+    """
     indexes = seen.as_dict()
-    if indexes != known:
+    if indexes != cookie_indexes:
         response.set_cookie(
             COOKIE_NAME,
             make_token(indexes),
@@ -95,6 +101,7 @@ def _with_cookie(response: HttpResponseBase, known: dict[str, int], seen: Seen) 
             httponly=True,
             samesite="Lax",
         )
+        # The response now belongs to this visitor, so a cache must not serve it to others.
         patch_vary_headers(response, ("Cookie",))
     return response
 

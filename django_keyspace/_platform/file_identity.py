@@ -13,13 +13,13 @@ Identity = tuple[int, int]
 
 
 def identity_of(descriptor: int) -> Identity | None:
-    """The file that a descriptor stands for now; None if it is closed."""
+    """Return the device and inode of the file that a descriptor refers to now, or None if it is closed."""
     try:
-        found = os.fstat(descriptor)
+        status = os.fstat(descriptor)
     except OSError as error:
         reraise_interrupt(error)
         return None
-    return found.st_dev, found.st_ino
+    return status.st_dev, status.st_ino
 
 
 def identity_of_socket(connected: socket.socket) -> bytes | Identity | None:

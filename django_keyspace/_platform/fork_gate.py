@@ -32,26 +32,27 @@ def delaying_forks(limit_s: float = 1.0) -> Iterator[None]:
     if not is_background_thread():
         yield
         return
-    ended = _enter(limit_s)
+    ended = _register_block(limit_s)
     try:
         yield
     finally:
-        _leave(ended)
+        _unregister_block(ended)
 
 
-def _enter(limit_s: float) -> threading.Event:
+def _register_block(limit_s: float) -> threading.Event:
+    """Wait until no fork is running, and register a block that forks wait for. Returns the event for its end."""
     while True:
         # Each side registers before it looks for the other, so at least one of them waits.
         _blocks[ended := threading.Event()] = steady_s() + limit_s
         if not (forks := _forks.copy()):
             return ended
-        _leave(ended)
+        _unregister_block(ended)
         for thread, fork in forks.items():
             if not fork.wait(_FORK_S_MAX):
                 _forks.pop(thread, None)
 
 
-def _leave(ended: threading.Event) -> None:
+def _unregister_block(ended: threading.Event) -> None:
     _blocks.pop(ended, None)
     ended.set()
 

@@ -54,7 +54,7 @@ def write_back_range(descriptor: int, offset: int, size_bytes: int) -> bool:
 
     Returns False if the system cannot do that. Raises OSError.
     """
-    call = _sync_file_range()
+    call = _load_sync_file_range()
     code = errno.ENOSYS if call is None else call(descriptor, offset, size_bytes)
     if code not in (0, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM):
         raise OSError(code, os.strerror(code))
@@ -62,7 +62,7 @@ def write_back_range(descriptor: int, offset: int, size_bytes: int) -> bool:
 
 
 @cache
-def _sync_file_range() -> Callable[[int, int, int], int] | None:
+def _load_sync_file_range() -> Callable[[int, int, int], int] | None:
     """Return that system call as a function whose result is the error number. The module ``os`` lacks it."""
     try:
         import ctypes
@@ -99,18 +99,23 @@ def read_ahead(descriptor: int, offset: int, size_bytes: int) -> None:
 def disable_copy_on_write(descriptor: int) -> bool:
     """Have btrfs overwrite a file in place. Otherwise, writing to its mapping on a full disk kills the process.
 
-    Returns False if the file must be recreated for that, because btrfs ignores the request unless a file is empty.
+    This sets the file's NOCOW flag, as ``chattr +C`` does. Returns False if the file must be recreated for that,
+    because btrfs ignores the request unless a file is empty. Returns True if the flag is set, or cannot be used here at
+    all.
     """
     if not _HAS_FILE_FLAGS:
         return True
+    # A buffer with one integer, which the ioctl calls read and fill.
     flags = array("I", [0])
     try:
         fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
         if not flags[0] & _FS_NOCOW_FL:
+            # btrfs refuses NOCOW together with compression. Reading the flags back shows whether it has obeyed.
             flags[0] = flags[0] & ~_FS_COMPRESSION_FLAGS | _FS_NOCOW_FL
             fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, flags)
             fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
     except OSError as error:  # the file system has no such flag
+        # An OSError can also come from a signal handler, and must then propagate.
         reraise_interrupt(error)
         return True
     return bool(flags[0] & _FS_NOCOW_FL)
@@ -155,7 +160,7 @@ _FLAGS_FIELD: Final = 6
 """The position of the kernel's flags in ``/proc/self/stat``, after the name."""
 _PF_FORKNOEXEC: Final = 0x40
 _MADV_WIPEONFORK: Final = 18
-_NO_ADVICE: Final = -1
+_INVALID_ADVICE: Final = -1
 
 
 def process_space() -> str:
@@ -179,7 +184,8 @@ def wiped_on_fork() -> memoryview | None:
     except OSError:  # before Linux 4.14
         return None
     try:
-        page.madvise(_NO_ADVICE)
+        # A real kernel refuses invalid advice, which shows that it has understood the advice above.
+        page.madvise(_INVALID_ADVICE)
     except OSError:
         return memoryview(page).cast("i")
     return None  # an emulator that accepts any advice and ignores it

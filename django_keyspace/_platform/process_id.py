@@ -16,19 +16,23 @@ from django_keyspace._platform import was_forked, wiped_on_fork
 _IMPORTING_PROCESS: Final = os.getpid()
 
 
-def make_process_id(kept: memoryview | None) -> Callable[[], int]:
-    """Return :func:`process_id`, which caches the id in the first item of an array from ``wiped_on_fork``."""
-    if kept is None:
+def make_process_id(cache: memoryview | None) -> Callable[[], int]:
+    """Return a function like ``os.getpid``, which caches the id in ``cache[0]``.
+
+    ``cache`` is an array that the kernel zeroes in each forked child, so a child reads its own id on its first call.
+    None means that the system has no such memory.
+    """
+    if cache is None:
         return os.getpid
 
-    def ask() -> int:
-        kept[0] = found = os.getpid()
-        return found
+    def read_and_cache_pid() -> int:
+        cache[0] = pid = os.getpid()
+        return pid
 
-    def known_id() -> int:
-        return kept[0] or ask()
+    def cached_pid() -> int:
+        return cache[0] or read_and_cache_pid()
 
-    return known_id
+    return cached_pid
 
 
 process_id = make_process_id(wiped_on_fork())

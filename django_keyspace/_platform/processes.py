@@ -94,9 +94,12 @@ else:
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
     def on_stdin_closed(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
-        """Call ``callback`` in the loop when standard input is closed, or at once if it is a file or /dev/null."""
+        """Call ``callback`` in the loop when standard input is closed, or at once if it is a file or /dev/null.
 
-        def read() -> None:
+        Any input is read and discarded.
+        """
+
+        def check_stdin() -> None:
             try:
                 if os.read(0, 4096):
                     return
@@ -109,7 +112,8 @@ else:
 
         os.set_blocking(0, False)
         try:
-            loop.add_reader(0, read)
+            # The loop can watch a pipe or a terminal, but refuses a file.
+            loop.add_reader(0, check_stdin)
         except OSError:
             callback()
 

@@ -18,7 +18,7 @@ from django_keyspace._platform.threads import DaemonThread
 T = TypeVar("T")
 
 _PAUSE_S_MAX: Final = 0.005
-_records = threading.local()
+_thread_state = threading.local()
 
 
 def run_in_thread(work: Callable[[], T]) -> T:
@@ -29,25 +29,30 @@ def run_in_thread(work: Callable[[], T]) -> T:
     Returns:
         The function's result. Its exception is re-raised here.
     """
+    # The thread appends one pair when it is done: (result, None) or (None, exception).
     outcomes: list[tuple[Any, BaseException | None]] = []
 
     def run() -> None:
-        kept: list[logging.LogRecord] = []
-        _records.kept = kept
+        """Call ``work``, emit its deferred log records, and append its result or exception to ``outcomes``."""
+        deferred_records: list[logging.LogRecord] = []
+        # While this thread-local attribute exists, a logging filter puts the store's records into the list.
+        _thread_state.kept = deferred_records
         try:
             outcome: tuple[Any, BaseException | None] = work(), None
         except BaseException as error:
             outcome = None, error
-        del _records.kept
+        del _thread_state.kept
         try:
-            for record in kept:
+            for record in deferred_records:
                 logging.getLogger(record.name).handle(record)
         finally:
+            # The caller waits for this, so it must happen even if a log handler raises.
             outcomes.append(outcome)
 
     try:
         DaemonThread(target=run, name="keyspace-opening").start()
     except RuntimeError as error:
+        # Python's message begins like this if it cannot start a thread.
         if not str(error).startswith("can't "):
             raise
         run()  # the interpreter is ending, or there are too many threads
@@ -62,13 +67,13 @@ def run_in_thread(work: Callable[[], T]) -> T:
     return result  # type: ignore[no-any-return]
 
 
-def _keep(record: logging.LogRecord) -> bool:
+def _defer_record(record: logging.LogRecord) -> bool:
     """Defer a log record if its thread was started by :func:`run_in_thread`."""
-    kept = getattr(_records, "kept", None)
+    kept = getattr(_thread_state, "kept", None)
     if kept is None:
         return True
     kept.append(record)
     return False
 
 
-logging.getLogger("django_keyspace.store").addFilter(_keep)
+logging.getLogger("django_keyspace.store").addFilter(_defer_record)

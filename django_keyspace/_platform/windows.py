@@ -77,9 +77,15 @@ _BUSY_WAIT_S: Final = 1.0
 
 
 def open_file(path: str, flags: int, mode: int = 0o600) -> int:
-    # os.open would not let others rename the file. The folder's access list takes the place of the mode.
-    direction = flags & (os.O_WRONLY | os.O_RDWR)
-    access = _APPEND_ONLY if direction == os.O_WRONLY and flags & os.O_APPEND else _ACCESS[direction]
+    """Like ``os.open``, but other processes may rename or delete the file while it is open.
+
+    ``os.open`` would not allow that, so this translates its flags for ``CreateFileW``. ``mode`` is ignored: the file
+    inherits the access list of its folder.
+    """
+    access_mode = flags & (os.O_WRONLY | os.O_RDWR)
+    # Without the right to overwrite, Windows makes each append atomic.
+    access = _APPEND_ONLY if access_mode == os.O_WRONLY and flags & os.O_APPEND else _ACCESS[access_mode]
+    # The disposition says what happens if the file exists, and if it does not.
     if flags & os.O_CREAT:
         disposition = _CREATE_NEW if flags & os.O_EXCL else _CREATE_ALWAYS if flags & os.O_TRUNC else _OPEN_ALWAYS
     else:
@@ -88,6 +94,7 @@ def open_file(path: str, flags: int, mode: int = 0o600) -> int:
     if handle == _INVALID_HANDLE:
         raise _last_error(path)
     try:
+        # Wrap the handle in a descriptor, which then owns it.
         return int(msvcrt.open_osfhandle(handle, flags & os.O_APPEND | os.O_NOINHERIT))
     except OSError:
         _close_handle(handle)
@@ -366,7 +373,7 @@ def open_files_limit() -> int | None:
     return None
 
 
-def raise_open_files_limit(wanted: int) -> None:
+def raise_open_files_limit(target: int) -> None:
     """Do nothing: sockets do not count against a limit."""
 
 

@@ -14,24 +14,26 @@ from types import FrameType
 
 
 def reraise_interrupt(error: BaseException, repeat: Callable[[], object] | None = None) -> None:
-    """Raise ``error`` again if it interrupted the call that raised it. Otherwise return.
+    """Raise ``error`` again if it is an interrupt. Return if it is a real failure of the call that raised it.
+
+    Call this first in an ``except`` clause that would otherwise handle the exception as a failure.
 
     Arguments:
-        repeat: makes the call again, and must have no side effects. It reveals the interrupts that another thread injects, which
-            leave no trace: a real failure recurs, and an interrupt does not.
+        repeat: makes the call again, and must have no side effects. An exception that another thread injects leaves no
+            trace in the traceback, so only this reveals it: a real failure recurs, and an interrupt does not.
     """
     if is_from_signal_handler(error):
         raise error
     if repeat is None:
         return
-    second = _failure_of(repeat)
-    if type(second) is type(error):
+    second_error = _exception_from(repeat)
+    if type(second_error) is type(error):
         return  # a real failure
-    if second is not None:
+    if second_error is not None:
         # The call has failed in two ways. The one that does not recur was the interrupt.
-        third = _failure_of(repeat)
-        if type(third) is type(error):
-            raise second
+        third_error = _exception_from(repeat)
+        if type(third_error) is type(error):
+            raise second_error
     raise error
 
 
@@ -41,17 +43,18 @@ def is_from_signal_handler(error: BaseException) -> bool:
     return any(_has_argument(callee, caller) for caller, callee in pairwise(frames))
 
 
-def _has_argument(frame: FrameType, wanted: object) -> bool:
+def _has_argument(frame: FrameType, value: object) -> bool:
+    """Return whether an object is among the positional arguments of a frame's function, including ``*args``."""
     code = frame.f_code
-    values = frame.f_locals
-    arguments = [values.get(name) for name in code.co_varnames[: code.co_argcount]]
+    local_variables = frame.f_locals
+    arguments = [local_variables.get(name) for name in code.co_varnames[: code.co_argcount]]
     if code.co_flags & CO_VARARGS:
-        rest = values.get(code.co_varnames[code.co_argcount + code.co_kwonlyargcount])
-        arguments += rest if type(rest) is tuple else ()
-    return any(argument is wanted for argument in arguments)
+        varargs = local_variables.get(code.co_varnames[code.co_argcount + code.co_kwonlyargcount])
+        arguments += varargs if type(varargs) is tuple else ()
+    return any(argument is value for argument in arguments)
 
 
-def _failure_of(call: Callable[[], object]) -> Exception | None:
+def _exception_from(call: Callable[[], object]) -> Exception | None:
     try:
         call()
     except Exception as error:

@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Final
 
 INTERVAL_S: Final = 60.0
-_REMEMBERED_MAX: Final = 1_000
+_KINDS_MAX: Final = 1_000
 
 
 class RateLimitedLog:
@@ -23,7 +23,8 @@ class RateLimitedLog:
     def __init__(self, logger: logging.Logger, interval_s: float = INTERVAL_S) -> None:
         self._logger = logger
         self._interval_s = interval_s
-        self._logged: dict[tuple[object, ...], tuple[float, int]] = {}
+        # For each kind: when it was last logged, and how many repetitions were suppressed since.
+        self._history: dict[tuple[object, ...], tuple[float, int]] = {}
 
     def log(self, level: int, kind: tuple[object, ...], message: str) -> None:
         """Log a message, unless one of its kind was logged a short time ago.
@@ -34,16 +35,19 @@ class RateLimitedLog:
             message: the text.
         """
         now_s = monotonic()
-        logged_s, hidden = self._logged.get(kind, (float("-inf"), 0))
-        if now_s - logged_s < self._interval_s:
-            self._logged[kind] = logged_s, hidden + 1
+        last_logged_s, suppressed_count = self._history.get(kind, (float("-inf"), 0))
+        if now_s - last_logged_s < self._interval_s:
+            self._history[kind] = last_logged_s, suppressed_count + 1
             return
-        if len(self._logged) >= _REMEMBERED_MAX:
-            self._logged.clear()
-        self._logged[kind] = now_s, 0
-        self._logger.log(level, "%s%s", message, f" ({hidden} more times meanwhile)" if hidden else "")
+        # Bound the memory. At worst, some messages are logged again early, and their counts are lost.
+        if len(self._history) >= _KINDS_MAX:
+            self._history.clear()
+        self._history[kind] = now_s, 0
+        self._logger.log(
+            level, "%s%s", message, f" ({suppressed_count} more times meanwhile)" if suppressed_count else ""
+        )
 
     def forget(self, *beginning: object) -> None:
         """Stop suppressing the kinds that start with these items."""
-        for kind in [kind for kind in self._logged if kind[: len(beginning)] == beginning]:
-            del self._logged[kind]
+        for kind in [kind for kind in self._history if kind[: len(beginning)] == beginning]:
+            del self._history[kind]

@@ -14,10 +14,10 @@ from typing import Final
 from django_keyspace.exceptions import ConfigurationError
 
 BYTES_MAX: Final = 1_000_000
-_MARK: Final = b"\xef\xbb\xbf"
-_UTF16_MARKS: Final = (b"\xff\xfe", b"\xfe\xff")
+_UTF8_BOM: Final = b"\xef\xbb\xbf"
+_UTF16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
 _COMMENT: Final = re.compile(rb"(#|;|//).*\s.*|[#;/]+")
-_BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
+_CONTROL_CHARACTER: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
 
 def read_text(path: str | os.PathLike[str], what: str, bytes_max: int = BYTES_MAX) -> str:
@@ -33,6 +33,7 @@ def read_text(path: str | os.PathLike[str], what: str, bytes_max: int = BYTES_MA
     name = f"{what} {os.fspath(path)}"
     try:
         with open(path, "rb") as file:
+            # One more byte reveals a file that is too large, without reading all of it.
             data = file.read(bytes_max + 1)
     except OSError as error:
         raise ConfigurationError(f"{name} cannot be read: {error.strerror or error}.") from error
@@ -47,17 +48,18 @@ def decode_text(data: bytes, name: str) -> str:
     Raises:
         ConfigurationError: it is not UTF-8. The message begins with ``name``.
     """
-    if data.startswith(_UTF16_MARKS):
+    if data.startswith(_UTF16_BOMS):
         raise ConfigurationError(
             f"{name} is not UTF-8 but UTF-16, as some editors and PowerShell write it. Save it as UTF-8."
         )
     try:
-        text = data.removeprefix(_MARK).decode()
+        text = data.removeprefix(_UTF8_BOM).decode()
     except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
+        line_number = error.object.count(b"\n", 0, error.start) + 1
         raise ConfigurationError(
-            f"{name} is not UTF-8: line {line:,} has the byte {error.object[error.start]:#04x}. Save it as UTF-8."
+            f"{name} is not UTF-8: line {line_number:,} has the byte {error.object[error.start]:#04x}. Save it as UTF-8."
         ) from error
+    # UTF-16 without a byte-order mark can be valid UTF-8, but it has null bytes.
     if "\0" in text:
         raise ConfigurationError(f"{name} is not text: it has null bytes. If it is UTF-16, save it as UTF-8.")
     return text
@@ -65,27 +67,29 @@ def decode_text(data: bytes, name: str) -> str:
 
 def plain_secret(secret: bytes) -> bytes:
     """Return a secret without what editors add: a byte-order mark, UTF-16, spaces and line breaks at the ends."""
-    if secret.startswith(_UTF16_MARKS):
+    if secret.startswith(_UTF16_BOMS):
         with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like this, too
             secret = secret.decode("utf-16").encode()
-    return secret.removeprefix(_MARK).strip()
+    return secret.removeprefix(_UTF8_BOM).strip()
 
 
 def without_comments(secret: bytes) -> bytes:
-    """Return a secret or password without its comment lines. Text without comments, and binary data, are returned unchanged.
+    """Return the content of a file with a secret or password, without its comment lines.
 
-    A comment starts with ``#``, ``;`` or ``//``. Generated passwords may start like that too, so a single word is not a comment
-    if it is alone in the text or starts with ``//``.
+    Text without comments is returned unchanged, and so is binary data, which is recognized by its control characters.
+
+    A comment starts with ``#``, ``;`` or ``//``. Generated passwords may start like that too, so a single word is not a
+    comment if it is the only line or starts with ``//``.
     """
-    if _BINARY.search(secret):
+    if _CONTROL_CHARACTER.search(secret):
         return secret
     lines = [line for line in map(bytes.strip, secret.split(b"\n")) if line]
-    is_alone = len(lines) == 1
-    kept = [line for line in lines if not _is_comment(line, is_alone=is_alone)]
-    return secret if kept == lines else b"\n".join(kept)
+    is_only_line = len(lines) == 1
+    secret_lines = [line for line in lines if not _is_comment(line, is_only_line=is_only_line)]
+    return secret if secret_lines == lines else b"\n".join(secret_lines)
 
 
-def _is_comment(line: bytes, *, is_alone: bool) -> bool:
+def _is_comment(line: bytes, *, is_only_line: bool) -> bool:
     if _COMMENT.fullmatch(line):
         return True
-    return not is_alone and line.startswith((b"#", b";"))
+    return not is_only_line and line.startswith((b"#", b";"))

@@ -41,17 +41,22 @@ def check_eager_tasks() -> Iterator[CheckMessage]:
 
 
 def check_environment(configs: Mapping[str, Config]) -> Iterator[CheckMessage]:
-    """Warn about environment variables that override a setting which names this package."""
-    configured: dict[str, str] = {}
+    """Warn if an environment variable overrides a Celery setting that points to this package.
+
+    Celery prefers the environment to Django's settings for its broker and its result backend. ``configs`` has this
+    package's aliases.
+    """
+    settings_by_variable: dict[str, str] = {}
     if _uses_our_broker():
         for name in _BROKER_VARIABLES:
-            configured[name] = _setting(name) or _setting("CELERY_BROKER_URL")
+            # Celery's URLs for reading and for writing default to the broker's URL.
+            settings_by_variable[name] = _setting(name) or _setting("CELERY_BROKER_URL")
     if _results_alias() in configs:
-        configured["CELERY_RESULT_BACKEND"] = _setting("CELERY_RESULT_BACKEND")
+        settings_by_variable["CELERY_RESULT_BACKEND"] = _setting("CELERY_RESULT_BACKEND")
 
-    for name, setting in configured.items():
-        variable = os.environ.get(name)
-        if variable and setting and _normalized(variable) != _normalized(setting):
+    for name, setting in settings_by_variable.items():
+        environment_value = os.environ.get(name)
+        if environment_value and setting and _normalized(environment_value) != _normalized(setting):
             # The message leaves out the variable's value, which may contain a password.
             yield Warning(
                 f"The environment variable {name} overrides your settings, so Celery does not use the alias that they name.",

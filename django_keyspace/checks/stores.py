@@ -18,10 +18,15 @@ from django_keyspace.store.files.folder import Folder
 
 
 def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMessage]:
-    """Warn about folders that refuse to open, nodes that promise less than ``OPTIONS``, and records of an old ``SECRET_KEY``."""
+    """Warn about problems that only the stores themselves reveal.
+
+    These are folders that would refuse to open, nodes that provide less than ``OPTIONS`` asks for, and records that are
+    signed with an old ``SECRET_KEY``.
+    """
     messages: list[CheckMessage] = []
     for alias in keyspace_aliases():
         config = entry_config(alias)
+        # The alias has invalid settings, which check_aliases reports.
         if config is None:
             continue
         try:
@@ -32,26 +37,32 @@ def check_stores(app_configs: object = None, **kwargs: object) -> list[CheckMess
                 continue
             messages += _check_signatures(alias)
         except (KeyspaceError, CommandError) as error:
-            if settings.SECRET_KEY_FALLBACKS:  # otherwise no news: deploy checks often run without the stores
+            # Deploy checks often run without the stores, so an unreadable one matters only while a key is being
+            # rotated.
+            if settings.SECRET_KEY_FALLBACKS:
                 text = f"CACHES[{alias!r}] may have records that depend on SECRET_KEY_FALLBACKS, but cannot be read."
                 messages.append(Warning(text, hint=str(error), id="keyspace.W021"))
     return messages
 
 
 def _check_node(alias: str) -> Iterator[CheckMessage]:
-    """Compare the options that a folder would have obeyed with the node's flags."""
+    """Warn if the options ``durability`` or ``max_bytes`` of a remote alias ask for more than its node provides.
+
+    A folder would obey these options, but a node follows its own flags. Raises :class:`KeyspaceError` if the node
+    cannot be asked.
+    """
     options = native_options(settings.CACHES[alias])
     if options.keys().isdisjoint(("durability", "max_bytes")):
         return
     engine = keyspace_cache(alias)._alias_state.safe_engine
     status = engine.execute("status")
-    unmet = []
+    unmet_options = []
     if options.get("durability") == "interval" and status["durability"] == "none":  # check_durability covers "commit"
         if engine.execute("members")["cluster"] is None:  # a cluster syncs every write
-            unmet.append("durability")
+            unmet_options.append("durability")
     if parse_size(str(options.get("max_bytes", 0))) > status["max_bytes"]:
-        unmet.append("max_bytes")
-    for name in unmet:
+        unmet_options.append("max_bytes")
+    for name in unmet_options:
         yield Warning(
             f"CACHES[{alias!r}] asks for {name} {options[name]!r}, but its node runs with {status[name]!r}.",
             hint=f"Start the node with --{name.replace('_', '-')} {options[name]}, or remove the option.",

@@ -19,16 +19,21 @@ _CACHE_MIDDLEWARE: Final = (
 
 @register(Tags.caches)
 def check_tag_middleware(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Without the middleware, cached pages get no tags and so outlive their invalidation."""
+    """Warn if ``TagMiddleware`` comes after Django's cache middleware, or is missing although the site uses tags.
+
+    In both cases, cached pages get no tags, and so they outlive their invalidation.
+    """
     hint = f"Put {_TAG_MIDDLEWARE!r} first in MIDDLEWARE."
-    misplaced: list[CheckMessage] = []
+    order_warnings: list[CheckMessage] = []
     for path in settings.MIDDLEWARE or ():
-        names = _base_names(path)
-        if _TAG_MIDDLEWARE in names:
-            return misplaced
-        if not names.isdisjoint(_CACHE_MIDDLEWARE):
+        # These include the base classes, so that a subclass of either middleware counts too.
+        class_paths = _class_paths(path)
+        # The warnings so far are about the cache middleware that precedes it.
+        if _TAG_MIDDLEWARE in class_paths:
+            return order_warnings
+        if not class_paths.isdisjoint(_CACHE_MIDDLEWARE):
             message = f"TagMiddleware comes after {path}, so cached pages miss their tags."
-            misplaced.append(Warning(message, hint=hint, id="keyspace.W013"))
+            order_warnings.append(Warning(message, hint=hint, id="keyspace.W013"))
 
     if not _uses_tags():
         return []
@@ -38,24 +43,32 @@ def check_tag_middleware(app_configs: Any = None, **kwargs: Any) -> list[CheckMe
 
 @register(Tags.caches)
 def check_tracked_aliases(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Tracking does not reach pages and fragments in another backend, or in an alias that is not evictable."""
+    """Warn if the site calls ``tags.track()``, but caches its pages or template fragments where tags have no effect.
+
+    That is so in another backend, and in an alias that is not evictable. Django's dummy cache stores nothing, so it is
+    harmless.
+    """
+    # A site that has called tags.track() has imported this module. Other sites need not import it.
     tables = sys.modules.get("django_keyspace.backend.tagging.tables")
     if tables is None or not tables.tracked_tags:
         return []
     from django_keyspace.backend.aliases import keyspace_aliases, valid_configs
 
-    foreign = {alias for alias, entry in settings.CACHES.items() if entry.get("BACKEND") != _DUMMY_BACKEND}
-    foreign.difference_update(keyspace_aliases())
-    lasting = {alias for alias, config in valid_configs().items() if not config.evictable}
-    fragments = "template_fragments" if "template_fragments" in settings.CACHES else "default"
+    other_backend_aliases = {
+        alias for alias, entry in settings.CACHES.items() if entry.get("BACKEND") != _DUMMY_BACKEND
+    }
+    other_backend_aliases.difference_update(keyspace_aliases())
+    non_evictable_aliases = {alias for alias, config in valid_configs().items() if not config.evictable}
+    # Django's {% cache %} chooses its alias like this.
+    fragment_alias = "template_fragments" if "template_fragments" in settings.CACHES else "default"
     return [
         Warning(
             f"tags.track() cannot invalidate the pages or fragments in CACHES[{alias!r}].",
             hint="Cache them in an evictable alias of django-keyspace.",
             id="keyspace.W015",
         )
-        for alias in dict.fromkeys([settings.CACHE_MIDDLEWARE_ALIAS, fragments])
-        if alias in foreign | lasting
+        for alias in dict.fromkeys([settings.CACHE_MIDDLEWARE_ALIAS, fragment_alias])
+        if alias in other_backend_aliases | non_evictable_aliases
     ]
 
 
@@ -70,7 +83,7 @@ def _uses_tags() -> bool:
     return computations is not None and bool(computations.is_in_use())
 
 
-def _base_names(path: str) -> set[str]:
+def _class_paths(path: str) -> set[str]:
     """Return the dotted names of a middleware's class and its bases. A function has none."""
     try:
         middleware = import_string(path)

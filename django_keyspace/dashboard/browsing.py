@@ -1,4 +1,9 @@
-"""Pages of keys and links to keys. Neither a link nor a series of searches reveals a masked session id."""
+"""Pages of keys and links to keys, for the admin.
+
+A key may contain a session id, which is a credential. The admin masks it, and shows only the key's *visible part*, up
+to the mask. Neither a link nor a series of searches may reveal the rest. So a URL names a key by a *reference*, with a
+hash in place of the masked part. A *cursor* is the signed reference of the key at which a page has ended.
+"""
 
 from __future__ import annotations
 
@@ -39,36 +44,45 @@ def reference(key: bytes) -> str:
 
 def resolve(keys: Keys, name: str) -> bytes | None:
     """Return the key of a :func:`reference`, or None if it is masked and no longer exists. Raises ``Http404``."""
-    visible = _visible_of(name)
+    visible = _visible_part_of_reference(name)
     if "." not in name:
         return visible
-    return next((key for key in _scan(keys, visible) if constant_time_compare(reference(key), name)), None)
+    return next((key for key in _scan_keys(keys, visible) if constant_time_compare(reference(key), name)), None)
 
 
-def find_page(keys: Keys, stored: bytes, cursor: str = "", *, forward: bool = True) -> Page:
-    """Return the keys with a stored prefix that come after a cursor, or before it. Raises ``Http404`` for an invalid cursor."""
+def find_page(keys: Keys, stored_prefix: bytes, cursor: str = "", *, forward: bool = True) -> Page:
+    """Return the page of keys with a prefix that follows a cursor, or that precedes it unless ``forward`` is true.
+
+    ``stored_prefix`` is the prefix as the store has it. Without a cursor, this is the first page. Raises ``Http404``
+    for an invalid cursor.
+    """
     signer = Signer(salt=_SALT)
-    start = b""
+    start_key = b""
     if cursor:
         try:  # signed, because a freely chosen start would reveal an id by bisection
-            name = signer.unsign(cursor)
+            key_reference = signer.unsign(cursor)
         except BadSignature as error:
             raise Http404("This link to a page of keys is not valid. Search again.") from error
-        start = resolve(keys, name) or _visible_of(name)
+        # If a masked key no longer exists, continue from its visible part.
+        start_key = resolve(keys, key_reference) or _visible_part_of_reference(key_reference)
     # A prefix that ends inside a masked id matches nothing, or the id could be guessed letter by letter.
-    candidates = _scan(keys, stored, start, forward)
-    matches = (key for key in candidates if key == stored or visible_part(key).startswith(stored))
-    found = list(islice(matches, PAGE_KEYS + 1))
-    if not found:
+    candidates = _scan_keys(keys, stored_prefix, start_key, forward)
+    matches = (key for key in candidates if key == stored_prefix or visible_part(key).startswith(stored_prefix))
+    # One more key than a page holds tells whether another page follows.
+    matching_keys = list(islice(matches, PAGE_KEYS + 1))
+    if not matching_keys:
         return Page([])
-    shown = found[:PAGE_KEYS]
-    has_more = len(found) > PAGE_KEYS
-    behind = signer.sign(reference(shown[0])) if cursor else ""
-    ahead = signer.sign(reference(shown[-1])) if has_more else ""
-    return Page(shown, behind, ahead) if forward else Page(shown[::-1], ahead, behind)
+    page_keys = matching_keys[:PAGE_KEYS]
+    has_more = len(matching_keys) > PAGE_KEYS
+    cursor_behind = signer.sign(reference(page_keys[0])) if cursor else ""
+    cursor_ahead = signer.sign(reference(page_keys[-1])) if has_more else ""
+    # A page is shown in ascending order, with the cursors of the previous and the next page.
+    return (
+        Page(page_keys, cursor_behind, cursor_ahead) if forward else Page(page_keys[::-1], cursor_ahead, cursor_behind)
+    )
 
 
-def _visible_of(name: str) -> bytes:
+def _visible_part_of_reference(name: str) -> bytes:
     try:
         visible = bytes.fromhex(name.partition(".")[0])
     except ValueError:
@@ -78,7 +92,7 @@ def _visible_of(name: str) -> bytes:
     return visible
 
 
-def _scan(keys: Keys, prefix: bytes, start: bytes = b"", forward: bool = True) -> Iterator[bytes]:
+def _scan_keys(keys: Keys, prefix: bytes, start: bytes = b"", forward: bool = True) -> Iterator[bytes]:
     scan = RangeScan(keys.database, prefix, start, AFTER if start else False, forward=forward)
     for call in scan:
         yield from scan.take(keys.target.engine.execute(*call))

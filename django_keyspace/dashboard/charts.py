@@ -36,26 +36,29 @@ class Chart:
 
 
 def polylines(points: Sequence[tuple[int, float]]) -> tuple[str, ...]:
-    """Return the unbroken parts of a line whose values range from 0 to 1.
+    """Return the ``points`` attribute of an SVG ``polyline`` for each unbroken segment of a line.
+
+    A long gap in time starts a new segment. A segment with a single point is left out.
 
     Arguments:
-        points: ``(milliseconds, share)``, in order of time.
+        points: ``(time in milliseconds, value from 0 to 1)``, in order of time.
     """
     if len(points) < 2:
         return ()
     begin_ms, _ = points[0]
     end_ms, _ = points[-1]
     span_ms = max(end_ms - begin_ms, 1)
-    parts: list[list[str]] = [[]]
-    last_ms = begin_ms
+    segments: list[list[str]] = [[]]
+    previous_ms = begin_ms
     for at_ms, share in points:
-        if at_ms - last_ms > GAP_MS:
-            parts.append([])
-        last_ms = at_ms
+        if at_ms - previous_ms > GAP_MS:
+            segments.append([])
+        previous_ms = at_ms
         x = (at_ms - begin_ms) / span_ms * WIDTH
+        # In SVG, y grows downwards.
         y = (1 - min(max(share, 0.0), 1.0)) * HEIGHT
-        parts[-1].append(f"{x:.1f},{y:.1f}")
-    return tuple(" ".join(part) for part in parts if len(part) > 1)
+        segments[-1].append(f"{x:.1f},{y:.1f}")
+    return tuple(" ".join(segment) for segment in segments if len(segment) > 1)
 
 
 def fill(history: Sequence[dict[str, int]]) -> list[tuple[int, float]]:

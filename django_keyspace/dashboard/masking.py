@@ -25,8 +25,8 @@ _DISTINCT_MIN: Final = 10
 
 def mask(text: str) -> str:
     """Mask what follows a session engine's key prefix, and anything shaped like Django's ids, as in ``cart:<id>``."""
-    own = getattr(import_module(settings.SESSION_ENGINE).SessionStore, "cache_key_prefix", None)
-    prefixes = "|".join(map(re.escape, filter(None, (*_DJANGO_PREFIXES, own))))
+    engine_prefix = getattr(import_module(settings.SESSION_ENGINE).SessionStore, "cache_key_prefix", None)
+    prefixes = "|".join(map(re.escape, filter(None, (*_DJANGO_PREFIXES, engine_prefix))))
     return _ID.sub(_mask_id, re.sub(rf"((?>{prefixes})[\w-]{{{_VISIBLE}}})[\w-]+", rf"\1{MASK}", text))
 
 

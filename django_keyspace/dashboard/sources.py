@@ -1,4 +1,11 @@
-"""Collects the sections of a store's page. A section that fails shows its error, and the others still appear."""
+"""Collects the sections of a store's page in the admin, as dicts for its templates.
+
+A *target* is the store of an alias: a local folder, in which case its ``nodes`` is None, or a node or cluster. A store
+has several numbered databases, and the alias uses one of them. Stored text passes through ``display``, which masks
+session ids, and other text through ``plain``, which makes it printable.
+
+A section that fails shows its error, and the others still appear.
+"""
 
 from __future__ import annotations
 
@@ -39,91 +46,103 @@ def aliases() -> list[str]:
 
 
 def target_of(alias: str) -> Target:
-    """The store of an alias. Raises :class:`CommandError`, also for a missing one, which is not created."""
+    """Return the store of an alias. Raises :class:`CommandError`, also for a missing one, which is not created."""
     return target_from({"using": alias})
 
 
-def attempt(what: Callable[[], T]) -> tuple[T | None, str]:
-    """Return ``(result, "")``, or ``(None, error message)``."""
+def attempt(function: Callable[[], T]) -> tuple[T | None, str]:
+    """Call a function, and return ``(result, "")`` or ``(None, error message)``."""
     try:
-        return what(), ""
+        return function(), ""
     except (KeyspaceError, CommandError) as error:
         return None, display(str(error))
 
 
 def overview(alias: str) -> dict[str, Any]:
-    """One line of the list of stores."""
-    found, error = attempt(lambda: figures_of_alias(target_of(alias)))
-    verdict, _ = attempt(lambda: health_and_nodes(target_of(alias))[0] if found else None)
-    return {"alias": alias, "error": error, "verdict": verdict, **(found or {})}
+    """Return an alias's line in the list of stores."""
+    statistics, error = attempt(lambda: statistics_of(target_of(alias)))
+    verdict, _ = attempt(lambda: health_and_nodes(target_of(alias))[0] if statistics else None)
+    return {"alias": alias, "error": error, "verdict": verdict, **(statistics or {})}
 
 
-def figures_of_alias(target: Target) -> dict[str, Any]:
-    """Return a store's statistics, formatted for display."""
-    figures = target.status()
-    used = figures["used_bytes"]
-    most = figures["max_bytes"]
-    ratio = figures.get("hit_ratio")
+def statistics_of(target: Target) -> dict[str, Any]:
+    """Return a store's statistics, formatted for the templates.
+
+    ``records`` counts all databases of the store, and ``own_records`` only that of the alias. ``where_parts`` is the
+    store's location, split after each comma and slash so that a line can break there.
+    """
+    status = target.status()
+    used_bytes = status["used_bytes"]
+    max_bytes = status["max_bytes"]
+    ratio = status.get("hit_ratio")
     return {
         "where": plain(target.name),
         "where_parts": re.split("(?<=[,/])", plain(target.name)),
-        "number": figures["records"],
-        "records": _records(figures, slice(None)),
-        "own_records": _records(figures, slice(target.database, target.database + 1)),
-        "used": size(used),
-        "most": size(most),
-        "used_percent": min(round(100 * used / most), 100) if most else 0,
+        "number": status["records"],
+        "records": _count_records(status, slice(None)),
+        "own_records": _count_records(status, slice(target.database, target.database + 1)),
+        "used": size(used_bytes),
+        "most": size(max_bytes),
+        "used_percent": min(round(100 * used_bytes / max_bytes), 100) if max_bytes else 0,
         "hit_percent": None if ratio is None else round(100 * ratio, 1),
-        "evicted": f"{figures.get('evicted', 0):,}",
-        "evicted_idle": duration(figures["evicted_idle_s"] * 1000) if figures.get("evicted_idle_s") else "",
+        "evicted": f"{status.get('evicted', 0):,}",
+        "evicted_idle": duration(status["evicted_idle_s"] * 1000) if status.get("evicted_idle_s") else "",
     }
 
 
-def _records(figures: dict[str, Any], databases: slice) -> dict[str, str]:
-    cache, models = (sum(figures[name][databases]) for name in ("records_by_database", "model_records_by_database"))
+def _count_records(status: dict[str, Any], databases: slice) -> dict[str, str]:
+    """Return the formatted numbers of cache records and of model records in some databases."""
+    cache, models = (sum(status[name][databases]) for name in ("records_by_database", "model_records_by_database"))
     return {"cache": f"{cache:,}", "models": f"{models:,}" if models else ""}
 
 
 def health_and_nodes(target: Target) -> tuple[Verdict, list[dict[str, Any]]]:
-    """Return the health of the store, and its nodes; no nodes for a folder."""
+    """Return the verdict on a store's health, and a table row for each of its nodes. A folder has no rows."""
     if target.nodes is None:
         return health_of_store("The folder can be read", target.folder_status()), []
-    answers = ask_all(target.nodes)
-    nodes = []
-    for answer in answers.answers:
-        facts = answer.facts
-        nodes.append(
+    replies = ask_all(target.nodes)
+    node_rows = []
+    for reply in replies.answers:
+        # The status is empty if the node has not answered.
+        status = reply.facts
+        node_rows.append(
             {
-                "name": answer.name or "?",
-                "address": str(answer.endpoint),
-                "role": facts.get("role", "no answer"),
-                "lag": lag_of(answer, answers) if facts else None,
-                "free": size(facts["disk_free_bytes"]) if facts else "",
-                "up": duration(facts["uptime_ms"]) if facts else "",
+                "name": reply.name or "?",
+                "address": str(reply.endpoint),
+                "role": status.get("role", "no answer"),
+                "lag": lag_of(reply, replies) if status else None,
+                "free": size(status["disk_free_bytes"]) if status else "",
+                "up": duration(status["uptime_ms"]) if status else "",
             }
         )
-    risks = risks_of(answers, target.nodes) + durability_risks(target.aliases(), target.nodes)
-    return health_of_nodes(answers, risks), nodes
+    risks = risks_of(replies, target.nodes) + durability_risks(target.aliases(), target.nodes)
+    return health_of_nodes(replies, risks), node_rows
 
 
 def charts_of(target: Target) -> list[Chart]:
-    """Fill and hit ratio of the last day. Empty until there are two lines of history."""
+    """Return the charts of a store's fill and hit ratio over the last day.
+
+    They come from the store's history, a list of periodic samples. A chart needs two points, and is left out until it
+    has them.
+    """
     if target.nodes is None:
-        lines = fill_history.read(target.name)
+        history = fill_history.read(target.name)
     else:
+        # Each node keeps a history of its own. Use the longest.
         reports, _ = ask_reports(target.nodes, "history")
-        lines = max(reports.values(), key=len)
-    if len(lines) < 2:
+        history = max(reports.values(), key=len)
+    if len(history) < 2:
         return []
-    times_ms = [line["at_ms"] for line in lines]
+    times_ms = [sample["at_ms"] for sample in history]
     begin = _local_time(times_ms[0])
     end = _local_time(times_ms[-1])
     charts = []
-    if len(points := fill(lines)) > 1:
+    if len(points := fill(history)) > 1:
         _, share = points[-1]
         charts.append(Chart("Fill", polylines(points), f"{share:.0%}", f"at {end}", begin, end))
-    if len(points := hit_ratio(lines)) > 1:
+    if len(points := hit_ratio(history)) > 1:
         at_ms, ratio = points[-1]
+        # The latest ratio covers the time from the previous sample to its own.
         since_ms = next(before_ms for before_ms, after_ms in pairwise(times_ms) if after_ms == at_ms)
         period = f"from {_local_time(since_ms)} to {_local_time(at_ms)}"
         charts.append(Chart("Hit ratio", polylines(points), f"{ratio:.0%}", period, begin, end))
@@ -135,32 +154,36 @@ def _local_time(at_ms: int) -> str:
 
 
 def contents_of(target: Target, *, counts_calls: bool) -> dict[str, Any]:
-    """The largest prefixes, those with most misses, and the hottest keys. Reads the whole store.
+    """Return the tables of a store's largest prefixes, the prefixes with the most misses, and the hottest keys.
+
+    This reads the whole store. The last two tables need calls to be counted for a while, which is always done on nodes.
 
     Arguments:
         counts_calls: also count the calls of a folder, which takes a few seconds.
     """
-    is_counted = counts_calls or target.nodes is not None
-    found = measure_top(target, SURVEY_MS if is_counted else 0)
-    aliases = {database: alias for alias, database in reversed(target.aliases().items())}
+    are_calls_counted = counts_calls or target.nodes is not None
+    survey = measure_top(target, SURVEY_MS if are_calls_counted else 0)
+    # Reversed, so that the first alias wins if several use one database.
+    alias_by_database = {database: alias for alias, database in reversed(target.aliases().items())}
     prefixes = [
         {
             **group,
             "prefix": display(group["prefix"]),
-            "alias": aliases.get(group["database"]) if _is_searchable(group["prefix"]) else None,
+            # With an alias, the template links the prefix to a search.
+            "alias": alias_by_database.get(group["database"]) if _is_searchable(group["prefix"]) else None,
             "size": size(group["bytes"]),
             "largest": size(group["largest_bytes"]),
         }
-        for group in found.largest[:ROWS]
+        for group in survey.largest[:ROWS]
     ]
     return {
         "prefixes": prefixes,
         "missing": [
             {**group, "prefix": display(group["prefix"]), "hit_percent": 100 * group["hit_ratio"]}
-            for group in found.missing[:ROWS]
+            for group in survey.missing[:ROWS]
         ],
-        "is_counted": is_counted,
-        "keys": [{**row, "key": _key_label(row["key"])} for row in found.keys[:ROWS]],
+        "is_counted": are_calls_counted,
+        "keys": [{**row, "key": _key_label(row["key"])} for row in survey.keys[:ROWS]],
     }
 
 
@@ -175,7 +198,7 @@ def _is_searchable(prefix: str) -> bool:
     return ":" in prefix and not is_model and is_shown_unchanged
 
 
-def _slow_key(key: str) -> str:
+def _slow_key_label(key: str) -> str:
     """Mask a key of the slow log, which may have cut it in the middle of a session id."""
     if label := model_key_label(key):
         return display(label)
@@ -184,14 +207,14 @@ def _slow_key(key: str) -> str:
 
 
 def slow_calls_of(target: Target) -> list[dict[str, Any]]:
-    """The latest slow calls."""
+    """Return the latest slow calls as rows for the template, with any session ids in their keys masked."""
     calls, _ = slow_calls(target)
     return [
         {
             "at": datetime.fromtimestamp(call["at_s"], UTC),
             "ms": round(call["seconds"] * 1000),
             "operation": call["operation"],
-            "keys": "\n".join(map(_slow_key, call["keys"])),
+            "keys": "\n".join(map(_slow_key_label, call["keys"])),
             "client": plain(call["client"]),
         }
         for call in calls[:ROWS]

@@ -24,7 +24,9 @@ _log = RateLimitedLog(logging.getLogger("django_keyspace.backend"))
 def depends_on(context: template.Context, *tags: Any) -> str:
     """``{% depends_on product "prices" %}`` tags the enclosing cached fragments and page."""
     computations.depends_on(*template_tags(tags))
-    if hasattr(context, "request") and all(each.fragment is not None for each in computations.enclosing()):
+    if hasattr(context, "request") and all(
+        computation.fragment is not None for computation in computations.enclosing()
+    ):
         message = "{% depends_on %} cannot tag pages: put 'django_keyspace.tags.TagMiddleware' first in MIDDLEWARE."
         _log.log(logging.WARNING, (), message)
     return ""
