@@ -28,9 +28,10 @@ def is_own(cache: object, name: str) -> bool:
 
 
 def takes_conditions(cache: object, name: str) -> bool:
-    """Return whether ``set`` or ``aset`` is known to take ``nx`` and ``xx``.
+    """Return whether the cache's ``set`` or ``aset``, as given by ``name``, is known to take ``nx`` and ``xx``.
 
-    That holds for this package's method, also behind decorators that pass these arguments on, as for tracing.
+    That holds for this package's method, also behind decorators that pass these arguments on, as for tracing. So this follows
+    ``__wrapped__`` inwards, until it reaches our method or a wrapper that would refuse the arguments.
     """
 
     def is_original(layer: object) -> bool:
@@ -38,13 +39,14 @@ def takes_conditions(cache: object, name: str) -> bool:
         return function in _OWN_METHODS[name]
 
     def ends_search(layer: object) -> bool:
-        return is_original(layer) or _refuses_conditions(layer)
+        return is_original(layer) or _refuses_nx_and_xx(layer)
 
     innermost = unwrap(getattr(cache, name), stop=ends_search)
     return is_original(innermost)
 
 
-def _refuses_conditions(decorator: object) -> bool:
+def _refuses_nx_and_xx(decorator: object) -> bool:
+    """Return whether a decorator's wrapper is a function that has neither ``**kwargs`` nor both ``nx`` and ``xx``."""
     code = getattr(decorator, "__code__", None)
     if code is None or code.co_flags & CO_VARKEYWORDS:
         return False
@@ -52,11 +54,14 @@ def _refuses_conditions(decorator: object) -> bool:
 
 
 def skips_get(cache: KeyspaceCache) -> bool:
-    """Return whether a site has replaced ``get``, but left ``get_many`` as it was."""
-    for owner in (cache, *type(cache).__mro__):
-        if owner is KeyspaceCache or owner is DjangoRedisCache:
+    """Return whether ``get_many`` would skip a site's ``get``, because the site has replaced ``get`` but not ``get_many``.
+
+    It looks at the cache object and then at its classes, the most derived first, until it reaches one of this package.
+    """
+    for definer in (cache, *type(cache).__mro__):
+        if definer is KeyspaceCache or definer is DjangoRedisCache:
             break
-        methods = vars(owner)
+        methods = vars(definer)
         if "get_many" in methods:
             # A decorator, as for tracing, tells nothing about the classes below it.
             if not hasattr(methods["get_many"], "__wrapped__"):
