@@ -19,8 +19,8 @@ _CHECK_REGISTRY: Final = "django.core.checks.registry"
 
 def with_defaults(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return an entry of ``CACHES`` with the settings that its backend implies, as ``DurableCache`` does."""
-    complete = getattr(import_string(entry["BACKEND"]), "_with_implied_settings", None)
-    return complete(entry) if complete else entry
+    add_implied_settings = getattr(import_string(entry["BACKEND"]), "_with_implied_settings", None)
+    return add_implied_settings(entry) if add_implied_settings else entry
 
 
 def native_options(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -50,17 +50,18 @@ def runs_checks() -> bool:
 
 
 def list_addresses(location: str) -> None:
-    """Write a cluster's URL as a list of addresses in ``settings.CACHES``.
+    """Replace a cluster's URL with a list of addresses, in each entry of ``settings.CACHES`` that has this ``LOCATION``.
 
     Monitoring tools such as Sentry parse a string ``LOCATION`` as a URL, and no URL has several hosts. They skip lists.
+    ``keyspace://a:1,b:2/3`` becomes ``["keyspace://a:1/3", "b:2"]``, which means the same.
     """
     if not is_remote(location):
         return
     entries: list[dict[str, Any]] = [entry for entry in settings.CACHES.values() if entry.get("LOCATION") == location]
     if entries:
         parse_location(location)  # raises the usual error for an invalid location
-        scheme, mark, rest = tidy_url(location).partition("://")
+        scheme, separator, rest = tidy_url(location).partition("://")
         hosts, slash, database = rest.partition("/")
         first, *others = hosts.split(",")
         for entry in entries:
-            entry["LOCATION"] = [f"{scheme}{mark}{first}{slash}{database}", *others]
+            entry["LOCATION"] = [f"{scheme}{separator}{first}{slash}{database}", *others]

@@ -53,18 +53,23 @@ class CacheMethods(KeyMethods, Steppable):
         if not config.evictable:  # a cache only misses the value once
             warn_of_member_keys(keys, config, self.key_prefix)
 
-    def _readable(self, rows: list[tuple[bytes, bytes]], reverse: Callable[[bytes], str]) -> Iterator[tuple[str, Any]]:
-        """Yield the user's keys and values for a listing's rows, except those that count as missing."""
+    def _decode_rows(
+        self, rows: list[tuple[bytes, bytes]], to_user_key: Callable[[bytes], str]
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the user's key and the value for each ``(stored key, record)`` of a listing. Unreadable records are left out."""
         for key, record in rows:
             try:
                 value = self._decode(record)
             except Unreadable:
                 continue
-            yield reverse(key), value
+            yield to_user_key(key), value
 
     def _delete_matching(
         self, prefix: bytes, matches: Callable[[bytes], bool] | None, atomic: bool | None = None
     ) -> Steps[int]:
-        """Delete the stored keys with a prefix that match. After an outage, ``matches`` runs later in another thread."""
+        """Delete the stored keys that have a prefix and pass ``matches``, if it is given. Returns their number.
+
+        ``atomic`` is as for ``prune``. After an outage, ``matches`` runs later in another thread.
+        """
         deleted: int = yield "delete_range", self._database, prefix, matches, atomic
         return deleted

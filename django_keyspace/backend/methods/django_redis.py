@@ -1,6 +1,9 @@
 """The methods that the cache has under django-redis' names: expiry and patterns.
 
 Their arguments and results follow the rest of the cache. ``backend/django_redis/`` has the subclass that follows django-redis.
+
+A method ``_name`` is a generator that yields operations and receives their results. ``twins`` makes the public sync and async
+methods from it. A scan yields the operation for each page of a range, and its ``take`` returns the rows in the result.
 """
 
 from __future__ import annotations
@@ -116,10 +119,10 @@ class DjangoRedisMethods(CacheMethods):
         """
         prefix, matches = parse_glob(pattern)
         scan = RangeScan(self._database, self._prefix_key(prefix, version))
-        reverse = self._key_reverser(version)
+        to_user_key = self._key_reverser(version)
         for call in scan:
             for key in scan.take(self._execute(call)):
-                if matches(user_key := reverse(key)):
+                if matches(user_key := to_user_key(key)):
                     yield user_key
 
     async def aiter_keys(
@@ -128,10 +131,10 @@ class DjangoRedisMethods(CacheMethods):
         """Async version of :meth:`iter_keys`."""
         prefix, matches = parse_glob(pattern)
         scan = RangeScan(self._database, self._prefix_key(prefix, version))
-        reverse = self._key_reverser(version)
+        to_user_key = self._key_reverser(version)
         for call in scan:
             for key in scan.take(await self._aexecute(call)):
-                if matches(user_key := reverse(key)):
+                if matches(user_key := to_user_key(key)):
                     yield user_key
 
     def _delete_pattern(self, pattern: str, version: Any = None, *, itersize: int | None = None) -> Steps[int]:
@@ -146,8 +149,8 @@ class DjangoRedisMethods(CacheMethods):
         prefix, matches = parse_glob(pattern)
         if pattern == f"{prefix}*":
             return (yield from self._prune(prefix, version))
-        reverse = self._key_reverser(version)
-        matcher = KeyMatcher(pattern, lambda key: matches(reverse(key)))
+        to_user_key = self._key_reverser(version)
+        matcher = KeyMatcher(pattern, lambda key: matches(to_user_key(key)))
         return (yield from self._delete_matching(self._prefix_key(prefix, version), matcher))
 
     delete_pattern, adelete_pattern = twins(_delete_pattern)

@@ -19,9 +19,10 @@ _warned: Final[set[tuple[str, int, str]]] = set()
 
 
 def warn_of_member_keys(keys: Iterable[object], config: Config, key_prefix: str) -> None:
-    """Log a warning if a key's text differs from its value, once for each alias in a process."""
-    written = config.as_written
-    alias = (written.location, written.database, key_prefix)
+    """Log a warning if a key is a ``str`` subclass whose text differs from its value, once for each alias in a process."""
+    # In tests, name the site's store and not the temporary one.
+    site_config = config.as_written
+    alias = (site_config.location, site_config.database, key_prefix)
     if alias in _warned:
         return
     for key in keys:
@@ -36,8 +37,8 @@ def warn_of_member_keys(keys: Iterable[object], config: Config, key_prefix: str)
             "A bulk call on the durable cache at %s (database %d) got a %s as a key. Like single calls, it uses the key %r. "
             "Records that set_many() or set_bulk() stored with django-keyspace 0.14 or earlier are still under %r. "
             "Pass the member's .value to reach them, or move them with rename(). See Upgrading in the manual.",
-            without_passwords(written.location),
-            written.database,
+            without_passwords(site_config.location),
+            site_config.database,
             type(key).__name__,
             text,
             value,

@@ -21,9 +21,9 @@ from django.core.cache.backends.base import BaseCache
 Cache = TypeVar("Cache", bound=type)
 
 _KEY_MAKERS: Final = ("make_key", "validate_key", "make_and_validate_key")
-_BACKWARDS: Final = {"decr": "incr", "decr_version": "incr_version"}
+_INVERSE_METHODS: Final = {"decr": "incr", "decr_version": "incr_version"}
 """Methods that call another method with the opposite sign."""
-_ON_THEIR_OWN: Final = ("get_or_set",)
+_NEVER_IN_THREAD: Final = ("get_or_set",)
 """Methods whose async version accepts coroutine functions and so cannot run the sync version in a thread."""
 _WRAPPED_BY_TOOLS: Final = (
     *("get", "set", "add", "touch", "delete", "has_key", "clear", "get_many", "set_many", "delete_many"),
@@ -32,23 +32,27 @@ _WRAPPED_BY_TOOLS: Final = (
 
 
 def adapt(cls: Any) -> None:
-    """Make the methods of a new subclass call the methods that it overrides."""
+    """Make the methods of a new subclass call the methods that it overrides, as those of ``BaseCache`` would."""
+    # Keys and timeouts go through the subclass's own make_key(), get_backend_timeout() and so on.
     cls._makes_keys = any(getattr(cls, name) is not getattr(BaseCache, name) for name in _KEY_MAKERS)
     if cls._makes_keys:
         cls._key = cls._made_key
     cls._limits_timeouts = cls.get_backend_timeout is not BaseCache.get_backend_timeout
-    for name, other in _BACKWARDS.items():
-        if _is_overridden(cls, other, name):
-            setattr(cls, name, _backwards(getattr(cls, name), other))
+    # If only incr() is overridden, decr() has to call it. The same goes for incr_version().
+    for name, inverse in _INVERSE_METHODS.items():
+        if _is_overridden(cls, inverse, name):
+            setattr(cls, name, _calling_inverse(getattr(cls, name), inverse))
+    # If only the sync version of a method is overridden, the async one has to run it in a thread.
     for name in dir(cls):
-        if name.startswith("_") or name in _ON_THEIR_OWN:
+        if name.startswith("_") or name in _NEVER_IN_THREAD:
             continue
         if not inspect.isfunction(getattr(cls, name)):
             continue
-        twin = getattr(cls, f"a{name}", None)
-        if inspect.iscoroutinefunction(twin) and _is_overridden(cls, name, f"a{name}"):
-            setattr(cls, f"a{name}", _in_a_thread(twin, name))
-    # An override may change what it reads, so get_or_set has to read its new value back.
+        async_method = getattr(cls, f"a{name}", None)
+        if inspect.iscoroutinefunction(async_method) and _is_overridden(cls, name, f"a{name}"):
+            setattr(cls, f"a{name}", _calling_sync_in_thread(async_method, name))
+    # After a miss, get_or_set() normally returns its new value without reading it back. An overridden get() may change what
+    # it reads, so it has to be called.
     for name, reread in (("get", "_reread"), ("aget", "_areread")):
         if _is_overridden(cls, name, reread):
             setattr(cls, reread, _always_reading(getattr(cls, name)))
@@ -63,6 +67,7 @@ def is_method_of(method: object, function: object) -> bool:
 def needs_location(bases: tuple[type, ...]) -> bool:
     """Return whether the ``__init__`` of these bases takes a location before ``params``, as that of a whole backend does.
 
+    ``bases`` are the classes that follow ``KeyspaceCache`` in a subclass's MRO. ``BaseCache`` itself takes only ``params``.
     A base that accepts both forms is assumed to pass its arguments on to the next one.
     """
     for base in bases:
@@ -85,35 +90,43 @@ def _accepts(function: Any, *arguments: str) -> bool:
 def show_async_calls(cls: Cache) -> Cache:
     """Let a class's async methods call the sync ones on objects where a tool has wrapped these.
 
-    django-debug-toolbar and Sentry rely on it, since ``BaseCache`` runs each async call as a sync call in a thread.
+    django-debug-toolbar and Sentry wrap only sync methods, since ``BaseCache`` runs each async call as a sync call in a thread.
     """
     for name in _WRAPPED_BY_TOOLS:
-        twin = getattr(cls, f"a{name}")
-        visible = _visible(getattr(cls, name), twin, name)
-        for other in {f"a{name}", *(alias for alias, method in vars(cls).items() if method is twin)}:
-            setattr(cls, other, visible)
+        async_method = getattr(cls, f"a{name}")
+        new_async_method = _honoring_tool_wrappers(getattr(cls, name), async_method, name)
+        # Replace its other names too, such as aexists for ahas_key.
+        for async_name in {f"a{name}", *(alias for alias, method in vars(cls).items() if method is async_method)}:
+            setattr(cls, async_name, new_async_method)
     return cls
 
 
-def _visible(method: Callable[..., Any], twin: Callable[..., Any], name: str) -> Callable[..., Any]:
-    @functools.wraps(twin)
-    async def visible(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        found = getattr(self, name)
-        if type(found) is MethodType:  # no tool has wrapped it
-            return await twin(self, *args, **kwargs)
-        # A subclass that overrides both methods, or a tool that wraps both, has already seen the call.
-        is_overridden = getattr(type(self), name) is not method
-        if is_overridden or f"a{name}" in vars(self):
-            return await twin(self, *args, **kwargs)
-        if name == "get" and self._reads_inline:  # a folder's read never waits, so it needs no thread
-            return found(*args, **kwargs)
-        return await sync_to_async(found)(*args, **kwargs)
+def _honoring_tool_wrappers(
+    sync_method: Callable[..., Any], async_method: Callable[..., Any], name: str
+) -> Callable[..., Any]:
+    """Return an async method that calls the sync method ``name`` instead of ``async_method`` if a tool has wrapped it.
 
-    return visible
+    ``sync_method`` is the class's own function of that name. A tool puts its wrapper on the cache object.
+    """
+
+    @functools.wraps(async_method)
+    async def wrapper(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        bound_method = getattr(self, name)
+        if type(bound_method) is MethodType:  # no tool has wrapped it
+            return await async_method(self, *args, **kwargs)
+        # A subclass that overrides both methods, or a tool that wraps both, has already seen the call.
+        is_overridden = getattr(type(self), name) is not sync_method
+        if is_overridden or f"a{name}" in vars(self):
+            return await async_method(self, *args, **kwargs)
+        if name == "get" and self._reads_inline:  # a folder's read never waits, so it needs no thread
+            return bound_method(*args, **kwargs)
+        return await sync_to_async(bound_method)(*args, **kwargs)
+
+    return wrapper
 
 
 def _is_overridden(cls: type, name: str, dependent: str) -> bool:
-    """Return whether a subclass overrides ``name`` but not the method that depends on it."""
+    """Return whether a subclass overrides ``name`` but not ``dependent``, the method that ought to call it."""
     for ancestor in cls.__mro__:
         if dependent in vars(ancestor):
             return False
@@ -122,24 +135,30 @@ def _is_overridden(cls: type, name: str, dependent: str) -> bool:
     return False
 
 
-def _backwards(method: Callable[..., Any], other: str) -> Callable[..., Any]:
-    @functools.wraps(method)
-    def turned(self: Any, key: Any, delta: int = 1, version: Any = None, **more: Any) -> Any:
-        return getattr(self, other)(key, -delta, version, **more)
+def _calling_inverse(method: Callable[..., Any], inverse: str) -> Callable[..., Any]:
+    """Return a replacement for ``method`` that calls the method named ``inverse`` with the opposite sign."""
 
-    return turned
+    @functools.wraps(method)
+    def call_inverse(self: Any, key: Any, delta: int = 1, version: Any = None, **kwargs: Any) -> Any:
+        return getattr(self, inverse)(key, -delta, version, **kwargs)
+
+    return call_inverse
 
 
 def _always_reading(get: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a replacement for the cache's ``_reread`` or ``_areread`` that always calls this ``get`` or ``aget``."""
+
     def reread(self: Any, key: Any, default: Any, version: Any, refill: object) -> Any:
         return get(self, key, default, version)
 
     return reread
 
 
-def _in_a_thread(twin: Callable[..., Any], name: str) -> Callable[..., Any]:
-    @functools.wraps(twin)
-    async def through(self: Any, *args: Any, **kwargs: Any) -> Any:
+def _calling_sync_in_thread(async_method: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Return a replacement for an async method that runs the sync method ``name`` in a thread."""
+
+    @functools.wraps(async_method)
+    async def call_in_thread(self: Any, *args: Any, **kwargs: Any) -> Any:
         return await sync_to_async(getattr(self, name), thread_sensitive=True)(*args, **kwargs)
 
-    return through
+    return call_in_thread

@@ -31,16 +31,22 @@ class _LastingTask(asyncio.Task[_Result]):
 
 
 async def run_to_completion(work: Coroutine[Any, Any, _Result]) -> _Result:
-    """Await a coroutine that no cancellation interrupts. If the caller is cancelled, an error of the work is logged."""
+    """Await a coroutine in a task of its own, which no cancellation interrupts, and return its result.
+
+    A cancelled caller waits up to ``GRACE_S`` for the work, and then raises ``CancelledError`` in any case. The work continues,
+    and an error in it is logged.
+    """
     context = contextvars.copy_context()
     task = _LastingTask(work, context=context)
     try:
+        # Unlike "await task", this does not pass a cancellation on to the task.
         await asyncio.wait([task])
     except asyncio.CancelledError:
         task.add_done_callback(_log_error)
         try:
             await timers.wait(task, GRACE_S)
         finally:
+            # An event loop refers to its tasks only weakly, so keep this one alive until it is done.
             _unattended.add(task)
             task.add_done_callback(_unattended.discard)
         raise
@@ -55,19 +61,23 @@ def has_caller_left() -> bool:
 
 
 async def call_in_thread(function: Callable[[], _Result]) -> _Result:
-    """Like ``sync_to_async(function)()``, but it also works once the caller's request has ended, and its thread with it."""
+    """Like ``sync_to_async(function)()``, but it also works once the caller's request has ended, and its thread with it.
+
+    The function runs in the request's thread if that is still possible, and otherwise in a thread of the event loop's pool.
+    """
     has_begun = False
 
-    def in_request() -> _Result:
+    def call_in_request_thread() -> _Result:
         nonlocal has_begun
         has_begun = True
         return function()
 
     if not has_caller_left():
         try:
-            return await sync_to_async(in_request)()
+            return await sync_to_async(call_in_request_thread)()
         except RuntimeError:
-            # asgiref refuses the call if the caller has outlasted its request, as under asyncio.shield().
+            # asgiref refuses the call if the caller has outlasted its request, as under asyncio.shield(). If the function has
+            # begun, the error is its own.
             if has_begun:
                 raise
     return await sync_to_async(_outside_request, thread_sensitive=False)(function)

@@ -7,8 +7,8 @@
 
     touch, atouch = twins(_touch)
 
-The sync method runs the operations in the calling thread, the async one on the running loop. See
-``operations/steps.py``.
+Such a generator is called *steps*: it yields operations and receives their results. The sync method runs the operations in the
+calling thread, the async one on the running loop. See ``operations/steps.py``.
 """
 
 from __future__ import annotations
@@ -55,23 +55,28 @@ def twins(
                 raise
         # Pickling the value queried the database (a lazy queryset), which is not allowed on an event loop's thread.
         # Values are encoded before the first operation, so nothing was sent yet: run that part again in a thread.
-        again = steps(self, *args, **kwargs)
-        return await self._arun_from(await sync_to_async(next)(again), again)
+        new_steps = steps(self, *args, **kwargs)
+        return await self._arun_from(await sync_to_async(next)(new_steps), new_steps)
 
     describe_twins(steps, name or steps.__name__.removeprefix("_"), method, amethod)
     return method, amethod
 
 
 def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: Any) -> None:
-    """Give two methods their names, and the arguments, docstring and result of their steps, as ``help()`` shows them."""
+    """Give a sync and an async method the signature and docstring of their steps, and the names ``name`` and ``a<name>``.
+
+    ``help()`` then shows them like ordinary methods. The return type ``Steps[bool]`` becomes ``bool``.
+    """
     signature = inspect.signature(steps)
-    result = str(signature.return_annotation).removeprefix("Steps[").removesuffix("]")
-    written = inspect.unwrap(steps)
-    owner, _, _ = written.__code__.co_qualname.rpartition(".")
-    written.__qualname__ = _PUBLIC_NAMES.get(name, name)  # Python puts this in the TypeError for a wrong argument
+    return_type = str(signature.return_annotation).removeprefix("Steps[").removesuffix("]")
+    steps_function = inspect.unwrap(steps)
+    class_name, _, _ = steps_function.__code__.co_qualname.rpartition(".")
+    steps_function.__qualname__ = _PUBLIC_NAMES.get(
+        name, name
+    )  # Python puts this in the TypeError for a wrong argument
     for twin, twin_name in ((method, name), (amethod, f"a{name}")):
         functools.update_wrapper(twin, steps)
         twin.__name__ = twin_name
-        twin.__qualname__ = f"{owner}.{twin_name}"
-        twin.__annotations__ = {**steps.__annotations__, "return": result}
-        twin.__signature__ = signature.replace(return_annotation=result)
+        twin.__qualname__ = f"{class_name}.{twin_name}"
+        twin.__annotations__ = {**steps.__annotations__, "return": return_type}
+        twin.__signature__ = signature.replace(return_annotation=return_type)
