@@ -28,24 +28,33 @@ def spans_reserved(prefix: bytes) -> bool:
 def walk(
     cursor: Any, prefix: bytes, start_key: bytes, forward: bool, with_reserved: bool, values: bool = True
 ) -> Iterator[Any]:
-    """Return the keys, or keys and records, from ``start_key`` on. They continue past the end of the prefix."""
+    """Return the keys, or ``(key, record)`` pairs, from ``start_key`` on. They continue past the end of the prefix.
+
+    Arguments:
+        start_key: inclusive. If it is empty, the walk begins at the first key of the prefix, or backward at the last.
+        with_reserved: whether to include the reserved keys, which are otherwise skipped.
+        values: whether to return pairs.
+    """
     if with_reserved or not spans_reserved(prefix):
         return _walk(cursor, prefix, start_key, forward, values)
 
-    def parts() -> Iterator[Iterator[Any]]:
+    def ranges_around_reserved() -> Iterator[Iterator[Any]]:
+        # Fast path: C code compares the rows with these bounds. A pair needs a tuple, which sorts just before that
+        # key's pair.
         low: Any = (RESERVED_PREFIX,) if values else RESERVED_PREFIX
         high: Any = (_RESERVED_END,) if values else _RESERVED_END
         yield takewhile(low.__gt__ if forward else high.__le__, _walk(cursor, prefix, start_key, forward, values))
-        beyond = max(start_key, _RESERVED_END) if forward else min(start_key or RESERVED_PREFIX, RESERVED_PREFIX)
-        yield _walk(cursor, prefix, beyond, forward, values)
+        # The first part has stopped at the reserved keys. Continue on their other side.
+        resume_key = max(start_key, _RESERVED_END) if forward else min(start_key or RESERVED_PREFIX, RESERVED_PREFIX)
+        yield _walk(cursor, prefix, resume_key, forward, values)
 
-    return chain.from_iterable(parts())
+    return chain.from_iterable(ranges_around_reserved())
 
 
 def _walk(cursor: Any, prefix: bytes, start_key: bytes, forward: bool, values: bool) -> Iterator[Any]:
     if forward:
-        found = cursor.set_range(max(start_key, prefix)) if start_key or prefix else cursor.first()
-        return iter(cursor.iternext(True, values) if found else ())
+        has_row = cursor.set_range(max(start_key, prefix)) if start_key or prefix else cursor.first()
+        return iter(cursor.iternext(True, values) if has_row else ())
     return iter(cursor.iterprev(True, values) if _seek_backward(cursor, prefix, start_key) else ())
 
 
@@ -61,41 +70,45 @@ def _seek_backward(cursor: Any, prefix: bytes, start_key: bytes) -> bool:
     return bool(cursor.last())
 
 
-def count_keys(cursor: Any, end: bytes, most: int) -> tuple[int, bytes | None]:
-    """Count the keys from the cursor up to ``end``. Return their number, and the last one if that is ``most``.
+def count_keys(cursor: Any, end: bytes, limit: int) -> tuple[int, bytes | None]:
+    """Count the keys from the cursor's position up to ``end``, which is exclusive, but no more than ``limit``.
 
     Fast path: no record is read, and C code skips over the keys in growing strides.
+
+    Returns:
+        Their number, and the last counted key if the limit was reached. Otherwise None instead of that key.
     """
-    number = 0
-    last = cursor.key()
+    count = 0
+    last_key = cursor.key()
     keys = cursor.iternext(True, False)
-    while number < most:
+    while count < limit:
         # Strides begin short and stay bounded, since the one that passes the end is walked again, key by key.
-        stride = min(16 + 4 * number, 256, most - number)
+        stride = min(16 + 4 * count, 256, limit - count)
         key = next(islice(keys, stride - 1, None), end)
         if key >= end:
-            cursor.set_range(last)
-            rest = takewhile(end.__gt__, islice(cursor.iternext(True, False), 1 if number else 0, None))
-            return number + len(list(rest)), None
-        number += stride
-        last = key
-    return number, last
+            # This stride has passed the end. Go back to the last key, and skip it if an earlier stride has counted it.
+            cursor.set_range(last_key)
+            rest = takewhile(end.__gt__, islice(cursor.iternext(True, False), 1 if count else 0, None))
+            return count + len(list(rest)), None
+        count += stride
+        last_key = key
+    return count, last_key
 
 
 class VisibleCounts:
     """Counts each database's keys without the reserved ones. Above ``RESERVED_EXACT_MAX`` of those, it estimates."""
 
     def __init__(self) -> None:
-        self._latest: dict[int, tuple[int, int, int]] = {}
+        self._last_counts: dict[int, tuple[int, int, int]] = {}
 
     def count(self, cursor: Any, database: int, entries: int, now_ms: int) -> int:
         """Return how many of a database's entries are not reserved."""
-        then_ms, then_entries, reserved = self._latest.get(database, (0, 0, 0))
+        counted_ms, entries_at_count, reserved = self._last_counts.get(database, (0, 0, 0))
         # Fast path: every client of a node asks for its status every few seconds.
-        is_recent = abs(now_ms - then_ms) < _REUSE_MS
-        is_close = abs(entries - then_entries) < reserved // 100  # the earlier count is off by less than 1%
+        is_recent = abs(now_ms - counted_ms) < _REUSE_MS
+        is_close = abs(entries - entries_at_count) < reserved // 100  # the earlier count is off by less than 1%
         if reserved <= RESERVED_EXACT_MAX or not (is_recent and is_close):
-            is_any = cursor.set_range(RESERVED_PREFIX)
-            reserved = count_keys(cursor, _RESERVED_END, RESERVED_COUNTED_MAX)[0] if is_any else 0
-            self._latest[database] = now_ms, entries, reserved
+            has_reserved = cursor.set_range(RESERVED_PREFIX)
+            reserved = count_keys(cursor, _RESERVED_END, RESERVED_COUNTED_MAX)[0] if has_reserved else 0
+            self._last_counts[database] = now_ms, entries, reserved
         return max(entries - reserved, 0)

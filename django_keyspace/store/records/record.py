@@ -155,10 +155,10 @@ def is_signed(record: bytes) -> bool:
     return bool(record[FLAGS_AT] & _SIGNED) or record[TYPE_AT] == _LARGE_PICKLE
 
 
-def same_signature(one: bytes, other: bytes) -> bool:
+def same_signature(first: bytes, second: bytes) -> bool:
     """Return whether two records, or their fingerprints, are signed and have the same type, flags, checksum and signature."""
-    are_whole = len(one) >= FINGERPRINT_BYTES <= len(other)
-    return are_whole and is_signed(one) and _signed_content_of(one) == _signed_content_of(other)
+    have_full_fingerprints = len(first) >= FINGERPRINT_BYTES <= len(second)
+    return have_full_fingerprints and is_signed(first) and _signed_content_of(first) == _signed_content_of(second)
 
 
 def with_deadline(record: bytes, revision: int, deadline_ms: int, bucket: int) -> bytes:

@@ -182,24 +182,34 @@ def position_of(log: bytes) -> bytes:
 
 
 def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], start: bytes, log: bytes | None) -> bool:
-    """Return whether one of the tags may have been invalidated after a :func:`position_of` the log. Empty means now."""
+    """Return whether one of a value's tags may have been invalidated since its computation began.
+
+    Arguments:
+        keys, tag_records: the keys of the value's tag records, and the records that they have now.
+        start: the :func:`position_of` the log when the computation began. Empty means now.
+        log: the present record of ``LOG_KEY``, which lists the latest invalidations; None if it is missing.
+    """
     if not start:
         return False
-    first = start[:ENTRY_BYTES]
-    last = start[ENTRY_BYTES:-8]
-    revision = int.from_bytes(start[-8:])
-    if log is None or log[HEADER_BYTES:ENTRIES_FROM] != first:  # the log of the start is gone
+    log_identity = start[:ENTRY_BYTES]
+    last_entry_at_start = start[ENTRY_BYTES:-8]
+    start_revision = int.from_bytes(start[-8:])
+    if log is None or log[HEADER_BYTES:ENTRIES_FROM] != log_identity:  # the log of the start is gone
         return True
     # A tag record from before the start has survived, so its tag was not invalidated, however many others were.
-    newer = [key for key, record in zip(keys, tag_records, strict=True) if revision_of(record)[0] > revision]
-    position = log.find(last, ENTRIES_FROM)
-    if not newer:
+    keys_written_since = [
+        key for key, record in zip(keys, tag_records, strict=True) if revision_of(record)[0] > start_revision
+    ]
+    position = log.find(last_entry_at_start, ENTRIES_FROM)
+    if not keys_written_since:
         return False
     if position < 0:  # the log no longer reaches back to the start
         return True
     later_entries = range(position + ENTRY_BYTES, len(log), ENTRY_BYTES)
-    logged = {log[at + 4 : at + ENTRY_BYTES] for at in later_entries}  # the hashes, after four random bytes each
-    return bool(logged) and not logged.isdisjoint(map(logged_hash, newer))
+    invalidated_hashes = {
+        log[offset + 4 : offset + ENTRY_BYTES] for offset in later_entries
+    }  # the hashes, after four random bytes each
+    return bool(invalidated_hashes) and not invalidated_hashes.isdisjoint(map(logged_hash, keys_written_since))
 
 
 def _digest(tag_records: Sequence[bytes]) -> bytes:

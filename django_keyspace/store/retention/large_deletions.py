@@ -24,13 +24,13 @@ _PAGED: Final = int(Flag.PAGED)
 
 def deletions_in(calls: Any) -> list[Call]:
     """Return the deletions among some operations, including those inside blocks."""
-    found = []
+    deletions = []
     for call in map(unwrap_once, calls):
         if call[0] in DELETIONS:
-            found.append(call)
+            deletions.append(call)
         elif call[0] in BLOCKS:
-            found += deletions_in(call[-1])
-    return found
+            deletions += deletions_in(call[-1])
+    return deletions
 
 
 def are_large(deletions: list[Call], txn: Any, store: Environment) -> bool:
@@ -47,7 +47,11 @@ def are_large(deletions: list[Call], txn: Any, store: Environment) -> bool:
 
 
 def _row_sizes(deletion: Call, txn: Any, store: Environment) -> Iterator[int]:
-    """Yield the size of the rows that a deletion could leave for later, record by record."""
+    """Yield the size of the rows that a deletion could leave for later, record by record.
+
+    Those are the pieces or pages of records with the flag ``PAGED``. ``prune`` and ``clear`` can also leave the entries
+    of the deadline index.
+    """
     name, database = deletion[:2]
     table = store.databases[database]
     if name in ("prune", "clear"):
