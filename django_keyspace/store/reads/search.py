@@ -71,10 +71,12 @@ def match_regex(
     rows: int,
     with_reserved: bool = False,
 ) -> Slice[bytes]:
-    """One slice of the keys in which a pattern is found, in byte order. Source: Kyoto Tycoon's match_regex.
+    """Return one slice of the keys in which a pattern is found, in byte order. Source: Kyoto Tycoon's match_regex.
+
+    Only keys with the ``prefix`` are searched, beginning after ``start_key``. The pattern sees them without the prefix.
 
     Returns:
-        ``(keys, last)``: at most ``rows`` whole keys; see :data:`Slice`.
+        ``(keys, last)``: at most ``rows`` whole keys, and the ``start_key`` of the next slice or None at the end.
     Raises:
         InvalidArgument: the pattern is invalid or too large.
         NotSupported: the ``search`` extra is not installed.
@@ -106,25 +108,27 @@ def match_similar(
     start_key: bytes,
     with_reserved: bool = False,
 ) -> Slice[tuple[bytes, int]]:
-    """Return one slice of the keys within an edit distance of a word.
+    """Return one slice of the keys within an edit distance of ``origin``. Source: Kyoto Tycoon's match_similar.
 
-    Source: Kyoto Tycoon's match_similar.
+    Only keys with the ``prefix`` are compared, beginning after ``start_key``. The prefix is left out of the comparison.
+
     Returns:
-        ``(pairs, last)``: whole keys with their distance, in byte order; see :data:`Slice`.
+        ``(pairs, last)``: whole keys with their distance, in byte order, and the ``start_key`` of the next slice or
+        None at the end.
     Raises:
         NotSupported: the ``search`` extra is not installed.
     """
-    extract = _extractor()
+    find_similar = _extractor()
     word = _text(origin)
     pairs: list[tuple[bytes, int]] = []
     walk = _Walk(txn, store.databases[database], prefix, b"", start_key, len(origin) // _WORD_BITS + 1)
     value_bytes = 0
     for chunk in walk.chunks(with_reserved):
-        for index, found in extract(word, _texts(chunk, prefix), distance):
+        for index, key_distance in find_similar(word, _texts(chunk, prefix), distance):
             record = walk.txn.get(chunk[index], None, walk.handle)
             if record is None or _is_expired(record, now_ms):
                 continue
-            pairs.append((chunk[index], found))
+            pairs.append((chunk[index], key_distance))
             value_bytes += len(record)
             if value_bytes >= SLICE_VALUE_BYTES:
                 return pairs, chunk[index]
@@ -143,33 +147,37 @@ class _Walk:
         last: the last key examined, if the slice ended before the range did.
     """
 
-    def __init__(self, txn: Any, handle: Any, prefix: bytes, head: bytes, start_key: bytes, factor: int) -> None:
+    def __init__(self, txn: Any, handle: Any, prefix: bytes, head: bytes, start_key: bytes, work_per_byte: int) -> None:
         self.txn = txn
         self.handle = handle
         self.last: bytes | None = None
-        self._range = prefix + head
+        self._range_prefix = prefix + head
         self._start_key = start_key
-        self._factor = factor
+        self._work_per_byte = work_per_byte
         # Assume that all keys have the maximum length, because a chunk cannot be cut short.
-        self._chunk_rows = max(1, min(_CHUNK_ROWS, SLICE_WORK // (factor * KEY_BYTES_MAX)))
+        self._chunk_rows = max(1, min(_CHUNK_ROWS, SLICE_WORK // (work_per_byte * KEY_BYTES_MAX)))
 
     def chunks(self, with_reserved: bool) -> Iterator[list[bytes]]:
-        """Yield lists of keys. :attr:`last` is valid after the last list."""
+        """Yield the keys after the start key in lists, until the range ends or the slice has done its share of work.
+
+        :attr:`last` is valid after the last list.
+        """
         cursor = self.txn.cursor(db=self.handle)
         keys = dropwhile(
             self._start_key.__eq__,
-            key_walk.walk(cursor, self._range, self._start_key, True, with_reserved, values=False),
+            key_walk.walk(cursor, self._range_prefix, self._start_key, True, with_reserved, values=False),
         )
         examined = work = 0
         while chunk := list(islice(keys, self._chunk_rows)):
             at_end = len(chunk) < self._chunk_rows
-            if not chunk[-1].startswith(self._range):
-                chunk = [key for key in chunk if key.startswith(self._range)]
+            # The walk does not stop at the end of the prefix by itself.
+            if not chunk[-1].startswith(self._range_prefix):
+                chunk = [key for key in chunk if key.startswith(self._range_prefix)]
                 at_end = True
             if chunk:
                 yield chunk
             examined += len(chunk)
-            work += self._factor * sum(map(len, chunk))
+            work += self._work_per_byte * sum(map(len, chunk))
             if at_end:
                 return
             if examined >= SLICE_ROWS or work >= SLICE_WORK:
@@ -204,22 +212,26 @@ def _texts(chunk: list[bytes], prefix: bytes) -> list[str]:
 
 
 def _matching(pattern: Pattern, chunk: list[bytes], prefix: bytes) -> Iterator[bytes]:
-    """The keys of a chunk that match."""
+    """Yield the keys of a chunk that match the pattern without their prefix.
+
+    Fast path: where that gives the same result, the keys are searched as lines of one text, in one call of RE2.
+    """
     lines = _lines(chunk, prefix) if pattern.lines is not None else None
     if lines is None:
         search = pattern.key.search
         yield from (key for key in chunk if search(key[len(prefix) :]) is not None)
         return
-    position = 0
-    for found in pattern.lines.finditer(lines):
-        start = found.start()
-        if start < position:
+    next_line_start = 0
+    for match in pattern.lines.finditer(lines):
+        start = match.start()
+        if start < next_line_start:
             continue  # another match in the same line
         end = lines.find(b"\n", start)
         if end < 0:
             end = len(lines)
+        # The key is the whole line around the match.
         yield prefix + lines[lines.rfind(b"\n", 0, start) + 1 : end]
-        position = end + 1
+        next_line_start = end + 1
 
 
 @lru_cache(maxsize=128)
@@ -238,7 +250,7 @@ def compile_pattern(pattern: bytes) -> Pattern:
     if _finds_the_same_in_lines(pattern):
         # Include the rest of the line in the match, so that each line matches only once.
         for_lines = _compile(re2, b"(?m:(?:" + pattern + b").*)", never_nl=True)
-    return Pattern(for_key, for_lines, for_key.programsize, _head(pattern.decode()))
+    return Pattern(for_key, for_lines, for_key.programsize, _literal_prefix(pattern.decode()))
 
 
 def compile_for_texts(pattern: bytes) -> Any:
@@ -250,7 +262,7 @@ def _re2() -> Any:
     try:
         import re2
     except ImportError as error:
-        raise _missing("A regular expression", "google-re2") from error
+        raise _missing_package_error("A regular expression", "google-re2") from error
     return re2
 
 
@@ -278,17 +290,20 @@ def _compile(re2: Any, pattern: bytes, *, never_nl: bool, captures: bool = False
     return compiled
 
 
-_GROUPS_THAT_ARE_THE_SAME_IN_LINES: Final = re.compile(rb"\(\?(?!:|i\)|i:|P<)")
+_GROUPS_THAT_MAY_DIFFER_IN_LINES: Final = re.compile(rb"\(\?(?!:|i\)|i:|P<)")
 _ESCAPES_OF_THE_WHOLE_TEXT: Final = re.compile(rb"\\[AzZCQ]")
 
 
 def _finds_the_same_in_lines(pattern: bytes) -> bool:
     """Return whether the pattern gives the same matches in joined lines, with ``^`` and ``$`` as line anchors."""
-    return not _GROUPS_THAT_ARE_THE_SAME_IN_LINES.search(pattern) and not _ESCAPES_OF_THE_WHOLE_TEXT.search(pattern)
+    return not _GROUPS_THAT_MAY_DIFFER_IN_LINES.search(pattern) and not _ESCAPES_OF_THE_WHOLE_TEXT.search(pattern)
 
 
-def _head(pattern: str) -> bytes:
-    """Return the literal prefix with which every match of an anchored pattern begins."""
+def _literal_prefix(pattern: str) -> bytes:
+    """Return the literal prefix with which every match of an anchored pattern begins, so that other keys are skipped.
+
+    For example, ``^user:[0-9]+`` gives ``user:``. A pattern without ``^``, or with alternatives, gives an empty prefix.
+    """
     if not pattern.startswith("^") or "|" in pattern:
         return b""
     head = ""
@@ -302,11 +317,13 @@ def _head(pattern: str) -> bytes:
         elif not (character.isalnum() or character in _LITERAL):
             break
         position += width
-        follower = pattern[position : position + 1]
-        if follower and follower in "*?{":
+        next_character = pattern[position : position + 1]
+        # These quantifiers may make the character optional. With "+" it occurs at least once, but the prefix ends
+        # there.
+        if next_character and next_character in "*?{":
             break
         head += character
-        if follower == "+":
+        if next_character == "+":
             break
     return head.encode()
 
@@ -320,16 +337,16 @@ def _extractor() -> Callable[[str, list[str], int], Iterable[tuple[int, int]]]:
         from rapidfuzz.distance import Levenshtein
         from rapidfuzz.process import extract_iter
     except ImportError as error:
-        raise _missing("match_similar", "rapidfuzz") from error
+        raise _missing_package_error("match_similar", "rapidfuzz") from error
 
     def extract(word: str, choices: list[str], distance: int) -> Iterable[tuple[int, int]]:
-        found = extract_iter(word, choices, scorer=Levenshtein.distance, score_cutoff=distance, processor=None)
-        return ((index, int(score)) for _, score, index in found)
+        matches = extract_iter(word, choices, scorer=Levenshtein.distance, score_cutoff=distance, processor=None)
+        return ((index, int(score)) for _, score, index in matches)
 
     return extract
 
 
-def _missing(operation: str, package: str) -> NotSupported:
+def _missing_package_error(operation: str, package: str) -> NotSupported:
     return NotSupported(
         f"{operation} needs the {package} package, which is not installed where the store is. Nothing was searched. Install "
         "django-keyspace[search] there."

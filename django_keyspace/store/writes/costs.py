@@ -10,6 +10,11 @@ sources. So does any command whose rehearsal would take too long.
 
 The estimate of time is coarse and generous, since it only keeps one call from blocking all writes for minutes. It counts what
 a block can repeat without limit: reading and comparing. Members are removed only once, and writing them counts as copies.
+
+A *command* is one of Redis' commands on collections, and its *words* are its arguments. Its call is
+``(operation, database, command name, words, ...)``. A *combination* stores a union, intersection, difference or
+range. A *spot check* is an occasional rehearsal after their time is used up. A *size* is a tuple
+``(record_bytes, member_bytes, members)``, of which the last two are 0 unless the record is a collection.
 """
 
 from __future__ import annotations
@@ -71,15 +76,15 @@ _MISSING: Final[_Size] = (0, 0, 0)
 
 
 @dataclass(slots=True)
-class _Rehearsed:
+class _Rehearsals:
     """The rehearsals of one operation or command: their sums, and the latest one, which may be a spot check."""
 
     count: int = 0
     reply_bytes: int = 0
     written_bytes: int = 0
     latest_us: int = NO_LIMIT
-    checked_reply_bytes: int | None = None
-    until_check: int = 0
+    spot_check_reply_bytes: int | None = None
+    calls_until_spot_check: int = 0
 
 
 class Estimate:
@@ -115,14 +120,14 @@ class Estimate:
         self._limit_bytes = limit_bytes
         self._pending = pending or {}
         self._decompresses = decompresses
-        self._rehearsal_us = rehearsal_us
+        self._rehearsal_us_left = rehearsal_us
         self._makes_spot_checks = rehearsal_us > 0 and limit_bytes != NO_LIMIT
-        self._stored: dict[Address, _Size] = {}
+        self._stored_sizes: dict[Address, _Size] = {}
         # What the present transaction has written: LMDB reuses those pages, but not the pages of an outer transaction.
-        self._dirty: dict[Address, int] = {}
-        self._dirty_pages: dict[Address, int] = {}
-        self._results: dict[Address, int] = {}  # the space for the results of combining commands
-        self._rehearsed: defaultdict[str, _Rehearsed] = defaultdict(_Rehearsed)
+        self._dirty_record_bytes: dict[Address, int] = {}
+        self._dirty_page_bytes: dict[Address, int] = {}
+        self._result_bytes: dict[Address, int] = {}  # the space for the results of combining commands
+        self._rehearsals_by_name: defaultdict[str, _Rehearsals] = defaultdict(_Rehearsals)
         self._largest_command_bytes = self._longest_us = 0
 
     @property
@@ -158,7 +163,7 @@ class Estimate:
         return None
 
     def add(self, call: Call, txn: Any, store: Environment) -> None:
-        """Count an operation. With a limit, stops early once the call is certain to be refused."""
+        """Add an operation's costs. With a limit, stops early once the call is certain to be refused."""
         call = unwrap_once(call)
         name = call[0]
         self.reply_bytes += _RESULT_BYTES
@@ -168,6 +173,7 @@ class Estimate:
             self._add_block(call, txn, store)
         elif name in commands.OPERATIONS:
             self._add_command(call, txn, store)
+        # A read of limited size, such as a page of a listing. Running it tells its time and the size of its reply.
         elif OPERATIONS[name].bounds.reads == "slice":
             result = self._rehearse_scan(name, READS[name], call[1:], txn, store)
             self.reply_bytes += size_of(result)
@@ -176,39 +182,48 @@ class Estimate:
 
     def _until_refused(self, parts: Iterable[T]) -> Iterable[T]:
         for part in parts:
-            if self._limit_bytes != NO_LIMIT and self._is_decided():
+            if self._limit_bytes != NO_LIMIT and self._exceeds_limit():
                 return
             yield part
 
-    def _is_decided(self) -> bool:
+    def _exceeds_limit(self) -> bool:
         return self.reply_bytes > self._limit_bytes or self.copies_too_much or self.takes_too_long
 
     def _work(self, time_us: int) -> None:
+        """Count the time that one operation takes beyond ``_OPERATION_US``."""
         if time_us > _OPERATION_US:
             self.work_us += time_us - _OPERATION_US
             self._longest_us = max(self._longest_us, time_us - _OPERATION_US)
 
     def _rehearse(self, name: str, bound_us: int, run: Callable[[int], T], txn: Any, store: Environment) -> T | None:
-        """Run a function that takes the log time, and count its time. Returns None if it failed or did not run.
+        """Rehearse an operation if there is time left or a spot check is due, and count its time either way.
 
-        An upper bound is far too high for a short range of a large collection. So when the time for rehearsals is used up,
-        an operation counts like the latest one of its name, and spot checks notice if the operations become larger.
+        An upper bound is far too high for a short range of a large collection. So when the time for rehearsals is used
+        up, an operation counts like the latest one of its name, and spot checks notice if the operations become larger.
+
+        Arguments:
+            name: of the operation or command.
+            bound_us: an upper bound for its time.
+            run: runs it, given the log time.
+        Returns:
+            The result of ``run``, or None if that failed or was not called.
         """
-        rehearsed = self._rehearsed[name]
-        if self._rehearsal_us <= 0:
-            rehearsed.until_check -= 1
-            if rehearsed.until_check > 0 or bound_us <= _OPERATION_US or not self._makes_spot_checks:
-                self._work(min(bound_us, rehearsed.latest_us))
+        rehearsals = self._rehearsals_by_name[name]
+        if self._rehearsal_us_left <= 0:
+            rehearsals.calls_until_spot_check -= 1
+            if rehearsals.calls_until_spot_check > 0 or bound_us <= _OPERATION_US or not self._makes_spot_checks:
+                self._work(min(bound_us, rehearsals.latest_us))
                 return None
-            rehearsed.until_check = _SPOT_CHECK_INTERVAL
+            rehearsals.calls_until_spot_check = _SPOT_CHECK_INTERVAL
         result = None
         began_ns = thread_time_ns()
         with suppress(KeyspaceError):  # the call itself will report it
             result = run(max(store.read_meta(txn).log_ms, self.now_ms))
         time_us = (thread_time_ns() - began_ns) // 1000
-        self._rehearsal_us -= time_us
-        rehearsed.latest_us = max(time_us, bound_us) if isinstance(result, collections.TooLong) else time_us
-        self._work(rehearsed.latest_us)
+        self._rehearsal_us_left -= time_us
+        # A rehearsal that was given up says too little about the time, so the upper bound counts.
+        rehearsals.latest_us = max(time_us, bound_us) if isinstance(result, collections.TooLong) else time_us
+        self._work(rehearsals.latest_us)
         return result
 
     # --- blocks and scans
@@ -218,19 +233,22 @@ class Estimate:
         if unwrap_once(call)[0] != "atomic":
             self.add(call, txn, store)
             return
-        before = self.written
-        after: dict[Any, _Size] = {}
-        self.written = ChainMap(after, before)
+        sizes_before = self.written
+        block_sizes: dict[Any, _Size] = {}
+        # The block sees the earlier sizes, but its own are collected separately.
+        self.written = ChainMap(block_sizes, sizes_before)
         self.add(call, txn, store)
-        self.written = before
-        for address, size in after.items():
-            before[address] = max(size, self._size(address, txn, store), key=sum)
+        self.written = sizes_before
+        for address, size in block_sizes.items():
+            sizes_before[address] = max(size, self._current_size(address, txn, store), key=sum)
 
     def _add_block(self, call: Call, txn: Any, store: Environment) -> None:
+        """Count a batch or an atomic block, with its conditions."""
         calls = call[-1]
         if call[0] == "atomic":
-            self._dirty = {}
-            self._dirty_pages = {}
+            # The block runs in a child transaction, which cannot reuse the pages that the outer one has written.
+            self._dirty_record_bytes = {}
+            self._dirty_page_bytes = {}
             for database, condition in self._until_refused(call[1]):
                 self._add_condition(database, condition, txn, store)
         elif is_culling_write(calls):
@@ -247,7 +265,7 @@ class Estimate:
             case "range", low, high, _:
                 self._rehearse_scan("range", range_digest, (database, low, high), txn, store)
             case (_, key, *_):
-                record_bytes, _, _ = self._size((database, key), txn, store)
+                record_bytes, _, _ = self._current_size((database, key), txn, store)
                 self._work(record_bytes // _BYTES_PER_US)
 
     def _rehearse_scan(self, name: str, read: Callable[..., Any], arguments: Call, txn: Any, store: Environment) -> Any:
@@ -255,32 +273,36 @@ class Estimate:
         return self._rehearse(name, bound_us, lambda now_ms: read(txn, store, now_ms, *arguments), txn, store)
 
     def _add_scan(self, call: Call, txn: Any, store: Environment) -> None:
+        """Count an operation that may visit a whole database, such as ``clear``, ``prune`` or ``clear_expiries``."""
         name, database = call[:2]
         self._has_deleted_range = True
         if name != "prune":  # which deletes all that it visits, so that repeating it costs nothing
             self._work(_scan_us(database, txn, store))
         if OPERATIONS[name].bounds.stores == "copy":
             for key, _, _ in self._until_refused(expiry_by_name.entries(txn, store, database)):
-                record_bytes, _, _ = self._size((database, key), txn, store)
+                record_bytes, _, _ = self._current_size((database, key), txn, store)
                 self.copied_bytes += _EXPIRY_BYTES + record_bytes
 
     # --- records
 
     def _add_by_key(self, call: Call, txn: Any, store: Environment) -> None:
-        row = OPERATIONS[call[0]]
+        """Count an operation on named keys: first the records that it reads, then their new sizes."""
+        operation = OPERATIONS[call[0]]
         database = call[1]
-        if row.bounds.reads == "records" and presence_of(call) != "always":
+        if operation.bounds.reads == "records" and presence_of(call) != "always":
             for key in self._until_refused(named_keys(call) or ()):
-                record_bytes, _, _ = self._size((database, key), txn, store, inflates=row.bounds.stores == "expansion")
+                record_bytes, _, _ = self._current_size(
+                    (database, key), txn, store, inflates=operation.bounds.stores == "expansion"
+                )
                 self._work(record_bytes // _BYTES_PER_US)
-                if row.bounds.returns == "records":
+                if operation.bounds.returns == "records":
                     self.reply_bytes += _RESULT_BYTES + record_bytes
         match call:
             case ("set" | "set_tagged", _, key, (_, _, payload), *_) | ("cas", _, (_, key, *_), (_, _, payload), _):
-                old = _MISSING if presence_of(call) == "always" else self._size((database, key), txn, store)
+                old = _MISSING if presence_of(call) == "always" else self._current_size((database, key), txn, store)
                 old_bytes, member_bytes, members = old
                 new_bytes = HEADER_BYTES + len(payload)
-                self._dirty[database, key] = new_bytes
+                self._dirty_record_bytes[database, key] = new_bytes
                 # A conditional write may have no effect, so the record keeps the larger size.
                 self.written[database, key] = max(new_bytes, old_bytes), member_bytes, members
             case "set_many", _, pairs, _:
@@ -289,33 +311,37 @@ class Estimate:
                 )
             case ("delete" | "remove" | "delete_many", *_):
                 for key in named_keys(call) or ():
-                    self._delete((database, key))
+                    self._note_deletion((database, key))
+            # A conditional delete may have no effect, so the record keeps its size.
             case "cas", _, (_, key, *_), None, _:
-                self.written[database, key] = self._size((database, key), txn, store)
+                self.written[database, key] = self._current_size((database, key), txn, store)
             case "rename", _, key, new_key:
-                if (moved := self._size((database, key), txn, store)) != _MISSING:
-                    self._delete((database, key))
-                    self._results.pop((database, key), None)
-                    self._copy((database, new_key), moved)
+                if (moved := self._current_size((database, key), txn, store)) != _MISSING:
+                    self._note_deletion((database, key))
+                    self._result_bytes.pop((database, key), None)
+                    self._add_copy((database, new_key), moved)
             case "append", _, key, (_, _, payload), _:
-                old_bytes, _, _ = self._size((database, key), txn, store)
-                self._copy((database, key), ((old_bytes or HEADER_BYTES) + len(payload), 0, 0))
-            case _, _, key, *_ if row.bounds.stores == "copy":
-                self._copy((database, key), self._size((database, key), txn, store))
+                old_bytes, _, _ = self._current_size((database, key), txn, store)
+                self._add_copy((database, key), ((old_bytes or HEADER_BYTES) + len(payload), 0, 0))
+            # Any other write that stores its record again, such as touch.
+            case _, _, key, *_ if operation.bounds.stores == "copy":
+                self._add_copy((database, key), self._current_size((database, key), txn, store))
 
-    def _delete(self, address: Address) -> None:
+    def _note_deletion(self, address: Address) -> None:
         self.written[address] = _MISSING
-        self._dirty.pop(address, None)  # LMDB keeps the pages of a large record in memory, even after it is deleted
+        # LMDB keeps the pages of a large record in memory, even after it is deleted.
+        self._dirty_record_bytes.pop(address, None)
 
-    def _copy(self, address: Address, size: _Size) -> None:
+    def _add_copy(self, address: Address, size: _Size) -> None:
+        """Count a record that is written again from stored data, and note its new size."""
         record_bytes, _, _ = size
         # LMDB overwrites a record in place if this transaction wrote it, and it needs no more pages.
-        if record_bytes // _PAGE_BYTES > self._dirty.get(address, 0) // _PAGE_BYTES:
+        if record_bytes // _PAGE_BYTES > self._dirty_record_bytes.get(address, 0) // _PAGE_BYTES:
             self.copied_bytes += record_bytes
         self.written[address] = size
-        self._dirty[address] = record_bytes
+        self._dirty_record_bytes[address] = record_bytes
 
-    def _size(self, address: Address, txn: Any, store: Environment, *, inflates: bool = False) -> _Size:
+    def _current_size(self, address: Address, txn: Any, store: Environment, *, inflates: bool = False) -> _Size:
         """Return the size that a record has at this point of the call.
 
         Arguments:
@@ -328,16 +354,21 @@ class Estimate:
         return self._stored_size(address, txn, store, inflates)
 
     def _stored_size(self, address: Address, txn: Any, store: Environment, inflates: bool = False) -> _Size:
-        if address in self._stored and not inflates:
-            return self._stored[address]
+        """Return the size that a record has in the store, before this call and any pending ones.
+
+        A compressed value counts as decompressed if the reply holds it so, or if ``inflates`` says that the write
+        stores it so. In the second case, the difference is also added to ``added_bytes``.
+        """
+        if address in self._stored_sizes and not inflates:
+            return self._stored_sizes[address]
         database, key = address
         record = txn.get(key, b"", store.databases[database])
-        needs_plain = bool(record) and (inflates or self._decompresses)
-        if needs_plain:
+        needs_plain_size = bool(record) and (inflates or self._decompresses)
+        if needs_plain_size:
             record = pieces.whole(txn, store, database, record)
         size = _size_of(record)
         _, _, members = size
-        if needs_plain and not members and record[FLAGS_AT] & Flag.COMPRESSED:
+        if needs_plain_size and not members and record[FLAGS_AT] & Flag.COMPRESSED:
             with suppress(KeyspaceError):  # the call itself will report it
                 size = len(plain_bytes(record, store.limits.value_bytes_max)), 0, 0
             record_bytes, _, _ = size
@@ -345,27 +376,30 @@ class Estimate:
                 self.added_bytes += max(record_bytes - len(record), 0)
             else:
                 self.has_decompressed = True
-        self._stored[address] = size
+        self._stored_sizes[address] = size
         return size
 
     # --- collections
 
     def _add_command(self, call: Call, txn: Any, store: Environment) -> None:
+        """Count a command on collections, and note the sizes that it leaves them with."""
         command = commands.command_of(call)
         words = call[3]
-        added_bytes = added = 0
+        added_bytes = added_members = 0
         if command.stores == "words":
             added_bytes = sum(map(len, words[1:]))
-            added = (len(words) - 1) // command.words_per_member
+            added_members = (len(words) - 1) // command.words_per_member
+        # A command such as HSET or SISMEMBER touches only the members that it names, so it needs no rehearsal.
         if command.reads == "members" and command.returns == "summary":
+            # keys[1] is the position of the last key.
             for key in words[: command.keys[1]]:
                 address = call[1], key
-                record_bytes, member_bytes, members = self._size(address, txn, store)
+                record_bytes, member_bytes, members = self._current_size(address, txn, store)
                 if member_bytes > _OPERATION_US * _BYTES_PER_US:  # Fast path: saves three calls for small collections
                     average_bytes = member_bytes // max(members, 1)
                     self._work(max(record_bytes, average_bytes) // _BYTES_PER_US)
                 if command.writes:
-                    self._copy(address, (record_bytes, member_bytes + added_bytes, members + added))
+                    self._add_copy(address, (record_bytes, member_bytes + added_bytes, members + added_members))
             return
         addresses = [(call[1], key) for key in command.keys_of(words)]
         if not addresses:
@@ -373,78 +407,90 @@ class Estimate:
         if command.name in commands.COMBINING:
             self._add_combination(call, addresses[0], addresses[1:], txn, store)
             return
-        sizes = [self._size(address, txn, store) for address in addresses]
+        sizes = [self._current_size(address, txn, store) for address in addresses]
         self._add_range(call, addresses, sizes, txn, store)
         if not command.writes:
             return
-        additions: Iterable[_Size] = repeat((0, added_bytes, added))
-        if _moves(command):  # the source gains nothing, and the target an average item of the source
+        additions: Iterable[_Size] = repeat((0, added_bytes, added_members))
+        if _moves_item(command):  # the source gains nothing, and the target an average item of the source
             _, item_bytes, items = _part_of(sizes[0], 1)
             additions = [_MISSING, (0, item_bytes, items)]
         size_by_address = dict(zip(addresses, sizes, strict=True))  # a key that is named twice counts once
         for (address, size), addition in zip(size_by_address.items(), additions, strict=False):
-            self._copy(address, _sum([size, addition]))
+            self._add_copy(address, _sum_sizes([size, addition]))
 
     def _add_range(
         self, call: Call, addresses: list[Address], sizes: list[_Size], txn: Any, store: Environment
     ) -> None:
-        """Count a command that searches or returns members."""
+        """Count the time, the reply and the written pages of a command that searches or returns members.
+
+        The sizes come from the best source available: the command's own rehearsal, else earlier ones of its name, else
+        the part of its collections that its words let it read.
+
+        Arguments:
+            addresses, sizes: the command's keys, and the sizes of their collections at this point of the call.
+        """
         command = commands.command_of(call)
-        rehearsed = self._rehearsed[call[2]]
-        total = _sum(sizes)
-        part = _part_of(sizes[0], 1) if _moves(command) else _part_read(call, total)
-        _, total_bytes, _ = total
-        _, part_bytes, _ = part
+        rehearsals = self._rehearsals_by_name[call[2]]
+        total_size = _sum_sizes(sizes)
+        read_size = _part_of(sizes[0], 1) if _moves_item(command) else _part_read(call, total_size)
+        _, total_bytes, _ = total_size
+        _, part_bytes, _ = read_size
         removes = command.writes and command.span != "all"  # members are removed only once, so that time does not count
-        bound_us = 0 if removes else _time_us(part, compares=len(sizes) > 1)
+        bound_us = 0 if removes else _time_us(read_size, compares=len(sizes) > 1)
         if bound_us > _OPERATION_US:  # a rehearsal does not see what earlier writes have added
-            stored = _sum([self._stored_size(address, txn, store) for address in addresses])
-            self._work(bound_us - _time_us(stored, compares=len(sizes) > 1))
-        is_spot_check = self._rehearsal_us <= 0
+            stored_size = _sum_sizes([self._stored_size(address, txn, store) for address in addresses])
+            self._work(bound_us - _time_us(stored_size, compares=len(sizes) > 1))
+        # Noted beforehand, because the rehearsal itself uses up time.
+        is_spot_check = self._rehearsal_us_left <= 0
         rehearsal = self._rehearse_command(call, bound_us, txn, store)
         if isinstance(rehearsal, collections.TooLong):
-            reply_bytes, written_bytes = _upper_bounds(command, total, part, rehearsal.members)
+            reply_bytes, written_bytes = _upper_bounds(command, total_size, read_size, rehearsal.members)
         elif rehearsal is not None:
             reply_bytes, written_bytes, _ = rehearsal
-        elif rehearsed.count:  # no time is left, so it counts like the average of its name
-            reply_bytes = min(rehearsed.reply_bytes // rehearsed.count, total_bytes)
-            written_bytes = min(rehearsed.written_bytes // rehearsed.count, total_bytes)
+        elif rehearsals.count:  # no time is left, so it counts like the average of its name
+            reply_bytes = min(rehearsals.reply_bytes // rehearsals.count, total_bytes)
+            written_bytes = min(rehearsals.written_bytes // rehearsals.count, total_bytes)
         else:
             reply_bytes = part_bytes if command.returns == "members" else 0
             written_bytes = part_bytes
+        # Without a rehearsal, prefer the latest spot check, which is more recent than the average.
+        # With one, save its sizes for later commands of this name.
         if rehearsal is None:
-            # A spot check is more recent than the average.
-            if bound_us > _OPERATION_US and rehearsed.checked_reply_bytes is not None:
-                reply_bytes = min(rehearsed.checked_reply_bytes, part_bytes)
+            if bound_us > _OPERATION_US and rehearsals.spot_check_reply_bytes is not None:
+                reply_bytes = min(rehearsals.spot_check_reply_bytes, part_bytes)
         elif is_spot_check:
-            rehearsed.checked_reply_bytes = reply_bytes
+            rehearsals.spot_check_reply_bytes = reply_bytes
         else:
-            rehearsed.count += 1
-            rehearsed.reply_bytes += reply_bytes
-            rehearsed.written_bytes += written_bytes
+            rehearsals.count += 1
+            rehearsals.reply_bytes += reply_bytes
+            rehearsals.written_bytes += written_bytes
         self.reply_bytes += reply_bytes
-        if _moves(command):
+        if _moves_item(command):
             written_bytes = max(written_bytes, part_bytes)  # the next item may be larger than the first
         if command.writes and written_bytes:
-            dirty_bytes = self._dirty_pages.get(addresses[0], 0)
+            dirty_bytes = self._dirty_page_bytes.get(addresses[0], 0)
             # However many commands change a collection, memory holds each page once. A sorted set has two trees.
-            self._write_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total_bytes))
+            self._note_dirty_pages(addresses[0], min(dirty_bytes + written_bytes, 2 * total_bytes))
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
     ) -> None:
-        """Count a command that stores a union, intersection, difference or range of its sources."""
+        """Count a command that stores a union, intersection, difference or range of its sources.
+
+        It first computes upper bounds from the sizes of the sources. A rehearsal, where possible, replaces them.
+        """
         command = commands.command_of(call)
-        sizes = [self._size(address, txn, store) for address in sources]
-        total = result = _sum(sizes)
+        sizes = [self._current_size(address, txn, store) for address in sources]
+        total_size = result_size = _sum_sizes(sizes)
         if command.stores == "range":
-            total = result = _part_read(call, total)
+            total_size = result_size = _part_read(call, total_size)
         elif sizes and command.stores == "difference":  # at most the first source
-            result = sizes[0]
+            result_size = sizes[0]
         elif sizes and command.stores != "union":  # an intersection is at most the smallest source
-            result = min(sizes, key=_member_bytes)
-        _, total_bytes, total_members = total
-        _, result_bytes, result_members = result
+            result_size = min(sizes, key=_member_bytes)
+        _, total_bytes, total_members = total_size
+        _, result_bytes, result_members = result_size
         member_bytes = min(result_bytes, commands.REPLY_BYTES_MAX)
         members = min(result_members, commands.MEMBERS_STORED_MAX)
         if command.type == "zset":  # each of its two trees has every member and score
@@ -457,7 +503,7 @@ class Estimate:
         bound_us = _time_us((0, total_bytes, compared_members), compares=True)
         rehearsal = None
         # A rehearsal sees the stored sources, so it tells nothing once an earlier write may have changed them.
-        if self._has_deleted_range or any(each in self.written or each in self._pending for each in sources):
+        if self._has_deleted_range or any(source in self.written or source in self._pending for source in sources):
             self._work(bound_us)
         else:
             rehearsal = self._rehearse_command(call, bound_us, txn, store)
@@ -468,11 +514,12 @@ class Estimate:
             members = rehearsal.length
             member_bytes = written_bytes // copies
         self.written[target] = 0, member_bytes, members
-        self._dirty_pages.pop(target, None)  # an earlier result frees its space, but not its memory
-        self._write_pages(target, written_bytes)
-        earlier_bytes = self._results.get(target, 0)
-        self._results[target] = max(written_bytes, earlier_bytes)
-        self.added_bytes += self._results[target] - earlier_bytes
+        self._dirty_page_bytes.pop(target, None)  # an earlier result frees its space, but not its memory
+        self._note_dirty_pages(target, written_bytes)
+        # Results under the same key replace each other, so the store grows only by the largest.
+        earlier_bytes = self._result_bytes.get(target, 0)
+        self._result_bytes[target] = max(written_bytes, earlier_bytes)
+        self.added_bytes += self._result_bytes[target] - earlier_bytes
 
     def _rehearse_command(
         self, call: Call, bound_us: int, txn: Any, store: Environment
@@ -480,15 +527,15 @@ class Estimate:
         return self._rehearse(
             call[2],
             bound_us,
-            lambda now_ms: collections.rehearse(txn, store, now_ms, call, is_brief=self._rehearsal_us != inf),
+            lambda now_ms: collections.rehearse(txn, store, now_ms, call, is_brief=self._rehearsal_us_left != inf),
             txn,
             store,
         )
 
-    def _write_pages(self, address: Address, size_bytes: int) -> None:
+    def _note_dirty_pages(self, address: Address, size_bytes: int) -> None:
         """Note that this many bytes of a collection's pages are now in memory."""
-        new_bytes = max(size_bytes - self._dirty_pages.get(address, 0), 0)
-        self._dirty_pages[address] = self._dirty_pages.get(address, 0) + new_bytes
+        new_bytes = max(size_bytes - self._dirty_page_bytes.get(address, 0), 0)
+        self._dirty_page_bytes[address] = self._dirty_page_bytes.get(address, 0) + new_bytes
         self.copied_bytes += new_bytes
         self._largest_command_bytes = max(self._largest_command_bytes, new_bytes)
 
@@ -496,7 +543,7 @@ class Estimate:
 class _Copies(Estimate):
     """An estimate that stops early only for its copies."""
 
-    def _is_decided(self) -> bool:
+    def _exceeds_limit(self) -> bool:
         return self.copied_bytes > self._limit_bytes
 
 
@@ -510,14 +557,14 @@ class _Ranges(Estimate):
     ) -> None:
         if commands.command_of(call).reads != "range":
             return
-        total = _sum(sizes)
-        if _is_large(total) and _is_large(_part_read(call, total)):
+        total_size = _sum_sizes(sizes)
+        if _is_large(total_size) and _is_large(_part_read(call, total_size)):
             self.is_any_large = True
 
     def _add_combination(
         self, call: Call, target: Address, sources: list[Address], txn: Any, store: Environment
     ) -> None:
-        self._add_range(call, sources, [self._size(address, txn, store) for address in sources], txn, store)
+        self._add_range(call, sources, [self._current_size(address, txn, store) for address in sources], txn, store)
         super()._add_combination(call, target, sources, txn, store)
 
 
@@ -547,7 +594,7 @@ def _is_large(size: _Size) -> bool:
     return members > _SMALL_RANGE_MEMBERS or member_bytes > _SMALL_RANGE_BYTES
 
 
-def _sum(sizes: Sequence[_Size]) -> _Size:
+def _sum_sizes(sizes: Sequence[_Size]) -> _Size:
     all_record_bytes = all_member_bytes = all_members = 0
     for record_bytes, member_bytes, members in sizes:
         all_record_bytes += record_bytes
@@ -557,6 +604,7 @@ def _sum(sizes: Sequence[_Size]) -> _Size:
 
 
 def _size_of(record: bytes) -> _Size:
+    """Return the size of a record, which is empty for a missing key."""
     if not record:
         return _MISSING
     members = collections.length_of(record)
@@ -566,7 +614,7 @@ def _size_of(record: bytes) -> _Size:
     return len(record), collections.size_of(record) // copies, members
 
 
-def _moves(command: commands.Command) -> bool:
+def _moves_item(command: commands.Command) -> bool:
     """Return whether a command moves a stored item from its first key to its second."""
     return command.stores == "words" and command.returns == "members"
 
@@ -578,9 +626,13 @@ def _part_of(size: _Size, members: int) -> _Size:
 
 
 def _part_read(call: Call, size: _Size) -> _Size:
-    """Return how much of its collections a command may read, as far as its words tell."""
+    """Return how much of its collections, whose total is ``size``, a command may read, as far as its words tell.
+
+    For example, ``LRANGE key 0 9`` reads ten average members. Where the words set no bound, the result is ``size``.
+    """
     command = commands.command_of(call)
     words = call[3]
+    # It reads only the members that it names, at most one for each word after the key.
     if command.reads == "members":
         return _part_of(size, len(words) - 1)
     if command.span == "all":
@@ -595,10 +647,11 @@ def _part_read(call: Call, size: _Size) -> _Size:
             if count < 0:  # random members, which may repeat
                 return _part_of(size, min(-count, commands.MEMBERS_PER_CALL_MAX))
             return _part_of(size, min(count, members))
+        # LIMIT offset count. The members before the offset count as read.
         if options.count(b"limit") == 1:
-            at = options.index(b"limit")
-            offset = int(options[at + 1])
-            count = int(options[at + 2])
+            limit_index = options.index(b"limit")
+            offset = int(options[limit_index + 1])
+            count = int(options[limit_index + 2])
             if count < 0:  # no limit
                 return size
             return _part_of(size, min(abs(offset) + count, members))
@@ -631,7 +684,7 @@ def is_short_read(call: Call, txn: Any, store: Environment, members_max: int = 2
     keys = commands.command_of(call).keys_of(call[3])
     database = store.databases[call[1]]
     sizes = [_size_of(txn.get(key, b"", database)) for key in keys]
-    record_bytes, member_bytes, members = _part_read(call, _sum(sizes))
+    record_bytes, member_bytes, members = _part_read(call, _sum_sizes(sizes))
     return (record_bytes + member_bytes) // 1000 + members <= members_max
 
 

@@ -99,17 +99,18 @@ class Session:
     @classmethod
     def unpack(cls, record: bytes) -> Session:
         """Parse a session's record."""
-        found = cls(*_HEAD.unpack_from(record))
-        at = _HEAD.size
-        while at < len(record):
-            sequence, length = _SMALL.unpack_from(record, at)
+        session = cls(*_HEAD.unpack_from(record))
+        offset = _HEAD.size
+        while offset < len(record):
+            sequence, length = _SMALL.unpack_from(record, offset)
             if length == _APART:
-                (found.apart[sequence],) = _SEQUENCE.unpack_from(record, at + _SMALL.size)
+                # In place of a large result, the entry has that result's size.
+                (session.apart[sequence],) = _SEQUENCE.unpack_from(record, offset + _SMALL.size)
                 length = _SEQUENCE.size
-            end = at + _SMALL.size + length
-            found.small[sequence] = record[at:end]
-            at = end
-        return found
+            end = offset + _SMALL.size + length
+            session.small[sequence] = record[offset:end]
+            offset = end
+        return session
 
 
 Sessions = dict[bytes, Session]
@@ -124,7 +125,7 @@ def once(
     lowest: int,
     again: bool,
     call: Call,
-    answer: bytes | None,
+    script_result: bytes | None,
 ) -> Any:
     """Apply a write, or return its saved result: see the operation ``once``.
 
@@ -134,7 +135,7 @@ def once(
         session_id, sequence, lowest: the client's session, the write's number, and the lowest one that it still awaits.
         again: whether this is a retry.
         call: the write.
-        answer: the result of a script, which the caller gets instead. ``call`` is then an atomic block of its writes.
+        script_result: what the caller of a script gets instead. ``call`` is then an atomic block of its writes.
     Raises:
         SessionExpired, StaleSequence, Overloaded: the write was not applied.
         UnknownOutcome: the write was applied earlier, and its result was too large to save.
@@ -144,9 +145,10 @@ def once(
         raise InvalidArgument(
             f"The sequence {sequence} is not among the {SESSION_WINDOW:,} from the lowest one, {lowest}. Nothing was changed."
         )
+    # Fast path: an active session is usually cached.
     session = context.sessions.get(session_id)
     if session is None or session.used_ms + EXPIRY_MS <= context.log_time_ms:
-        session = _find(context, session_id)
+        session = _load_unexpired(context, session_id)
     if session is not None:
         if sequence < session.lowest:
             raise StaleSequence(
@@ -155,11 +157,11 @@ def once(
             )
         is_applied = sequence in session.small  # which also has a mark for each large result
         if is_applied:
-            return _kept_result(context, session_id, session, sequence)
+            return _replay_result(context, session_id, session, sequence)
     # To see whether this write changes anything, set aside what the transaction's earlier writes have done.
     had_changed = context.changed
     context.changed = False
-    is_script = answer is not None
+    is_script = script_result is not None
     try:
         result = apply(context, call)
     except LocalError as error:
@@ -172,9 +174,9 @@ def once(
         if has_conflict:
             context.changed |= had_changed
             return None  # what the script read has changed, so the script runs again
-        result = answer
+        result = script_result
     if context.changed or again:
-        _keep(context, session_id, session, sequence, lowest, result)
+        _save_result(context, session_id, session, sequence, lowest, result)
     context.changed |= had_changed
     if isinstance(result, LocalError):
         raise result
@@ -214,20 +216,20 @@ def flush(context: WriteContext) -> None:
 # ------------------------------------------------------------------------------------------------------- expiry
 
 
-def due(txn: Any, environment: Any, now_ms: int, most: int) -> list[bytes]:
-    """Return the ids of up to ``most`` expired sessions. Writes nothing."""
-    found: list[bytes] = []
+def due(txn: Any, environment: Any, now_ms: int, limit: int) -> list[bytes]:
+    """Return the ids of up to ``limit`` expired sessions. Writes nothing."""
+    session_ids: list[bytes] = []
     if not txn.stat(environment.sessions)["entries"]:
-        return found
+        return session_ids
     for key, record in txn.cursor(db=environment.sessions):
         if len(key) != SESSION_ID_BYTES:
             continue  # the record of a large result
         used_ms, _ = _HEAD.unpack_from(record)
         if used_ms + EXPIRY_MS <= now_ms:
-            found.append(bytes(key))
-            if len(found) >= most:
+            session_ids.append(bytes(key))
+            if len(session_ids) >= limit:
                 break
-    return found
+    return session_ids
 
 
 def expire(context: WriteContext, session_ids: Sequence[bytes]) -> int:
@@ -237,7 +239,7 @@ def expire(context: WriteContext, session_ids: Sequence[bytes]) -> int:
         session = _load(context, session_id)
         if session is None or session.used_ms + EXPIRY_MS > context.log_time_ms:
             continue
-        _delete_apart(context, session_id, session, list(session.apart))
+        _delete_large_results(context, session_id, session, list(session.apart))
         context.txn.delete(session_id, db=context.environment.sessions)
         del context.sessions[session_id]
         context.used_sessions.discard(session_id)
@@ -258,7 +260,7 @@ def _load(context: WriteContext, session_id: bytes) -> Session | None:
     return session
 
 
-def _find(context: WriteContext, session_id: bytes) -> Session | None:
+def _load_unexpired(context: WriteContext, session_id: bytes) -> Session | None:
     """Return the session, or None for a new one. Raises SessionExpired, or Overloaded if the table is full."""
     session = _load(context, session_id)
     now_ms = context.log_time_ms
@@ -266,6 +268,7 @@ def _find(context: WriteContext, session_id: bytes) -> Session | None:
         if session.used_ms + EXPIRY_MS > now_ms:
             return session
     else:
+        # An unknown session is new only if it is too young to have expired.
         (birth_ms,) = _BIRTH.unpack_from(session_id)
         if now_ms - EXPIRY_MS < birth_ms <= now_ms + EXPIRY_MS:
             if context.txn.stat(context.environment.sessions)["entries"] + len(context.used_sessions) < SESSIONS_MAX:
@@ -276,9 +279,14 @@ def _find(context: WriteContext, session_id: bytes) -> Session | None:
     raise SessionExpired("The write's session has expired or is unknown. The write was not applied.")
 
 
-def _keep(
+def _save_result(
     context: WriteContext, session_id: bytes, session: Session | None, sequence: int, lowest: int, result: Any
 ) -> None:
+    """Save a write's result for retries, and drop the results that the client has acknowledged.
+
+    ``session`` is None for a session's first write. A small result goes into the session's record, which :func:`flush`
+    writes later. A large one gets a row of its own, or is saved as lost if there is no room for it.
+    """
     if session is None:
         (birth_ms,) = _BIRTH.unpack_from(session_id)
         session = context.sessions[session_id] = Session(birth_ms, lowest)
@@ -289,6 +297,7 @@ def _keep(
         session.lowest = lowest
     elif lowest > session.lowest:
         _forget_below(context, session_id, session, lowest)
+    # Fast path: inlines encode() for the usual results.
     if result is True or type(result) is int:
         content = b"T" if result is True else b"i%d" % result
     else:
@@ -304,6 +313,7 @@ def _keep(
         table = context.environment.sessions
         if is_split := context.uses_pieces and len(content) > pieces.WHOLE_BYTES_MAX:
             pieces.write_rows(context.txn.cursor(table), row, content)
+        # Earlier releases do not read pieces, so for them the row says that the result is lost.
         context.txn.put(row, _LOST if is_split else content, db=table)
         context.environment.change_answers_bytes(context.txn, len(content))
         context.written_bytes += len(content)
@@ -312,16 +322,19 @@ def _keep(
 
 
 def _has_room(context: WriteContext, session: Session, size_bytes: int) -> bool:
+    """Return whether a large result fits within the limits for one session and for all sessions."""
     if sum(session.apart.values()) + size_bytes > SESSION_BYTES_MAX:
         return False
     options = context.environment.options
-    most_bytes = RESULTS_BYTES_MAX if options.replicated else options.max_bytes // STORE_SHARE
+    limit_bytes = RESULTS_BYTES_MAX if options.replicated else options.max_bytes // STORE_SHARE
     # Use a counter, not the page count, because the page layout differs from node to node.
-    return context.environment.answers_bytes(context.txn) + size_bytes <= most_bytes
+    return context.environment.answers_bytes(context.txn) + size_bytes <= limit_bytes
 
 
 def _forget_below(context: WriteContext, session_id: bytes, session: Session, lowest: int) -> None:
+    """Drop a session's results below the sequence ``lowest``, which the client has acknowledged."""
     small = session.small
+    # Walk whichever is shorter: the acknowledged sequences, or the saved results.
     if lowest - session.lowest <= len(small):
         for sequence in range(session.lowest, lowest):
             small.pop(sequence, None)
@@ -330,10 +343,12 @@ def _forget_below(context: WriteContext, session_id: bytes, session: Session, lo
             del small[sequence]
     session.lowest = lowest
     if session.apart:
-        _delete_apart(context, session_id, session, [sequence for sequence in session.apart if sequence < lowest])
+        _delete_large_results(
+            context, session_id, session, [sequence for sequence in session.apart if sequence < lowest]
+        )
 
 
-def _delete_apart(context: WriteContext, session_id: bytes, session: Session, sequences: Iterable[int]) -> None:
+def _delete_large_results(context: WriteContext, session_id: bytes, session: Session, sequences: Iterable[int]) -> None:
     freed = 0
     for sequence in sequences:
         row = session_id + _SEQUENCE.pack(sequence)
@@ -345,7 +360,8 @@ def _delete_apart(context: WriteContext, session_id: bytes, session: Session, se
         context.environment.change_answers_bytes(context.txn, -freed)
 
 
-def _kept_result(context: WriteContext, session_id: bytes, session: Session, sequence: int) -> Any:
+def _replay_result(context: WriteContext, session_id: bytes, session: Session, sequence: int) -> Any:
+    """Return a write's saved result, or raise its saved error."""
     result = _read_result(context.txn, context.environment, session_id, session, sequence)
     if isinstance(result, LocalError):
         raise result
@@ -373,7 +389,7 @@ _CONSTANTS: Final[dict[Any, bytes]] = {None: b"N", True: b"T", False: b"F"}
 
 
 def encode(result: Any) -> bytes:
-    """Encode an operation's result or a :class:`LocalError`."""
+    """Encode an operation's result or a :class:`LocalError` as a letter for its type, followed by its content."""
     kind = type(result)
     if result is None or kind is bool:
         return _CONSTANTS[result]
@@ -406,15 +422,16 @@ def _encode_parts(parts: Iterable[Any]) -> bytes:
 
 def decode(content: bytes) -> Any:
     """Decode the output of :func:`encode`."""
-    letter, rest = content[:1], content[1:]
-    if letter in _PLAIN:
-        return _PLAIN[letter](rest)
+    letter, body = content[:1], content[1:]
+    if letter in _SCALAR_DECODERS:
+        return _SCALAR_DECODERS[letter](body)
+    # An error, dict, tuple or list: each of its parts follows its length.
     parts = []
-    at = 0
-    while at < len(rest):
-        end = at + _LENGTH.size + _LENGTH.unpack_from(rest, at)[0]
-        parts.append(decode(rest[at + _LENGTH.size : end]))
-        at = end
+    offset = 0
+    while offset < len(body):
+        end = offset + _LENGTH.size + _LENGTH.unpack_from(body, offset)[0]
+        parts.append(decode(body[offset + _LENGTH.size : end]))
+        offset = end
     if letter == b"e":
         return error_from_code(*parts)
     if letter == b"d":
@@ -422,7 +439,7 @@ def decode(content: bytes) -> Any:
     return tuple(parts) if letter == b"t" else parts
 
 
-_PLAIN: Final[dict[bytes, Callable[[bytes], Any]]] = {
+_SCALAR_DECODERS: Final[dict[bytes, Callable[[bytes], Any]]] = {
     b"N": lambda rest: None,
     b"T": lambda rest: True,
     b"F": lambda rest: False,

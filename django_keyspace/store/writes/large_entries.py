@@ -71,7 +71,11 @@ class PartialCommits:
         )
 
     def apply_atomic(self, context: WriteContext, calls: Sequence[Call]) -> list[Any] | UnknownOutcome:
-        """Apply the calls of an atomic block, or raise the error with which it has failed before. Raises :class:`StartOver`."""
+        """Apply the calls of a large atomic block without a child transaction, and return their results.
+
+        If a call fails, earlier ones may be committed already. So this notes the error and raises :class:`StartOver`.
+        The next attempt then raises the noted error without applying any call of the block.
+        """
         if id(calls) in self._failures:
             error, has_written = self._failures[id(calls)]
             context.changed |= (

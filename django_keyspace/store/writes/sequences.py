@@ -37,14 +37,15 @@ def skip_blocks(context: WriteContext, more: int = 0) -> None:
         cursor = context.txn.cursor(handle)
         if database < MODELS_BASE or not cursor.set_range(_PREFIX):
             continue
-        found = []
+        # Collect them first, so that the writes below do not happen under the cursor.
+        sequences = []
         for key, stored in cursor:
             if not key.startswith(_PREFIX):
                 break
-            found.append((key, stored))
-        for key, stored in found:
+            sequences.append((key, stored))
+        for key, stored in sequences:
             value_type, flags, _, _, deadline_ms, _ = unpack_header(stored)
             if value_type == _INTEGER:
                 next_block = _block(stored[HEADER_BYTES:]) + more + 1
-                last = min(next_block * BLOCK_IDS - 1, INT64_MAX)
-                context.put(database, key, value_type, flags, b"%d" % last, deadline_ms, stored)
+                last_id = min(next_block * BLOCK_IDS - 1, INT64_MAX)
+                context.put(database, key, value_type, flags, b"%d" % last_id, deadline_ms, stored)

@@ -85,25 +85,27 @@ class WriterThread(BackgroundThread):
                     self._commit(self._gather(first))
 
     def _gather(self, first: _Submission) -> list[_Submission]:
-        """Return what is queued, up to the limits of a group."""
+        """Return ``first`` and queued submissions, up to the limits of a group. Each is ``(calls, done)``."""
         group = [first]
         first_calls = first[0]
-        calls = len(first_calls)
+        call_count = len(first_calls)
         size_bytes = sum(map(incoming_bytes, first_calls))
         # A group larger than the store would never fit, even if each of its operations does.
         group_bytes_max = min(GROUP_BYTES_MAX, self._store.options.max_bytes >> 5)
-        while calls < GROUP_CALLS_MAX and size_bytes < group_bytes_max and not self._queue.empty():
+        while call_count < GROUP_CALLS_MAX and size_bytes < group_bytes_max and not self._queue.empty():
             submission = self._queue.get()
+            # None is no submission: wake() has queued it.
             if submission is None:
                 break
             group.append(submission)
-            calls += len(submission[0])
+            call_count += len(submission[0])
             size_bytes += sum(map(incoming_bytes, submission[0]))
         return group
 
     def _commit(self, group: list[_Submission]) -> None:
+        """Apply a group's operations, and give each submission's callback its own results."""
         calls = [call for submission, _ in group for call in submission]
-        results = [result for part in _transactions(calls) for result in self._write(part)]
+        results = [result for part in _split_into_transactions(calls) for result in self._write(part)]
         position = 0
         for submission, done in group:
             done(results[position : position + len(submission)])
@@ -120,12 +122,12 @@ class WriterThread(BackgroundThread):
             return [failure] * len(calls)
 
 
-def _transactions(calls: Sequence[Call]) -> Iterator[Sequence[Call]]:
+def _split_into_transactions(calls: Sequence[Call]) -> Iterator[Sequence[Call]]:
     """Split a group so that a call which combines collections is alone. If it does not fit, the others still may."""
     start = 0
-    for at, call in enumerate(calls):
+    for index, call in enumerate(calls):
         if expands(call) and may_take_long(call):
-            yield from filter(None, (calls[start:at], [call]))
-            start = at + 1
+            yield from filter(None, (calls[start:index], [call]))
+            start = index + 1
     if start < len(calls):
         yield calls[start:]
