@@ -1,4 +1,7 @@
-"""The commands on hashes."""
+"""The commands on hashes.
+
+A function with a Redis command's name implements that command. ``words`` are the command's arguments, beginning with the key.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Any, Final
 
 from django_keyspace.exceptions import CommandError
 from django_keyspace.operations import INT64_MAX, INT64_MIN
-from django_keyspace.store.collections.collection import HASH, Collection, Scope, checked_member
+from django_keyspace.store.collections.collection import HASH, Collection, Scope, validate_member
 from django_keyspace.store.collections.scans import scan
 from django_keyspace.store.collections.words import (
     NOT_A_FLOAT,
@@ -23,9 +26,10 @@ from django_keyspace.store.collections.words import (
 Words = Sequence[bytes]
 
 
-def _put(fields: Collection, field: bytes, value: bytes) -> int:
-    added = int(fields.tree.put(checked_member(field), value) is None)
-    fields.changed(added)
+def _set_field(fields: Collection, field: bytes, value: bytes) -> int:
+    """Set a field of a hash. Returns 1 if the field is new, and otherwise 0."""
+    added = int(fields.tree.put(validate_member(field), value) is None)
+    fields.mark_changed(added)
     return added
 
 
@@ -33,7 +37,7 @@ def hset(scope: Scope, words: Words, name: str = "hset") -> int:
     if len(words) % 2 == 0:
         raise arity_error(name)
     fields = scope.open(words[0], HASH)
-    return sum(map(partial(_put, fields), words[1::2], words[2::2]))
+    return sum(map(partial(_set_field, fields), words[1::2], words[2::2]))
 
 
 def hmset(scope: Scope, words: Words) -> bool:
@@ -45,7 +49,7 @@ def hsetnx(scope: Scope, words: Words) -> int:
     if hexists(scope, words):
         return 0
     key, field, value = words
-    return _put(scope.open(key, HASH), field, value)
+    return _set_field(scope.open(key, HASH), field, value)
 
 
 def hget(scope: Scope, words: Words) -> bytes | None:
@@ -65,7 +69,7 @@ def hexists(scope: Scope, words: Words) -> int:
     return int(hget(scope, words) is not None)
 
 
-def _all(scope: Scope, words: Words, *, values: bool) -> tuple[list[bytes], list[bytes]]:
+def _read_all(scope: Scope, words: Words, *, values: bool) -> tuple[list[bytes], list[bytes]]:
     fields = scope.open(words[0], HASH)
     return scope.collect(fields.tree.chunks(0, fields.length), values=values)
 
@@ -78,7 +82,7 @@ def remove_members(collection: Collection, members: Words) -> int:
     """Remove fields of a hash or members of a set. Returns how many were there."""
     removed = sum(old is not None for old in map(collection.tree.remove, members))
     if removed:
-        collection.changed(-removed)
+        collection.mark_changed(-removed)
     return removed
 
 
@@ -89,32 +93,39 @@ def hincrby(scope: Scope, words: Words) -> int:
     total = delta if old is None else delta + integer_of(old, "hash value is not an integer")
     if not INT64_MIN <= total <= INT64_MAX:
         raise CommandError("increment or decrement would overflow")
-    _put(fields, words[1], b"%d" % total)
+    _set_field(fields, words[1], b"%d" % total)
     return total
 
 
 def hincrbyfloat(scope: Scope, words: Words) -> bytes:
+    """Run ``HINCRBYFLOAT key field increment``, and return the new value. A missing field counts as 0."""
     if not is_float(words[2]):
         raise CommandError(NOT_A_FLOAT)
     if isinf(float(words[2])):
         raise CommandError("value is NaN or Infinity")
     fields = scope.open(words[0], HASH)
-    old = fields.tree.get(words[1])
-    if old is not None and not is_float(old):
+    old_value = fields.tree.get(words[1])
+    if old_value is not None and not is_float(old_value):
         raise CommandError("hash value is not a float")
-    total = add_floats(old or b"0", words[2])
-    _put(fields, words[1], total)
+    total = add_floats(old_value or b"0", words[2])
+    _set_field(fields, words[1], total)
     return total
 
 
-def random_members(value_type: int, with_values: bytes | None, scope: Scope, words: Words) -> Any:
-    """Run ``HRANDFIELD``, ``SRANDMEMBER`` or ``ZRANDMEMBER``, given the option that asks for values."""
-    if with_values is None and len(words) > 2:
+def random_members(value_type: int, values_option: bytes | None, scope: Scope, words: Words) -> Any:
+    """Run ``HRANDFIELD``, ``SRANDMEMBER`` or ``ZRANDMEMBER``, whose words are ``key [count [option]]``.
+
+    Arguments:
+        values_option: the option that asks for pairs, ``b"withvalues"`` or ``b"withscores"``. None for a set, which has none.
+    Returns:
+        With a count, a list of members or pairs. Without one, a single member, or None if the collection is empty.
+    """
+    if values_option is None and len(words) > 2:
         raise syntax_error()
     has_count = len(words) > 1
     count = integer_of(words[1]) if has_count else 1
     options = [word.lower() for word in words[2:]]
-    if options not in ([], [with_values]):
+    if options not in ([], [values_option]):
         raise syntax_error()
     wants_values = bool(options)
     collection = scope.open(words[0], value_type)
@@ -139,9 +150,9 @@ FUNCTIONS: Final[dict[str, Callable[[Scope, Words], Any]]] = {
     "hexists": hexists,
     "hstrlen": lambda scope, words: len(hget(scope, words) or b""),
     "hlen": lambda scope, words: scope.open(words[0], HASH).length,
-    "hkeys": lambda scope, words: _all(scope, words, values=False)[0],
-    "hvals": lambda scope, words: _all(scope, words, values=True)[1],
-    "hgetall": lambda scope, words: list(zip(*_all(scope, words, values=True), strict=True)),
+    "hkeys": lambda scope, words: _read_all(scope, words, values=False)[0],
+    "hvals": lambda scope, words: _read_all(scope, words, values=True)[1],
+    "hgetall": lambda scope, words: list(zip(*_read_all(scope, words, values=True), strict=True)),
     "hdel": hdel,
     "hincrby": hincrby,
     "hincrbyfloat": hincrbyfloat,

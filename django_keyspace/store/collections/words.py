@@ -1,4 +1,7 @@
-"""Reads and writes numbers and ranges as Redis does. Errors are :class:`CommandError`, with Redis' text."""
+"""Reads and writes numbers and ranges as Redis does. A *word* is one argument of a command, as bytes.
+
+Errors are :class:`CommandError`, with Redis' text.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +39,9 @@ def integer_of(word: bytes, message: str = "value is not an integer or out of ra
     return int(word)
 
 
-def count_of(word: bytes, message: str = "value is out of range, must be positive", least: int = 0) -> int:
-    """Parse an integer that must not be below ``least``."""
-    if (count := integer_of(word, message)) < least:
+def count_of(word: bytes, message: str = "value is out of range, must be positive", minimum: int = 0) -> int:
+    """Parse an integer that must not be below ``minimum``."""
+    if (count := integer_of(word, message)) < minimum:
         raise CommandError(message)
     return count
 
@@ -51,27 +54,31 @@ def key_count_of(word: bytes) -> int:
 def limit_of(options: Sequence[bytes]) -> int | None:
     """Parse the options of ``SINTERCARD`` and ``ZINTERCARD``. Returns None for no limit."""
     limit = 0
-    for at in range(0, len(options), 2):
-        has_value = at + 1 < len(options)
-        if options[at].lower() != b"limit" or not has_value:
+    for index in range(0, len(options), 2):
+        has_value = index + 1 < len(options)
+        if options[index].lower() != b"limit" or not has_value:
             raise syntax_error()
-        limit = count_of(options[at + 1], "LIMIT can't be negative")
+        limit = count_of(options[index + 1], "LIMIT can't be negative")
     return limit or None
 
 
-def multiple_pop_of(words: Sequence[bytes], ends: tuple[bytes, bytes]) -> tuple[Sequence[bytes], bool, int]:
-    """Parse ``LMPOP`` or ``ZMPOP``. Returns the keys, whether the first of ``ends`` was chosen, and the count."""
-    at = key_count_of(words[0]) + 1
-    if at >= len(words) or words[at].lower() not in ends:
+def parse_multiple_pop(words: Sequence[bytes], ends: tuple[bytes, bytes]) -> tuple[Sequence[bytes], bool, int]:
+    """Parse the words of ``LMPOP`` or ``ZMPOP``: ``numkeys key [key ...] end [COUNT count]``.
+
+    ``ends`` are the two valid words for the end to pop from, such as ``(b"left", b"right")``. Returns the keys, whether the
+    command has chosen the first of those ends, and the count.
+    """
+    end_index = key_count_of(words[0]) + 1
+    if end_index >= len(words) or words[end_index].lower() not in ends:
         raise syntax_error()
-    options = words[at + 1 :]
+    options = words[end_index + 1 :]
     count = 1
     if len(options) > 1 and options[0].lower() == b"count":
         count = count_of(options[1], "count should be greater than 0", 1)
         options = options[2:]
     if options:
         raise syntax_error()
-    return words[1:at], words[at].lower() == ends[0], count
+    return words[1:end_index], words[end_index].lower() == ends[0], count
 
 
 def span_of(first: int, last: int, length: int) -> tuple[int, int]:
@@ -82,11 +89,11 @@ def span_of(first: int, last: int, length: int) -> tuple[int, int]:
 
 def score_of(word: bytes, message: str = NOT_A_FLOAT) -> float:
     """Parse a score, which may be infinite."""
-    found = _FLOAT(word)
-    if found is None:
+    match = _FLOAT(word)
+    if match is None:
         raise CommandError(message)
     score = float(word)
-    says_infinity = bool(found[1])
+    says_infinity = bool(match[1])
     if isinf(score) and not says_infinity:  # a number too large for a float
         raise CommandError(message)
     return score + 0.0  # no negative zero
@@ -110,12 +117,13 @@ def add_floats(*terms: bytes) -> bytes:
         raise CommandError(NOT_FINITE)
     total = Fraction()
     for term in terms:
-        total += _extended(Fraction(term.decode()))
-    total = _extended(total)
+        total += _round_to_long_double(Fraction(term.decode()))
+    total = _round_to_long_double(total)
+    # Round to 17 decimal places.
     return float_text(f"{round(total * 10**17)}e-17")
 
 
-def _extended(number: Fraction) -> Fraction:
+def _round_to_long_double(number: Fraction) -> Fraction:
     """Round to 64 significant bits."""
     unit = Fraction(2) ** (number.numerator.bit_length() - number.denominator.bit_length() - 64)
     if abs(number) >= unit * 2**64:

@@ -278,7 +278,7 @@ class _Salvage:
                     stored, _ = context.find(database, key)
                     if stored is None or revision_of(stored)[0] < context.revision:
                         context.put(database, key, value_type, flags, record[HEADER_BYTES:], deadline_ms, stored)
-                        self._collections.note(database, key, record)
+                        self._collections.add_record(database, key, record)
                     if has_more := context.written_bytes > _COMMIT_BYTES:
                         break
                 environment.change_kept_records(txn, context.kept)
@@ -302,7 +302,7 @@ class _Salvage:
                         break
         with environment.begin(write=True) as txn:
             context = WriteContext(txn, environment, 0, 0)
-            incomplete = self._collections.settle(context)
+            incomplete = self._collections.keep_complete(context)
             environment.change_kept_records(txn, context.kept)
         return incomplete
 

@@ -24,7 +24,7 @@ KEYS_KEPT: Final = 3
 KEY_BYTES_KEPT: Final = 100
 SLOW_FILE: Final = "keyspace.slow"
 _FILE_BYTES_MAX: Final = 64 * 1024
-_KEYS: Final = frozenset({"key", "prefix", "new_key"})
+_KEY_PARAMETERS: Final = frozenset({"key", "prefix", "new_key"})
 
 
 class SlowCall(NamedTuple):
@@ -52,8 +52,8 @@ class SlowCall(NamedTuple):
 def slow_call(call: Call, seconds: float, client: str) -> SlowCall:
     """Return the record of a slow call."""
     database, keys = describe(call)
-    short = tuple(key[:KEY_BYTES_KEPT] for key in keys[:KEYS_KEPT])
-    return SlowCall(time_ns() / 1e9, seconds, call[0], database, short, len(keys), client)
+    first_keys = tuple(key[:KEY_BYTES_KEPT] for key in keys[:KEYS_KEPT])
+    return SlowCall(time_ns() / 1e9, seconds, call[0], database, first_keys, len(keys), client)
 
 
 def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
@@ -74,19 +74,23 @@ def note_in_folder(folder: str, calls: Sequence[Call], seconds: float) -> None:
 
 def read_folder(folder: str) -> list[dict[str, Any]]:
     """Return the slow calls of a folder, latest first. Truncated lines are skipped."""
-    found: list[dict[str, Any]] = []
+    slow_calls: list[dict[str, Any]] = []
     for name in (f"{SLOW_FILE}.old", SLOW_FILE):
         with contextlib.suppress(OSError), open(os.path.join(folder, name), encoding="utf-8", errors="replace") as file:
             for line in file:
                 with contextlib.suppress(ValueError, TypeError):
                     fields = json.loads(line)
                     if set(fields) == set(SlowCall._fields):
-                        found.append(fields)
-    return found[::-1]
+                        slow_calls.append(fields)
+    return slow_calls[::-1]
 
 
 def describe(call: Call) -> tuple[int | None, list[bytes]]:
-    """Return the database and the keys of an operation. For a batch, returns its first database and all its keys."""
+    """Return the database and the keys of a call, which is a tuple of an operation's name and its arguments.
+
+    The names of the operation's parameters tell which arguments hold keys. For a batch, this returns its first database and
+    all its keys. The database is None if the operation has none, or is unknown.
+    """
     operation = OPERATIONS.get(call[0])
     if operation is None:
         return None, []
@@ -95,19 +99,20 @@ def describe(call: Call) -> tuple[int | None, list[bytes]]:
     for (name, _), argument in zip(operation.parameters, call[1:], strict=False):
         if name == "database":
             database = argument
-        elif name in _KEYS:
+        elif name in _KEY_PARAMETERS:
             keys.append(argument)
         elif name == "keys":
             keys += argument
         elif name == "pairs":
             keys += [key for key, _ in argument]
         elif name == "words":
+            # The arguments of a command on collections.
             keys += command_of(call).keys_of(argument)
         elif name == "condition":
             keys.append(argument[1])
         elif name == "calls":
-            for inner in argument:
-                found, more = describe(inner)
-                database = found if database is None else database
-                keys += more
+            for inner_call in argument:
+                inner_database, inner_keys = describe(inner_call)
+                database = inner_database if database is None else database
+                keys += inner_keys
     return database, keys
