@@ -85,7 +85,7 @@ class RetriedWrites:
         """Return whether the store has recorded the result of a ``once``."""
 
         def look_up(txn: Any, store: Environment) -> bool:
-            return deduplication.is_kept(WriteContext(txn, store, 0, 0), call)
+            return deduplication.has_saved_result(WriteContext(txn, store, 0, 0), call)
 
         with suppress(StorageError):  # the retry will report it
             return bool(self._read_transaction("look up a write", look_up))

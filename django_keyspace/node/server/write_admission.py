@@ -67,7 +67,7 @@ class WriteAdmission:
 
         def add_costs(txn: Any, store: Environment) -> None:
             # The retry of an applied write costs nothing, since the store only returns the recorded result.
-            if not (is_retry(call) and deduplication.is_kept(WriteContext(txn, store, 0, 0), call)):
+            if not (is_retry(call) and deduplication.has_saved_result(WriteContext(txn, store, 0, 0), call)):
                 estimate.add(call, txn, store)
 
         with suppress(StorageError):  # the store is being replaced or is damaged, which the call itself will report

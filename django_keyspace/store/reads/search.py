@@ -267,6 +267,12 @@ def _re2() -> Any:
 
 
 def _compile(re2: Any, pattern: bytes, *, never_nl: bool, captures: bool = False) -> Any:
+    """Compile an expression with RE2. Raises :class:`InvalidArgument` if it is invalid or too large.
+
+    Arguments:
+        never_nl: never match a newline, so that a match stays within one line.
+        captures: whether its groups capture.
+    """
     options = re2.Options()
     options.log_errors = False
     options.never_capture = not captures

@@ -183,7 +183,7 @@ def once(
     return result
 
 
-def is_kept(context: WriteContext, call: Call) -> bool:
+def has_saved_result(context: WriteContext, call: Call) -> bool:
     """Return whether an operation is a ``once`` that was already applied, and so needs no more space."""
     if call[0] != "once":
         return False

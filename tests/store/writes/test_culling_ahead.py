@@ -20,7 +20,7 @@ def test_cull_is_resolved_to_an_explicit_eviction(make: Make) -> None:  # noqa: 
         write(store, set_call(b"old%d" % number))
     write(store, set_call(b"kept", kept=True))
     calls = [cull(b"new"), once(cull(b"other")), ("atomic", [], [set_call(b"last")]), ("delete", 0, b"old0")]
-    settled = store.settle_culls(calls, START_MS)
+    settled = store.resolve_culls(calls, START_MS)
     (name, (evict, plain)), later = settled[0], settled[1][5]
     assert (name, evict[0], plain) == ("batch", "evict", calls[0][1][1])
     assert len(evict[1]) == 2 and all(key.startswith(b"old") for _, key in evict[1])
