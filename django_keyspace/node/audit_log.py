@@ -74,19 +74,24 @@ class _Topic:
         self._level = level
         self._name = name
         self._events: dict[Hashable, _Event] = {}
-        self._left_out = 0
+        self._unlogged_count = 0
 
     def note(self, caller: Caller, kind: Hashable, message: str, times: int = 1) -> None:
-        """Note an event. Those of one kind from one host to one port are repetitions.
+        """Log an event if it is the first of its kind in the current interval, and count it.
 
-        With ``times=0``, the event is logged if it is new, but not counted.
+        Events with the same ``kind``, from one host to one port, are repetitions. When the interval ends, their number
+        is logged.
+
+        Arguments:
+            times: what to add to that number. With 0, a new event is logged, but not counted.
         """
         key = caller.host, caller.port, kind
+        # The first event starts the interval.
         if not self._events:
             asyncio.get_running_loop().call_later(INTERVAL_S, self._end_interval)
         if key not in self._events:
             if len(self._events) >= EVENTS_MAX:
-                self._left_out += times
+                self._unlogged_count += times
                 return
             line = printable(message, LINE_CHARACTERS_MAX)
             self._events[key] = _Event(line)
@@ -94,13 +99,14 @@ class _Topic:
         self._events[key].times += times
 
     def _end_interval(self) -> None:
+        """Log how often the events were repeated, and how many exceeded the limit. Then forget them."""
         for event in self._events.values():
             if event.times > 1:
                 logger.log(self._level, "%d times in the last minute, from the same host: %s", event.times, event.line)
-        if self._left_out:
-            logger.log(self._level, "%d more %s in the last minute were not logged.", self._left_out, self._name)
+        if self._unlogged_count:
+            logger.log(self._level, "%d more %s in the last minute were not logged.", self._unlogged_count, self._name)
         self._events.clear()
-        self._left_out = 0
+        self._unlogged_count = 0
 
 
 class AuditLog:
@@ -136,15 +142,15 @@ class AuditLog:
             call: any call.
         """
         call = unwrap_once(call)
-        who = f"{caller.text} ({process})" if process else caller.text
+        sender = f"{caller.text} ({process})" if process else caller.text
         if call[0] in _MEMBER_REQUESTS:
             action = _member_action(call)
-            self._members.note(caller, action, f"Request from {who} to {action}.")
+            self._members.note(caller, action, f"Request from {sender} to {action}.")
             return
         # One clear() sends many slices and then the clear itself, which is the one to count.
         times = 0 if call[0] == "clear_slice" else 1
         for action in _clear_actions(call):
-            self._clears.note(caller, action, f"Request from {who} to {action}.", times)
+            self._clears.note(caller, action, f"Request from {sender} to {action}.", times)
 
 
 def log_registrations(before: Mapping[str, str], now: Mapping[str, str]) -> None:
@@ -170,18 +176,24 @@ def _member_action(call: Call) -> str:
 
 
 def _clear_actions(call: Call) -> Iterator[str]:
-    """Say what a call clears. Its databases share a line, or one ``FLUSHALL`` would use up the limit."""
-    databases: dict[str, set[int]] = {}
-    for records, database in _clears_in([call]):
-        databases.setdefault(records, set()).add(database)
-    for records, numbers in databases.items():
+    """Describe what a call clears, such as "clear all records of databases 0, 1".
+
+    The databases share a line, or one ``FLUSHALL`` would use up the limit of events.
+    """
+    databases_by_scope: dict[str, set[int]] = {}
+    for scope, database in _clears_in([call]):
+        databases_by_scope.setdefault(scope, set()).add(database)
+    for scope, numbers in databases_by_scope.items():
         noun = "database" if len(numbers) == 1 else "databases"
         listed = ", ".join(map(str, sorted(numbers)))
-        yield f"clear {records} of {noun} {listed}"
+        yield f"clear {scope} of {noun} {listed}"
 
 
 def _clears_in(calls: Iterable[Call]) -> Iterator[tuple[str, int]]:
-    """Yield the kind of records and the database of each clear, including those in blocks."""
+    """Yield a pair for each clear among the calls: which records it deletes, in words, and the number of its database.
+
+    The calls inside a ``batch`` or ``atomic`` block are searched too.
+    """
     for call in calls:
         name = call[0]
         if name not in AUDITED:

@@ -1,12 +1,14 @@
 """Lets only a few bulk writes into a node's write queue at a time, so that other clients' small writes pass the rest.
 
-The others are *deferred*, in order of arrival. Once released, a write has its place in the queue, so none can starve.
+The *window* holds the bulk writes that have entered the queue and are not answered yet. A write's *weight* is the room
+that it takes there, which is 0 for a small write. A bulk write that does not fit is *deferred*. Deferred writes are
+released in order of arrival, and the queue is first in, first out, so none can starve.
 
-No write passes an earlier one of its connection, or one that uses the same key. The client of a deferred write may have timed
-out, and that write must not undo a newer one.
+No write passes an earlier one that uses the same *resource*: its connection, or one of its keys. The client of a
+deferred write may have timed out, and that write must not undo a newer one.
 
-The window follows the measured speed of the log. A fixed one would either cost a fast job its group commits, or let a slow job
-block the site.
+The window's limit follows the measured speed of the log. A fixed one would either cost a fast job its group commits, or
+let a slow job block the site.
 """
 
 from __future__ import annotations
@@ -33,18 +35,25 @@ RELEASED_MIN: Final = 2
 TARGET_MS: Final = 800
 """The window holds about as much as the log completes in this time. Smaller transactions would slow a job down."""
 
-_Name = bytes | int
+_Resource = bytes | int
 """A key, or the number of a connection."""
 
 
 @dataclass(slots=True)
-class _Deferred:
-    """A bulk write, followed by the small writes that must not pass it."""
+class _DeferredGroup:
+    """A deferred bulk write, followed by the small writes that must not pass it.
+
+    Attributes:
+        number: its position in the order of arrival.
+        weight_bytes: the weight of the bulk write.
+        proposals: the bulk write, and then the small ones.
+        resources: the connections and keys that those writes use.
+    """
 
     number: int
     weight_bytes: int
     proposals: list[Proposal] = field(default_factory=list)
-    names: list[_Name] = field(default_factory=list)
+    resources: list[_Resource] = field(default_factory=list)
 
 
 class BulkWindow:
@@ -62,83 +71,95 @@ class BulkWindow:
         self._enqueue = enqueue
         self._now_ms = now_ms
         self._numbers = count()
-        self._deferred: deque[_Deferred] = deque()
-        self._last_use: dict[_Name, _Deferred] = {}
-        self._bytes_by_writer: dict[int, int] = {}
-        self._released: dict[int, tuple[int, float, int]] = {}  # by id(): weight, time, and the window's fill then
-        self.deferred_bytes = self._released_bytes = self._window_bytes = 0
+        self._deferred: deque[_DeferredGroup] = deque()
+        self._last_group_by_resource: dict[_Resource, _DeferredGroup] = {}
+        self._pending_bytes_by_writer: dict[int, int] = {}
+        self._in_window: dict[int, tuple[int, float, int]] = {}  # by id(): weight, time, and the window's fill then
+        self.deferred_bytes = self._in_window_bytes = self._window_limit_bytes = 0
 
     def put(self, proposal: Proposal) -> None:
         """Enqueue a new proposal, or defer it."""
         calls, size_bytes, _, writer = proposal
-        pending_bytes = self._bytes_by_writer[writer] = self._bytes_by_writer.get(writer, 0) + size_bytes
+        pending_bytes = self._pending_bytes_by_writer[writer] = (
+            self._pending_bytes_by_writer.get(writer, 0) + size_bytes
+        )
         weight_bytes = size_bytes if pending_bytes >= BULK_BYTES else 0  # small writes take no room in the window
-        if SMALL_BYTES <= size_bytes < BULK_BYTES and sum(map(_items, calls)) >= BULK_ITEMS:
+        # Many keys or members take long to write, even if they have few bytes.
+        if SMALL_BYTES <= size_bytes < BULK_BYTES and sum(map(_count_items, calls)) >= BULK_ITEMS:
             weight_bytes = BULK_BYTES
+        # While writes are deferred, even a small one may depend on them.
         may_have_to_wait = self._deferred or (weight_bytes and not self._has_room(weight_bytes))
         if not may_have_to_wait or not self._defer(proposal, weight_bytes):
             if weight_bytes:
-                self._enter(proposal, weight_bytes)
+                self._add_to_window(proposal, weight_bytes)
             self._enqueue(proposal)
 
     def _defer(self, proposal: Proposal, weight_bytes: int) -> bool:
-        """Defer a bulk write, or a small one that depends on a deferred write. Returns False for any other."""
-        names: list[_Name] = [proposal.writer]
+        """Defer a proposal if it has to wait, and return whether it was deferred. If not, the caller must enqueue it.
+
+        A bulk write starts a new group. A small write joins the last group that uses one of its resources, if there is
+        one.
+        """
+        resources: list[_Resource] = [proposal.writer]
         for call in proposal.calls:
             if (keys := named_keys(unwrap_once(call))) is None:
-                self.release(everything=True)  # it may affect any key, like prune
+                # A call such as prune does not name its keys, so it must come after all earlier writes.
+                self.release(everything=True)
                 return False
-            names += keys
+            resources += keys
         if weight_bytes:
-            self._deferred.append(place := _Deferred(next(self._numbers), weight_bytes))
-        elif earlier := [self._last_use[name] for name in names if name in self._last_use]:
-            place = max(earlier, key=lambda deferred: deferred.number)
+            self._deferred.append(group := _DeferredGroup(next(self._numbers), weight_bytes))
+        elif blocking_groups := [
+            self._last_group_by_resource[resource] for resource in resources if resource in self._last_group_by_resource
+        ]:
+            group = max(blocking_groups, key=lambda deferred: deferred.number)
         else:
             return False
-        place.proposals.append(proposal)
-        place.names += names
-        self._last_use.update(dict.fromkeys(names, place))
+        group.proposals.append(proposal)
+        group.resources += resources
+        self._last_group_by_resource.update(dict.fromkeys(resources, group))
         self.deferred_bytes += proposal.size_bytes
         return True
 
     def release(self, *, everything: bool = False) -> None:
-        """Enqueue the deferred proposals that the window has room for, oldest first."""
+        """Enqueue the deferred proposals that the window has room for, oldest first. ``everything`` ignores its limit."""
         while self._deferred and (everything or self._has_room(self._deferred[0].weight_bytes)):
             oldest = self._deferred.popleft()
-            for name in oldest.names:
-                if self._last_use.get(name) is oldest:
-                    del self._last_use[name]
-            self._enter(oldest.proposals[0], oldest.weight_bytes)
+            for resource in oldest.resources:
+                # If a later group uses the resource too, new writes must still wait for that one.
+                if self._last_group_by_resource.get(resource) is oldest:
+                    del self._last_group_by_resource[resource]
+            self._add_to_window(oldest.proposals[0], oldest.weight_bytes)
             for proposal in oldest.proposals:
                 self.deferred_bytes -= proposal.size_bytes
                 self._enqueue(proposal)
 
     def _has_room(self, weight_bytes: int) -> bool:
-        window_bytes = max(self._window_bytes, BULK_BYTES)
-        return len(self._released) < RELEASED_MIN or self._released_bytes + weight_bytes <= window_bytes
+        window_bytes = max(self._window_limit_bytes, BULK_BYTES)
+        return len(self._in_window) < RELEASED_MIN or self._in_window_bytes + weight_bytes <= window_bytes
 
-    def _enter(self, proposal: Proposal, weight_bytes: int) -> None:
-        self._released_bytes += weight_bytes
-        self._released[id(proposal)] = weight_bytes, self._now_ms(), self._released_bytes
+    def _add_to_window(self, proposal: Proposal, weight_bytes: int) -> None:
+        self._in_window_bytes += weight_bytes
+        self._in_window[id(proposal)] = weight_bytes, self._now_ms(), self._in_window_bytes
 
     def finished(self, proposal: Proposal) -> None:
         """Note that a proposal was answered, and adapt the window to the time that it took."""
         _, size_bytes, _, writer = proposal
-        if (pending_bytes := self._bytes_by_writer.pop(writer, 0) - size_bytes) > 0:
-            self._bytes_by_writer[writer] = pending_bytes
-        if self._released and id(proposal) in self._released:
-            weight_bytes, released_ms, fill_bytes = self._released.pop(id(proposal))
-            self._released_bytes -= weight_bytes
-            took_ms = max(self._now_ms() - released_ms, TARGET_MS / 2)  # so the window at most doubles
-            self._window_bytes = int(fill_bytes * TARGET_MS / took_ms)
+        if (pending_bytes := self._pending_bytes_by_writer.pop(writer, 0) - size_bytes) > 0:
+            self._pending_bytes_by_writer[writer] = pending_bytes
+        if self._in_window and id(proposal) in self._in_window:
+            weight_bytes, released_ms, fill_bytes = self._in_window.pop(id(proposal))
+            self._in_window_bytes -= weight_bytes
+            elapsed_ms = max(self._now_ms() - released_ms, TARGET_MS / 2)  # so the window at most doubles
+            self._window_limit_bytes = int(fill_bytes * TARGET_MS / elapsed_ms)
 
 
-def _items(call: Call) -> int:
+def _count_items(call: Call) -> int:
     """Return the number of keys in a call, or of words in a command on a collection."""
     call = unwrap_once(call)
     name = call[0]
     if name in BLOCKS:
-        return sum(map(_items, call[-1]))
+        return sum(map(_count_items, call[-1]))
     if name in collections.OPERATIONS:
         _, _, _, words, *_ = call
         return len(words)

@@ -119,6 +119,7 @@ class NodeConfig:
     redis_evictable: bool = True
 
     def __post_init__(self) -> None:
+        """Raise :class:`ConfigurationError` if a setting is invalid, or would expose the data to other hosts."""
         if not _ID.fullmatch(self.node_id):
             raise ConfigurationError(
                 f"The node id {self.node_id!r:.80} is invalid. Use 1 to 64 letters, digits, dots, dashes and underscores, "
@@ -127,23 +128,24 @@ class NodeConfig:
         if not self.data:
             raise ConfigurationError("The node needs a data folder. Pass --data DIR.")
         hosts = [self.host, *([self.redis[0]] if self.redis else [])]
-        exposed = next((host for host in hosts if not is_loopback(host)), None)
-        if self.secret is None and exposed is not None:
+        exposed_host = next((host for host in hosts if not is_loopback(host)), None)
+        if self.secret is None and exposed_host is not None:
             raise ConfigurationError(
-                f"The node will not listen on {exposed!r:.80} without a secret, because anyone could read and write its "
+                f"The node will not listen on {exposed_host!r:.80} without a secret, because anyone could read and write its "
                 "data. Set one with --secret-file or KEYSPACE_SECRET_FILE and give clients the same secret, or listen on "
                 "127.0.0.1."
             )
-        has_half_a_pair = bool(self.tls_cert) != bool(self.tls_key)
+        lacks_cert_or_key = bool(self.tls_cert) != bool(self.tls_key)
         has_authority = bool(self.tls_ca or self.tls_peer_ca)
-        if has_half_a_pair or (has_authority and not self.tls_cert):
+        if lacks_cert_or_key or (has_authority and not self.tls_cert):
             raise ConfigurationError(
                 "TLS needs both --tls-cert and --tls-key; --tls-ca is for clients' certificates, --tls-peer-ca for those of "
                 "nodes."
             )
-        self._check_without_secret()
+        self._check_ports_without_secret()
         _check_number("The port", self.port, 0, 65_535)
         _check_number("The number of connections", self.connections_max, 1, 1_000_000)
+        # These two are called only because they validate their settings.
         self.store_options()
         self.runtime_settings()
         self._check_cluster()
@@ -177,20 +179,26 @@ class NodeConfig:
                 "address of its host that they can reach."
             )
 
-    def _check_without_secret(self) -> None:
+    def _check_ports_without_secret(self) -> None:
+        """Refuse to expose the Kyoto and Tyrant ports to other hosts, because those protocols have no password."""
         if self.tls_ca:
             return  # clients authenticate with certificates
-        for word, place in (("kyoto", self.kyoto), ("tyrant", self.tyrant)):
-            if place is None:
+        for flag_name, address in (("kyoto", self.kyoto), ("tyrant", self.tyrant)):
+            if address is None:
                 continue
-            host, _ = place
+            host, _ = address
             if not is_loopback(host):
                 raise ConfigurationError(
-                    f"The node will not listen on {host!r:.80} for --{word}: that protocol has no secret, so anyone "
+                    f"The node will not listen on {host!r:.80} for --{flag_name}: that protocol has no secret, so anyone "
                     "could read and write the data. Use 127.0.0.1, or require client certificates with --tls-ca."
                 )
 
     def _check_cluster(self) -> None:
+        """Check the flags that concern a cluster.
+
+        ``--peer``, ``--join`` and ``--log`` exclude each other, the flags for etcd need ``--log``, and each peer needs
+        a name and an address of its own.
+        """
         if self.peers and self.join:
             raise ConfigurationError(
                 "--peer creates a cluster and --join joins an existing one. Pass only one of them."
@@ -232,6 +240,7 @@ class NodeConfig:
         )
         _check_number("The number of entries between snapshots", self.snapshot_entries, 100, 10**9)
         tick_ms = self.election_timeout_ms // TICKS_PER_ELECTION
+        # A leader waits for a stuck disk for at least one election timeout.
         stuck_ticks = max(STUCK_DISK_MS // tick_ms, TICKS_PER_ELECTION)
         try:
             raft = Config(
@@ -270,10 +279,10 @@ def parse_peer(text: str) -> tuple[str, str]:
 
 
 def _require_distinct(what: str, texts: Iterable[str]) -> None:
-    found = list(texts)
-    twice = sorted({text for text in found if found.count(text) > 1})
-    if twice:
-        raise ConfigurationError(f"The {what} of the nodes must differ: {', '.join(twice)} appears twice.")
+    all_texts = list(texts)
+    duplicates = sorted({text for text in all_texts if all_texts.count(text) > 1})
+    if duplicates:
+        raise ConfigurationError(f"The {what} of the nodes must differ: {', '.join(duplicates)} appears twice.")
 
 
 def _check_number(what: str, number: int, lowest: int, highest: int) -> None:

@@ -96,15 +96,15 @@ def address_of(membership: Membership, member_id: str) -> str | None:
 
 def addresses_of(membership: Membership) -> dict[str, str]:
     """Return the members' addresses, by member id."""
-    found: dict[str, str] = {}
+    addresses: dict[str, str] = {}
     for member_id, text in membership.info:
         try:
             address = json.loads(text).get("address")
         except (ValueError, AttributeError):
             continue
         if isinstance(address, str) and address:
-            found[member_id] = address
-    return found
+            addresses[member_id] = address
+    return addresses
 
 
 def read_identity(disk: Disk, name: str = IDENTITY_FILE) -> Identity | None:
@@ -117,20 +117,20 @@ def read_identity(disk: Disk, name: str = IDENTITY_FILE) -> Identity | None:
     if not disk.exists(name):
         return None
     try:
-        found = json.loads(read_file(disk, name))
+        fields = json.loads(read_file(disk, name))
     except ValueError as error:
         raise ForeignStore(f"{name} cannot be read: {error}. Is this the data folder of a node?") from error
-    if not isinstance(found, dict) or not isinstance(found.get("node"), str):
+    if not isinstance(fields, dict) or not isinstance(fields.get("node"), str):
         raise ForeignStore(f"{name} is not the identity of a node. Use another data folder.")
-    if found.get("format") == FORMAT_ALONE:
-        return Identity(found["node"])
-    if found.get("format") != FORMAT_CLUSTER:
+    if fields.get("format") == FORMAT_ALONE:
+        return Identity(fields["node"])
+    if fields.get("format") != FORMAT_CLUSTER:
         raise ForeignStore(
-            f"{name} has format {found.get('format')!r:.40}, but this release supports {FORMAT_ALONE} and "
+            f"{name} has format {fields.get('format')!r:.40}, but this release supports {FORMAT_ALONE} and "
             f"{FORMAT_CLUSTER}. Use the release that wrote it, or a newer one."
         )
     try:
-        return _from_fields(found)
+        return _from_fields(fields)
     except (KeyError, TypeError, ValueError, BadMessage) as error:
         raise ForeignStore(f"{name} is damaged: {error!r:.100}. It was not touched.") from error
 

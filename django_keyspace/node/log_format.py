@@ -33,9 +33,9 @@ def log_line(level: int, message: str, log_format: str) -> str:
     return _formatter(log_format).format(logging.LogRecord(_NODE, level, "", 0, "%s", (message,), None))
 
 
-def json_line(message: str, **more: object) -> str:
+def json_line(message: str, **extra_fields: object) -> str:
     """Return a line in the format of :class:`JsonFormatter`, with extra fields."""
-    return json.dumps(json.loads(log_line(logging.INFO, message, "json")) | more, ensure_ascii=False)
+    return json.dumps(json.loads(log_line(logging.INFO, message, "json")) | extra_fields, ensure_ascii=False)
 
 
 def _formatter(log_format: str) -> logging.Formatter:

@@ -21,9 +21,11 @@ def site_addresses(config: NodeConfig, listening_at: str, members: Members) -> l
     """Return the addresses for a site's ``LOCATION``: those of all voters, or that of a single node."""
     host, port = parse_listen(listening_at)
     # A certificate is issued for the configured name, not for the address that it resolves to.
-    own = config.advertise or format_address(socket.gethostname() if host in ("0.0.0.0", "::") else config.host, port)
+    own_address = config.advertise or format_address(
+        socket.gethostname() if host in ("0.0.0.0", "::") else config.host, port
+    )
     voters = [
-        own if node["name"] == config.node_id else node["address"]
+        own_address if node["name"] == config.node_id else node["address"]
         for node in members["nodes"]
         if node["role"] != "learner"
     ]
@@ -31,18 +33,22 @@ def site_addresses(config: NodeConfig, listening_at: str, members: Members) -> l
 
 
 def warn_about_loopback(config: NodeConfig, listening: socket.socket) -> None:
-    """Warn if a host's name has led to loopback, as Debian's hosts file arranges, unless all peers are there too."""
-    bound, port, *_ = listening.getsockname()
-    if is_loopback(config.host) or not is_loopback(bound):
+    """Warn if the node listens on loopback, although it was configured with another host name.
+
+    Debian's hosts file resolves a machine's own name like that. There is no warning if the node has peers, and they all
+    resolve to loopback too, since the whole cluster then runs on this host.
+    """
+    bound_host, port, *_ = listening.getsockname()
+    if is_loopback(config.host) or not is_loopback(bound_host):
         return
-    others = [*(address for _, address in config.peers), *config.join]
+    peer_addresses = [*(address for _, address in config.peers), *config.join]
     deadline_at_s = steady_s() + LOOKUPS_S
-    if not others or not all(_leads_to_loopback(address, deadline_at_s) for address in others):
+    if not peer_addresses or not all(_leads_to_loopback(address, deadline_at_s) for address in peer_addresses):
         logger.warning(
             "Other hosts cannot reach this node, because %s resolves to the loopback address %s here. Correct /etc/hosts, "
             "or use --listen 0.0.0.0:%d --advertise %s.",
             config.host,
-            bound,
+            bound_host,
             port,
             config.advertise or format_address(config.host, port),
         )

@@ -50,9 +50,9 @@ class RestartRisks:
 
     def warnings(self) -> list[str]:
         """Return warnings about the data folder and the scripts."""
-        return self._about_folder() + self._about_scripts()
+        return self._folder_warnings() + self._script_warnings()
 
-    def _about_folder(self) -> list[str]:
+    def _folder_warnings(self) -> list[str]:
         denied = next(filter(_is_unwritable, self._written_paths()), None)
         if denied is None:
             return []
@@ -70,15 +70,16 @@ class RestartRisks:
             paths += [self._folder / name for name in glob.glob(pattern, root_dir=self._folder)]
         return [*paths, store, *(store / name for name in _STORE_FILES)]
 
-    def _about_scripts(self) -> list[str]:
+    def _script_warnings(self) -> list[str]:
+        """Return a warning if the script files can no longer be read, or one for each loaded script that was deleted."""
         if not self._can_reread or not self._can_resolve_scripts():
             return []
         try:
-            current = read_sources(self._script_paths)
+            sources_on_disk = read_sources(self._script_paths)
         except ConfigurationError as error:
             return [f"A restart would fail. {error} Restore it, or remove it from the node's scripts and restart."]
-        names = {name for name, _ in current}
-        texts = {text for _, text in current}
+        names = {name for name, _ in sources_on_disk}
+        texts = {text for _, text in sources_on_disk}
         # A script that was only edited keeps its name, and one that was only renamed keeps its text.
         deleted = [name for name, text in self._sources if name not in names and text not in texts]
         return [

@@ -112,21 +112,24 @@ class WriteQueue:
             bytes_max: a lower limit for this group, unless a single proposal is larger.
         """
         group: list[Proposal] = []
-        calls = size_bytes = 0
+        call_count = size_bytes = 0
         waiting = self._waiting
         bytes_max = min(bytes_max, self._group_bytes_max)
-        while waiting and calls < self._group_calls_max:
+        while waiting and call_count < self._group_calls_max:
             proposal = waiting[0]
             if group and size_bytes + proposal.size_bytes > bytes_max:
                 break
             group.append(waiting.popleft())
-            calls += len(proposal.calls)
+            call_count += len(proposal.calls)
             size_bytes += proposal.size_bytes
         self.waiting_bytes -= size_bytes
         return group
 
     def deliver(self, proposals: Sequence[Proposal], results: list[Any]) -> None:
-        """Give each proposal of a group its share of the results. They are no longer pending."""
+        """Give each proposal of a group its share of the results, which are in the order of the group's calls.
+
+        The proposals are no longer pending afterwards, which may make room for deferred bulk writes.
+        """
         begin = 0
         for proposal in proposals:
             calls, size_bytes, done, _ = proposal

@@ -275,7 +275,7 @@ async def test_held_lock_or_ordering_sends_groups_to_the_store_thread() -> None:
 
 
 async def test_slow_group_moves_writes_to_the_store_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.node.commit_log.AWAY_S_MIN", 3_600.0)
+    monkeypatch.setattr("django_keyspace.node.commit_log.BACKOFF_S_MIN", 3_600.0)
     store = QuickStore()
     log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     store.slow_s = 0.02
@@ -286,7 +286,7 @@ async def test_slow_group_moves_writes_to_the_store_thread(monkeypatch: pytest.M
 
 
 async def test_inline_writes_resume_after_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("django_keyspace.node.commit_log.AWAY_S_MIN", 0.0)
+    monkeypatch.setattr("django_keyspace.node.commit_log.BACKOFF_S_MIN", 0.0)
     store = QuickStore()
     log = LocalLog(store, asyncio.get_running_loop(), may_write_inline=True)
     store.slow_s = 0.02

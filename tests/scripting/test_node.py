@@ -170,7 +170,7 @@ async def held(log: LocalLog) -> Hold:
 async def test_writes_wait_while_a_script_holds_the_log(store: Store, log: LocalLog) -> None:
     done: list[Any] = []
     log.propose([("clear", 0, True)], 100, done.append)
-    while not log._groups:
+    while not log._submitted_groups:
         await asyncio.sleep(0)
     first = await held(log)
     assert done  # the hold begins when no write is in flight
