@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from django_keyspace.operations import BY_KEY, WRITES, Call, named_keys
+from django_keyspace.operations import BY_KEY, DELETIONS, OPERATIONS, Call, named_keys
 
-_OVERWRITES: Final = (WRITES & BY_KEY) - {"touch", "set_expiry", "remove_expiry", "incr", "incr_float", "set_tagged"}
-"""The writes whose failure outdates their keys. A ``set_tagged`` fails as the ``set`` that it was planned for."""
+_OVERWRITES: Final = frozenset(name for name, row in OPERATIONS.items() if row.outdates)
+_DELETIONS_BY_KEY: Final = DELETIONS & BY_KEY
 
 Target = bytes | Call
 """A key, or the call that deletes a range."""
@@ -51,7 +51,7 @@ def _deletes(call: Call) -> bool:
     match call:
         case ("set", _, _, _, expire, _, *_) | ("set_many", _, _, expire, *_) | ("touch", _, _, expire):
             return bool(expire == 0)
-    return call[0] in ("delete", "remove", "delete_many")
+    return call[0] in _DELETIONS_BY_KEY
 
 
 def _renews(call: Call) -> bool:

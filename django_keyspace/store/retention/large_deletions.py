@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from django_keyspace.operations import BLOCKS, Call, named_keys, unwrap_once
+from django_keyspace.operations import BLOCKS, DELETIONS, Call, named_keys, unwrap_once
 from django_keyspace.store.pieces import size_of
 from django_keyspace.store.records.record import FLAGS_AT, Flag
 from django_keyspace.store.retention.leftovers import ROW_BYTES
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 LARGE_BYTES = 4 * 2**20
 """Freeing this much from a cold file takes a few tenths of a second."""
-DELETIONS: Final = frozenset({"prune", "clear", "delete", "delete_many", "remove"})
 _PAGED: Final = int(Flag.PAGED)
 
 
