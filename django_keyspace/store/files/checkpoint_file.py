@@ -77,12 +77,14 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
     descriptor = create_file(path)
     try:
         wait_for_lock(descriptor)
-        found = read_checkpoint(path)
-        if found is None or found == previous or found.transaction < checkpoint.transaction:
+        # Read it again under the lock. Overwrite it unless a concurrent writer has saved one that is at least as late.
+        current = read_checkpoint(path)
+        if current is None or current == previous or current.transaction < checkpoint.transaction:
             record = _RECORD.pack(FORMAT, *checkpoint)
             pwrite(descriptor, record + _CHECKSUM.pack(crc32(record)), 0)
         flock(descriptor, UNLOCK)  # a process that freezes in the sync must not block others
         sync_data(descriptor)
+        # The file may be new, so its name must become durable too.
         if previous is None:
             sync_folder(os.path.dirname(path))
     finally:
@@ -91,11 +93,11 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
 
 def wait_for_lock(descriptor: int) -> None:
     """Lock a file that other processes lock only briefly. Raises BlockingIOError after a bounded wait."""
-    ends_s = steady_s() + _LOCK_WAIT_S
+    deadline_s = steady_s() + _LOCK_WAIT_S
     while True:
         try:
             return flock(descriptor, LOCK_EXCLUSIVE)
         except BlockingIOError:
-            if steady_s() > ends_s:
+            if steady_s() > deadline_s:
                 raise
             time.sleep(0.001)

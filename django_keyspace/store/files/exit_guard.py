@@ -54,6 +54,7 @@ class ExitGuard:
         """Take a checkpoint of each store that needs one, within a time limit. Other threads may write meanwhile."""
         if not self._own_stores():
             return
+        # In a thread, so that the wait can end even if the disk hangs.
         thread = DaemonThread(target=self._take_checkpoints, name="keyspace-exit")
         try:
             thread.start()
@@ -88,9 +89,10 @@ def ends_without_notice() -> bool:
 
 @functools.cache
 def _wrap_exits() -> None:
+    """Replace the functions of ``os`` that end a process with wrappers that first take checkpoints. Runs only once."""
     for name in ("_exit", "execv", "execve"):
         original = getattr(os, name)
-        wrapper = _after_checkpoints(original)
+        wrapper = _wrap_with_checkpoints(original)
         # Pickle looks a function up by these two attributes.
         wrapper.__module__ = "os"
         wrapper.__qualname__ = name
@@ -99,8 +101,10 @@ def _wrap_exits() -> None:
             os.supports_fd.add(wrapper)
 
 
-def _after_checkpoints(leave: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(leave)
+def _wrap_with_checkpoints(exit_function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a wrapper that takes the pending checkpoints, and then calls ``os._exit`` or an ``exec`` function."""
+
+    @functools.wraps(exit_function)
     def wrapper(*arguments: Any, **keywords: Any) -> Any:
         try:
             exit_guard.before_exit()
@@ -108,7 +112,7 @@ def _after_checkpoints(leave: Callable[..., Any]) -> Callable[..., Any]:
             exit_guard.before_exit()
         finally:
             # Even after an interrupt: a forked child must not return into its parent's code.
-            leave(*arguments, **keywords)
+            exit_function(*arguments, **keywords)
 
     return wrapper
 

@@ -26,8 +26,8 @@ def node_url(path: str) -> str:
     """Return the address that the folder's node has announced, for a message. A stopped node gets a placeholder."""
     address = None
     with contextlib.suppress(OSError, ValueError):
-        facts = json.loads(read_file(os.path.join(path, NODE_LOCK_FILE)))
-        address = facts.get("address")
+        announcement = json.loads(read_file(os.path.join(path, NODE_LOCK_FILE)))
+        address = announcement.get("address")
     return f"keyspace://{address or 'HOST:PORT'}"
 
 

@@ -47,6 +47,7 @@ def write_back(path: str) -> None:
     try:
         for offset in range(0, os.fstat(descriptor).st_size, STEP_BYTES):
             if not write_back_range(descriptor, offset, STEP_BYTES):
+                # This system cannot write back a range, so sync the whole file at once.
                 sync_data(descriptor)
                 return
     finally:

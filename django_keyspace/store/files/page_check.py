@@ -3,6 +3,11 @@
 LMDB trusts its file: a page that is missing kills the process with SIGBUS, and a damaged one can be mistaken for a race
 with a writer forever. The checks here read the file with ``pread`` and raise ``lmdb.CorruptedError``, as LMDB does.
 
+The file begins with two *meta pages*, which commits overwrite in turn. Their content, called the *roots* here, leads to two
+B-trees: the list of free pages, and the unnamed *main* database, whose records lead to the trees of all other databases.
+An entry of a branch or leaf page is a *node*. A large value lies in adjacent *overflow* pages, to which its node refers.
+LMDB 0.9 writes version 1 of the format, and LMDB 1.0 version 3.
+
 A file may be shorter than its last page number says. LMDB never writes a page that is allocated and freed within one
 transaction, so only a page that the trees use has to be there.
 """
@@ -75,13 +80,14 @@ _LAYOUTS: Final = {
 def preset_page_size(path: str) -> None:
     """Create an empty data file if LMDB would choose another page size than ``LMDB_PAGE_BYTES``. Raises OSError.
 
-    LMDB 1.0 supports any page size, but its Python binding has no argument for it. An existing file keeps its own.
+    LMDB 1.0 supports any page size, but its Python binding has no argument for it. It obeys an existing file, though, so this
+    writes the two meta pages of a database without trees. An existing file keeps its own page size.
     """
     if LMDB_PAGE_BYTES == mmap.PAGESIZE:
         return
-    free = _DATABASE.pack(LMDB_PAGE_BYTES, _INTEGER_KEYS, 0, _NO_PAGE)
-    main = _DATABASE.pack(0, 0, 0, _NO_PAGE)
-    roots = _META.pack(_MAGIC, 3, free, main, _METAS - 1, 0)
+    free_list_record = _DATABASE.pack(LMDB_PAGE_BYTES, _INTEGER_KEYS, 0, _NO_PAGE)
+    main_record = _DATABASE.pack(0, 0, 0, _NO_PAGE)
+    roots = _META.pack(_MAGIC, 3, free_list_record, main_record, _METAS - 1, 0)
     pages = (_LAYOUTS[3].header.pack(number, 0, 0, _META_PAGE, 0, 0) + roots for number in range(_METAS))
     with open(create_file(path), "wb") as file:
         if not os.fstat(file.fileno()).st_size:
@@ -123,7 +129,7 @@ class LmdbFile:
         self._path = path
         self._file = open_file(path, os.O_RDONLY)
         try:
-            self._use(roots or self._latest_roots())
+            self._load_roots(roots or self._latest_roots())
         except BaseException:
             os.close(self._file)
             raise
@@ -135,29 +141,33 @@ class LmdbFile:
         os.close(self._file)
 
     def _latest_roots(self) -> bytes:
-        """Return the roots of the newer meta page, and learn the file's layout and page size from the first."""
-        start = self._read(0, 64)
-        version = next((version for version, layout in _LAYOUTS.items() if _has_magic(start, layout)), None)
+        """Return the roots in the newer of the two meta pages, after checking both.
+
+        This also sets ``_layout`` and ``page_bytes`` from the first meta page, since they are needed to find the second.
+        """
+        file_start = self._read(0, 64)
+        # The versions have page headers of different sizes, so the position of the magic number tells them apart.
+        version = next((version for version, layout in _LAYOUTS.items() if _has_magic(file_start, layout)), None)
         if version is None:
             raise lmdb.CorruptedError("the first page is not LMDB's")
         self._layout = _LAYOUTS[version]
-        first = self._read(self._layout.header.size, _META.size)
-        _, _, free, *_ = _META.unpack(first)
-        self.page_bytes: int = _DATABASE.unpack(free)[0]
+        first_roots = self._read(self._layout.header.size, _META.size)
+        _, _, free_list_record, *_ = _META.unpack(first_roots)
+        self.page_bytes: int = _DATABASE.unpack(free_list_record)[0]
         by_transaction: dict[int, bytes] = {}
-        for roots in (first, self.read_roots(1)):
-            magic, its_version, *_, transaction = _META.unpack(roots)
-            if magic != _MAGIC or its_version != version or self.page_bytes < 256:
+        for roots in (first_roots, self.read_roots(1)):
+            magic, roots_version, *_, transaction = _META.unpack(roots)
+            if magic != _MAGIC or roots_version != version or self.page_bytes < 256:
                 raise lmdb.CorruptedError("the meta pages are not LMDB's")
             by_transaction.setdefault(transaction, roots)
         return by_transaction[max(by_transaction)]
 
-    def _use(self, roots: bytes) -> None:
+    def _load_roots(self, roots: bytes) -> None:
         _, version, free, main, self.last_page, self.transaction = _META.unpack(roots)
         self._layout = _LAYOUTS[version]
         self.page_bytes, _, _, self._free_root = _DATABASE.unpack(free)
         self._main_root = _DATABASE.unpack(main)[3]
-        self._pages_there = self._length() // self.page_bytes
+        self._pages_in_file = self._file_size() // self.page_bytes
 
     @property
     def engine(self) -> int:
@@ -177,11 +187,13 @@ class LmdbFile:
 
     def check_length(self) -> None:
         """Check that the file has every page that is in use. Raises ``lmdb.CorruptedError`` if it was cut short."""
-        missing = self.last_page + 1 - self._pages_there
-        if missing <= 0:
+        missing_pages = self.last_page + 1 - self._pages_in_file
+        if missing_pages <= 0:
             return
-        free = sum(number >= self._pages_there for number in self._free_pages())
-        if free != missing:  # a page that is neither free nor in use is harmless, so check the trees
+        missing_free_pages = sum(number >= self._pages_in_file for number in self._free_pages())
+        if (
+            missing_free_pages != missing_pages
+        ):  # a page that is neither free nor in use is harmless, so check the trees
             self.check_all()
 
     def check_roots(self) -> None:
@@ -197,27 +209,30 @@ class LmdbFile:
             limit_s: stop after this many seconds. Each commit replaces the upper pages, so these show best whether a
                 state is still intact.
         """
-        ends_s = steady_s() + limit_s
+        deadline_s = steady_s() + limit_s
         examined = 0
         # The number of each page, and whether its tree has overflow pages.
         level = [(root, True) for root in (self._free_root, self._main_root) if root != _NO_PAGE]
         while level:
-            below: list[tuple[int, bool]] = []
+            next_level: list[tuple[int, bool]] = []
             for number, has_overflow in sorted(level):  # in file order
                 examined += 1
+                # More visits than pages means a cycle.
                 if examined > self.last_page:
                     raise lmdb.CorruptedError("a page leads back to itself")
-                if examined > _CHECKED_PAGES_MIN and steady_s() > ends_s:
+                if examined > _CHECKED_PAGES_MIN and steady_s() > deadline_s:
                     return
                 kind, page = self._page(number)
                 if kind == _BRANCH:
-                    below += [(child, has_overflow) for child in self._children(page)]
+                    next_level += [(child, has_overflow) for child in self._children(page)]
                 elif has_overflow:
+                    # The main database is marked as having overflow pages, so that its leaves lead on to the other trees.
                     self._check_overflow(page)
-                    below += self._databases(page)
+                    next_level += self._databases(page)
                 else:
-                    self._index(page)
-            level = below
+                    # Reading the positions checks them.
+                    self._node_positions(page)
+            level = next_level
 
     def sync(self) -> None:
         """Sync the file to disk. Raises ``lmdb.Error``."""
@@ -235,12 +250,12 @@ class LmdbFile:
             lmdb.CorruptedError: a page is missing or damaged.
         """
         for page in self._leaves(self._main_root):
-            for key, _, at, size in self._nodes(page):
-                yield key, page[at : at + size]
+            for key, _, position, size in self._nodes(page):
+                yield key, page[position : position + size]
 
     # ------------------------------------------------------------------------------------------------ pages
 
-    def _length(self) -> int:
+    def _file_size(self) -> int:
         return os.fstat(self._file).st_size
 
     def _read(self, position: int, size: int) -> bytes:
@@ -250,73 +265,85 @@ class LmdbFile:
         return data
 
     def _page(self, number: int, kinds: int = _BRANCH | _LEAF) -> tuple[int, bytes]:
-        """Return the type and content of a page that is in use."""
+        """Return the type and content of a page that is in use, after checking its header.
+
+        ``kinds`` has the bits of the types that the caller expects. Raises ``lmdb.CorruptedError``.
+        """
         if not _METAS <= number <= self.last_page:
             raise lmdb.CorruptedError(f"there is no page {number}")
         page = self._read(number * self.page_bytes, self.page_bytes)
-        stored, *transaction, _, flags, _, _ = self._layout.header.unpack_from(page)
+        # Only version 3 of the header has a transaction, so that list has one item or none.
+        stored_number, *transaction, _, flags, _, _ = self._layout.header.unpack_from(page)
         kind = flags & _KINDS
-        if stored != number or kind not in (_BRANCH, _LEAF, _OVERFLOW) or not kind & kinds:
+        if stored_number != number or kind not in (_BRANCH, _LEAF, _OVERFLOW) or not kind & kinds:
             raise lmdb.CorruptedError(f"page {number} is damaged")
         if self._layout.has_transactions and transaction[0] > self.transaction:
             raise lmdb.CorruptedError(f"page {number} is of a later transaction than the file")
         return kind, page
 
     def _leaves(self, root: int) -> Iterator[bytes]:
-        """The leaf pages of a tree, in order."""
-        waiting = [root] if root != _NO_PAGE else []
+        """Yield the leaf pages of a tree, in key order."""
+        stack = [root] if root != _NO_PAGE else []
         examined = 0
-        while waiting:
+        while stack:
             examined += 1
             if examined > self.last_page:
                 raise lmdb.CorruptedError("a page leads back to itself")
-            kind, page = self._page(waiting.pop())
+            kind, page = self._page(stack.pop())
             if kind == _LEAF:
                 yield page
             else:
-                waiting += reversed(self._children(page))
+                stack += reversed(self._children(page))
 
     def _children(self, page: bytes) -> list[int]:
+        """Return the page numbers of a branch's children. A branch node keeps the number in its size and its flags."""
         return [low | high << 32 for _, high, _, low in self._nodes(page)]
 
     def _value(self, page: bytes, flags: int, position: int, size: int) -> bytes:
         if flags & _IN_OVERFLOW:
-            return self._read(self._overflow(page, position, size) * self.page_bytes + self._layout.header.size, size)
-        return self._part(page, position, size)
+            return self._read(
+                self._first_overflow_page(page, position, size) * self.page_bytes + self._layout.header.size, size
+            )
+        return self._slice_of(page, position, size)
 
-    def _index(self, page: bytes) -> tuple[int, ...]:
-        """The stored position of each node of a branch or leaf page."""
+    def _node_positions(self, page: bytes) -> tuple[int, ...]:
+        """Return the stored position of each node of a branch or leaf page, after checking that they lie within the page.
+
+        The array of positions follows the header. Then comes free space, from ``lower`` to ``upper``, and then the nodes. All
+        stored positions are relative to the layout's ``offset``.
+        """
         *_, lower, upper = self._layout.header.unpack_from(page)
-        start = self._layout.header.size
+        header_bytes = self._layout.header.size
         offset = self._layout.offset
-        count = (lower + offset - start) // 2  # two bytes for each position, from the header to the free space
+        count = (lower + offset - header_bytes) // 2  # two bytes for each position, from the header to the free space
         has_valid_free_space = lower <= upper and upper + offset <= len(page)
         if count < 0 or not has_valid_free_space:
             raise lmdb.CorruptedError("a page's index is damaged")
-        positions = struct.unpack_from(f"={count}H", page, start)
+        positions = struct.unpack_from(f"={count}H", page, header_bytes)
         if max(positions, default=0) + offset + _NODE.size > len(page):
             raise lmdb.CorruptedError("a page's index is damaged")
         return positions
 
     def _nodes(self, page: bytes) -> list[Node]:
-        """Return the nodes of a branch or leaf page."""
+        """Return the nodes of a branch or leaf page, each as ``(key, flags, position of the value, size of the value)``."""
         offset = self._layout.offset
         pads_keys = self._layout.has_transactions
         unpack = _NODE.unpack_from
         header_bytes = _NODE.size
         nodes = []
-        for position in self._index(page):
+        for position in self._node_positions(page):
             size, flags, key_bytes = unpack(page, position + offset)
-            start = position + offset + header_bytes
-            end = start + key_bytes
-            nodes.append((page[start:end], flags, end + (key_bytes & pads_keys), size))
+            key_start = position + offset + header_bytes
+            key_end = key_start + key_bytes
+            # In version 3, a key of odd length is followed by one byte of padding.
+            nodes.append((page[key_start:key_end], flags, key_end + (key_bytes & pads_keys), size))
         return nodes
 
     def _databases(self, page: bytes) -> Iterator[tuple[int, bool]]:
         """Return the root of each database whose record is in a leaf page, and whether it has overflow pages."""
         for _, flags, position, _ in self._nodes(page):
             if flags & _IS_DATABASE:
-                overflow_pages, root = _OVERFLOW_PAGES_AND_ROOT.unpack(self._part(page, position, _DATABASE.size))
+                overflow_pages, root = _OVERFLOW_PAGES_AND_ROOT.unpack(self._slice_of(page, position, _DATABASE.size))
                 if root != _NO_PAGE:
                     yield root, overflow_pages > 0
 
@@ -324,18 +351,18 @@ class LmdbFile:
         """Check the pages of the values that do not fit into a leaf page."""
         for _, flags, position, size in self._nodes(page):
             if flags & _IN_OVERFLOW:
-                self._overflow(page, position, size)
+                self._first_overflow_page(page, position, size)
 
-    def _overflow(self, page: bytes, position: int, size: int) -> int:
+    def _first_overflow_page(self, page: bytes, position: int, size: int) -> int:
         """Return the first page of an overflow value, after checking that all its pages exist."""
-        number = int(_NUMBER.unpack(self._part(page, position, _NUMBER.size))[0])
+        number = int(_NUMBER.unpack(self._slice_of(page, position, _NUMBER.size))[0])
         *_, low, high = self._layout.header.unpack_from(self._page(number, _OVERFLOW)[1])
         pages = low | high << 16  # a shorter value may have replaced a longer one
-        if number + pages > self._pages_there or pages * self.page_bytes < size:
+        if number + pages > self._pages_in_file or pages * self.page_bytes < size:
             raise lmdb.CorruptedError(f"the file ends within the value that begins at page {number}")
         return number
 
-    def _part(self, page: bytes, position: int, size: int) -> bytes:
+    def _slice_of(self, page: bytes, position: int, size: int) -> bytes:
         part = page[position : position + size]
         if len(part) != size:
             raise lmdb.CorruptedError("a value reaches over the end of its page")

@@ -1,7 +1,8 @@
 """Drops the evictable records of a store that was rolled back: hides them at once, then deletes them in slices.
 
 The lost writes may have invalidated any evictable record. Recovery raises the store's revision, and saves it as the *cutoff* in a
-progress record. While that record exists, transactions show older evictable records as expired, so operations need no special
+*progress record*, along with the database and key at which the deletion continues. An evictable record with a revision below the
+cutoff is *dropped*. While the progress record exists, transactions show dropped records as expired, so operations need no special
 case. The meta record has format 2 meanwhile: earlier releases would serve those records, and refuse the store instead.
 """
 
@@ -35,7 +36,10 @@ def start_recovery(context: WriteContext) -> None:
 
 
 def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
-    """Delete the next dropped records. The environment must have all of the store's databases open.
+    """Delete the next dropped records, and save where to continue. The environment must have all databases open.
+
+    The slice ends after about ``records_max`` deletions, or when the transaction is out of time. Skipping a record counts as
+    a tenth of a deletion.
 
     Returns:
         The new progress record, or None if the recovery is complete.
@@ -44,27 +48,27 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
     progress = txn.get(PROGRESS_KEY)
     if progress is None:
         return None
-    cutoff, first = _PROGRESS.unpack_from(progress)
+    cutoff, first_database = _PROGRESS.unpack_from(progress)
     context.changed = True
     visits_left = records_max * _VISITS_PER_DELETE
     for database in sorted(evictable_counts(txn, context.environment)):
-        if database < first:
+        if database < first_database:
             continue
         cursor = txn.cursor(context.databases[database])
-        start = progress[_PROGRESS.size :] if database == first else b""
-        found = cursor.set_range(start) if start else cursor.first()
-        while found and (key := cursor.key()):
+        start_key = progress[_PROGRESS.size :] if database == first_database else b""
+        has_record = cursor.set_range(start_key) if start_key else cursor.first()
+        while has_record and (key := cursor.key()):
             if visits_left <= 0:
                 progress = _PROGRESS.pack(cutoff, database) + key
                 txn.put(PROGRESS_KEY, progress)
                 return bytes(progress)
             if _is_dropped(record := cursor.value(), cutoff):
-                touched = context.touched  # each piece counts as a record
+                touched_before = context.touched  # each piece counts as a record
                 context.account_drop(database, key, record)
-                found = cursor.delete()
-                visits_left -= _VISITS_PER_DELETE * (context.touched - touched)
+                has_record = cursor.delete()
+                visits_left -= _VISITS_PER_DELETE * (context.touched - touched_before)
             else:
-                found = cursor.next()
+                has_record = cursor.next()
                 visits_left -= 1
             if context.is_out_of_time():
                 visits_left = 0
@@ -125,7 +129,7 @@ class _Mask:
             raise AttributeError(name)
         return getattr(self.raw, name)
 
-    def _masked(self, record: Any) -> Any:
+    def _expire_if_dropped(self, record: Any) -> Any:
         if not record or not _is_dropped(record, self._recovery.cutoff):
             return record
         *start, _, bucket = unpack_header(record)
@@ -140,7 +144,7 @@ class MaskedTransaction(_Mask):
     def get(self, key: bytes, default: Any = None, db: Any = None) -> Any:
         """Return the value of a key."""
         record = self.raw.get(key, default, db)
-        return self._masked(record) if db in self._recovery.handles else record
+        return self._expire_if_dropped(record) if db in self._recovery.handles else record
 
     def cursor(self, db: Any = None) -> Any:
         """Return a cursor over a database."""
@@ -152,13 +156,13 @@ class _MaskedCursor(_Mask):
     _FORWARDED = ("close", "delete", "first", "key", "last", "next", "prev", "put", "putmulti", "set_key", "set_range")
 
     def value(self) -> Any:
-        return self._masked(self.raw.value())
+        return self._expire_if_dropped(self.raw.value())
 
     def get(self, key: bytes, default: Any = None) -> Any:
-        return self._masked(self.raw.get(key, default))
+        return self._expire_if_dropped(self.raw.get(key, default))
 
     def pop(self, key: bytes) -> Any:
-        return self._masked(self.raw.pop(key))
+        return self._expire_if_dropped(self.raw.pop(key))
 
     def iternext(self, keys: bool = True, values: bool = True) -> Iterator[Any]:
         return self._rows(self.raw.iternext(keys, values), keys, values)
@@ -171,4 +175,8 @@ class _MaskedCursor(_Mask):
     def _rows(self, rows: Iterator[Any], keys: bool, values: bool) -> Iterator[Any]:
         if not values:
             return rows
-        return ((key, self._masked(record)) for key, record in rows) if keys else map(self._masked, rows)
+        return (
+            ((key, self._expire_if_dropped(record)) for key, record in rows)
+            if keys
+            else map(self._expire_if_dropped, rows)
+        )

@@ -1,4 +1,9 @@
-"""Verifies the checksums of all values, and of the pages of all collections, in a data file."""
+"""Verifies the checksums of all values, and of the pages of all collections, in a data file.
+
+A record with the flag ``PAGED`` has its data in rows of a separate table: the pages of a large collection, or the pieces of a
+large value, whose record is a *stub*. These rows lie under an *address*, and an owner row names the key that they belong to.
+The *catalogue* is LMDB's unnamed database, which has an entry for the tree of each table.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,9 @@ _EVICTABLE = int(Flag.EVICTABLE)
 def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
     """Return the database and key of each damaged value or collection, and whether all of them are evictable.
 
+    The flags of a damaged record cannot be trusted. So the second result compares the number of intact non-evictable records
+    with the number that the catalogue has recorded.
+
     Raises:
         DamagedStore: a tree is damaged.
     """
@@ -40,9 +48,9 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
         catalogue = dict(file.main_records())
         if META_KEY not in catalogue:
             raise DamagedStore(_DAMAGED)
-        owners, sizes, checksums = _pages_and_pieces(_all_rows(file, pages_tree(catalogue)))
+        owners, page_sizes, piece_checksums = _summarize_pages(_all_rows(file, pages_tree(catalogue)))
         damaged = []
-        kept = 0
+        intact_non_evictable = 0
         for database, tree in record_trees(catalogue).items():
             for key, record in _all_rows(file, tree):
                 if record is None or not _matches_checksum(record):
@@ -52,17 +60,18 @@ def damaged_keys(file: DamagedFile) -> tuple[list[tuple[int, bytes]], bool]:
                     address = pages.address_of(database, pages.id_of(record))
                     if pieces.is_stub(record):
                         _, _, checksum = content_of(pieces.fingerprint_of(record))
-                        is_intact = checksums[address] == checksum
+                        is_intact = piece_checksums[address] == checksum
                     else:
-                        is_intact = len(record) + sizes[address] == size_of(record)
+                        # Each page has its own checksum, and only the intact ones count towards the size.
+                        is_intact = len(record) + page_sizes[address] == size_of(record)
                     # Pages that another key owns, or none, are no damage: an earlier release has copied the record alone.
                     if owners.get(address) == key and not is_intact:
                         damaged.append((database, key))
                         continue
-                kept += not record[FLAGS_AT] & _EVICTABLE
+                intact_non_evictable += not record[FLAGS_AT] & _EVICTABLE
     except (lmdb.CorruptedError, struct.error) as error:
         raise DamagedStore(_DAMAGED) from error
-    return damaged, kept == kept_counts(catalogue).total()  # a damaged record's own flags prove nothing
+    return damaged, intact_non_evictable == kept_counts(catalogue).total()
 
 
 def _matches_checksum(record: bytes) -> bool:
@@ -73,17 +82,22 @@ def _matches_checksum(record: bytes) -> bool:
 
 
 def _all_rows(file: DamagedFile, tree: bytes) -> Iterator[Row]:
+    """Yield the rows of a tree. Afterwards, raises DamagedStore if a page was unreadable or the number of rows is wrong."""
     gaps: list[KeyRange] = []
-    missing = entries_of(tree)
-    for row in file.rows(tree, gaps) if missing else ():
-        missing -= 1
+    rows_left = entries_of(tree)
+    for row in file.rows(tree, gaps) if rows_left else ():
+        rows_left -= 1
         yield row
-    if gaps or missing:
+    if gaps or rows_left:
         raise DamagedStore(_DAMAGED)
 
 
-def _pages_and_pieces(rows: Iterator[Row]) -> tuple[dict[bytes, bytes | None], Counter[bytes], Counter[bytes]]:
-    """Return the key that owns each address, the size of the intact pages there, and the checksum of all its rows."""
+def _summarize_pages(rows: Iterator[Row]) -> tuple[dict[bytes, bytes | None], Counter[bytes], Counter[bytes]]:
+    """Read the table of pages and pieces, and return three mappings by address.
+
+    They have the key of the owner, the total size of the intact collection pages, and the running checksum of all rows. The
+    size serves to verify a collection, and the checksum a value in pieces.
+    """
     owners = {}
     sizes = Counter[bytes]()
     checksums = Counter[bytes]()

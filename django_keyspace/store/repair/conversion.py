@@ -1,6 +1,8 @@
 """Rewrites a data file for this system's version of LMDB, so that backups and folders move between Windows and other systems.
 
-Windows uses LMDB 0.9, and the others use 1.0. The records are the same in both, but the pages are not.
+Windows uses LMDB 0.9, and the others use 1.0; ``engine`` is the major version. The records are the same in both, but the pages
+are not, and 0.9 allows only shorter keys. LMDB's unnamed *main* database lists the named ones, and also holds the store's own
+records, whose keys begin with a zero byte.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def convert_if_foreign(folder: Folder) -> None:
         lmdb.Error, OSError: the file is damaged, or the disk is full. The data file is unchanged.
     """
     path = folder.file(DATA_FILE)
-    new = folder.file(DATA_FILE + NEW_SUFFIX)
+    new_path = folder.file(DATA_FILE + NEW_SUFFIX)
     with LmdbFile(path) as file:
         if file.engine == LMDB_ENGINE or folder.is_in_use():
             return
@@ -55,29 +57,34 @@ def convert_if_foreign(folder: Folder) -> None:
         engine = file.engine
         size_bytes = file.size_bytes
         file.sync()
-    _discard(new)
+    _remove_if_exists(new_path)
     try:
-        preset_page_size(new)
-        _copy(folder.path, engine, new, [name.rstrip(b"\0") for name in main if name[0]], size_bytes)
-        give_to_owner(new)
+        preset_page_size(new_path)
+        # Keys that begin with a zero byte are the store's own records. The others name its databases.
+        _copy_databases(folder.path, engine, new_path, [name.rstrip(b"\0") for name in main if name[0]], size_bytes)
+        give_to_owner(new_path)
         if not folder.is_recovering:
             folder.mark_clean()  # both files are synced, and the checkpoint does not apply to the new one
-        _discard(folder.file(READERS_FILE))
-        replace_file(new, path)
-        _discard(folder.file(CHECKPOINT_FILE))
+        # The reader table belongs to the old file.
+        _remove_if_exists(folder.file(READERS_FILE))
+        replace_file(new_path, path)
+        _remove_if_exists(folder.file(CHECKPOINT_FILE))
         sync_folder(folder.path)
     finally:
-        _discard(new)
+        _remove_if_exists(new_path)
     logger.info("The data file of %s came from another system and was converted for %s.", folder.path, SYSTEM)
 
 
-def _discard(path: str) -> None:
+def _remove_if_exists(path: str) -> None:
     with contextlib.suppress(FileNotFoundError):
         remove_file(path)
 
 
-def _copy(folder: str, engine: int, path: str, names: list[bytes], size_bytes: int) -> None:
-    """Copy all databases of a folder, which ``engine`` has written, into a new, synced file."""
+def _copy_databases(folder: str, engine: int, path: str, names: list[bytes], size_bytes: int) -> None:
+    """Copy the data file in ``folder``, which LMDB ``engine`` has written, into a new, synced file at ``path``.
+
+    ``names`` are its named databases, and ``size_bytes`` is the initial size of the map.
+    """
     options: dict[str, Any] = {"subdir": False, "lock": False, "max_dbs": len(names), "map_size": size_bytes}
     with (
         lmdb.open(os.path.join(folder, DATA_FILE), readonly=True, lib_version=engine, **options) as source,
@@ -85,12 +92,14 @@ def _copy(folder: str, engine: int, path: str, names: list[bytes], size_bytes: i
     ):
         handles = {name: source.open_db(name, create=False) for name in names}
         with source.begin() as txn:
+            # The store's own records, except the stamp, which refers to the commits of the old file.
             rows = [(key, value) for key, value in txn.cursor() if key.startswith(b"\0") and key != STAMP_KEY]
-            _write(target, None, rows)
+            _append_rows(target, None, rows)
             for name, handle in handles.items():
-                for rows in _batches(_fitting(folder, name, txn.cursor(handle))):
-                    _write(target, name, rows)
+                for rows in _batches(_rows_within_key_limit(folder, name, txn.cursor(handle))):
+                    _append_rows(target, name, rows)
         size_bytes = (target.info()["last_pgno"] + 1) * target.stat()["psize"]
+    # Keep only the allocated pages. On Windows, the file is as long as its map.
     os.truncate(path, size_bytes)
     descriptor = open_file(path, os.O_RDWR)
     try:
@@ -99,24 +108,28 @@ def _copy(folder: str, engine: int, path: str, names: list[bytes], size_bytes: i
         os.close(descriptor)
 
 
-def _fitting(folder: str, name: bytes, rows: Iterable[Row]) -> Iterator[Row]:
-    """Yield the rows of a database without the evictable records whose keys are too long, and without their deadlines."""
+def _rows_within_key_limit(folder: str, name: bytes, rows: Iterable[Row]) -> Iterator[Row]:
+    """Yield the rows of the database ``name``, without the evictable records whose keys are too long for this system.
+
+    Their entries in the deadline index are left out too. Raises StorageError for a long key that must not be dropped.
+    """
+    # Records are in "database0", "models0" and so on. The other databases are indexes.
     holds_records = name[-1:].isdigit()
     for key, value in rows:
         if holds_records and len(key) > STORED_KEY_BYTES_MAX:
             if value[1] & Flag.EVICTABLE:
                 continue
-            raise _too_long(folder, MODELS_BASE if name.startswith(b"models") else 0, key)
+            raise _long_key_error(folder, MODELS_BASE if name.startswith(b"models") else 0, key)
         if name == b"deadlines" and len(key) - ENTRY_BYTES > STORED_KEY_BYTES_MAX:
             continue
         if name == b"overlay" and key.startswith(b"n"):  # an expiry by name, which is never dropped
             named_key = key[_NAME_BYTES:]
             if len(named_key) > STORED_KEY_BYTES_MAX:
-                raise _too_long(folder, 0, named_key)
+                raise _long_key_error(folder, 0, named_key)
         yield key, value
 
 
-def _too_long(folder: str, database: int, key: bytes) -> StorageError:
+def _long_key_error(folder: str, database: int, key: bytes) -> StorageError:
     return StorageError(
         f"The data of {folder} cannot be used on {SYSTEM}. {describe_long_key(database, key)} Nothing was changed. "
         "Delete that record on Linux and copy the data again, or use a node on Linux."
@@ -137,7 +150,7 @@ def _batches(rows: Iterator[Row]) -> Iterator[list[Row]]:
     yield batch
 
 
-def _write(target: lmdb.Environment, name: bytes | None, rows: list[Row]) -> None:
+def _append_rows(target: lmdb.Environment, name: bytes | None, rows: list[Row]) -> None:
     """Append sorted rows to a database, and grow the map as needed."""
     while True:
         try:

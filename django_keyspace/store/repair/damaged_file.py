@@ -1,7 +1,12 @@
 """Reads what is left of a damaged LMDB file, without mapping it.
 
-A record's checksum does not cover its key, so an intact value may still be another key's. After a power cut, a stale leaf can
-point to an overflow page that was reused, and a torn leaf can join one version's key to another version's value.
+The *catalogue* is LMDB's unnamed database. It has the store's meta record, and an entry with the root of each other database's
+B-tree. A *node* is an entry of a page: ``(key, flags, position of the value, size of the value)``. A large value is in
+*overflow* pages, and its node has a link to them. A *gap* is a range of keys whose pages could not be read.
+
+After a power cut, a page can be *stale* (from an earlier commit) or *torn* (with sectors from different commits). A record's
+checksum does not cover its key, so an intact value may still be another key's: a stale leaf can point to an overflow page that
+was reused, and a torn leaf can join one version's key to another version's value.
 """
 
 from __future__ import annotations
@@ -51,18 +56,19 @@ class DamagedFile(LmdbFile):
     """A data file whose readers skip damaged pages. Takes the arguments of :class:`LmdbFile`.
 
     Attributes:
-        may_be_stale: pages may be of different commits. Format 1 then cannot tell whose an overflow value is.
+        may_be_stale: pages may be of different commits. LMDB 0.9's format then cannot tell whose an overflow value is.
         may_be_torn: the sectors of one page may be of different commits.
         unattributed: the keys whose values were withheld, because they may be those of other keys.
     """
 
     def __init__(self, path: str, roots: bytes | None = None) -> None:
         super().__init__(path, roots)
-        self._linked: set[int] = set()
+        self._reachable_pages: set[int] = set()
         self.may_be_stale = self.may_be_torn = False
         self.unattributed: set[bytes] = set()
 
     def _latest_roots(self) -> bytes:
+        """Like the inherited method, but if the meta pages are unreadable, return roots without trees, so that a scan works."""
         try:
             return super()._latest_roots()
         except lmdb.CorruptedError:
@@ -71,12 +77,15 @@ class DamagedFile(LmdbFile):
             return _META.pack(_MAGIC, 3, empty, empty, _NO_PAGE, _NO_PAGE)
 
     def catalogue(self) -> tuple[dict[bytes, bytes], bool]:
-        """Return the records of the unnamed database, and False if they had to be found by scanning."""
+        """Return the records of the catalogue, and whether the meta page has led to them.
+
+        If it has not, the file is scanned for versions of the catalogue, and the one with the highest revision is returned.
+        """
         with contextlib.suppress(lmdb.CorruptedError):
             records = dict(self.main_records())
             if META_KEY in records:
                 return records, True
-        self._ignore_meta_page()
+        self._distrust_meta_page()
         return max(self.catalogues(), key=lambda records: records[META_KEY][11:3:-1], default={}), False  # by revision
 
     def catalogues(self) -> Iterator[dict[bytes, bytes]]:
@@ -84,7 +93,7 @@ class DamagedFile(LmdbFile):
         for page in self._all_leaves(set()):
             with contextlib.suppress(lmdb.CorruptedError):
                 if META_KEY in page:
-                    records = {key: page[at : at + size] for key, _, at, size in self._nodes(page)}
+                    records = {key: page[position : position + size] for key, _, position, size in self._nodes(page)}
                     if META_KEY in records:
                         yield records
 
@@ -100,31 +109,38 @@ class DamagedFile(LmdbFile):
             yield from chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, set()))
 
     def _walk(
-        self, number: int, depth: int, keys: KeyRange, gaps: list[KeyRange], seen: set[int]
+        self, number: int, depth: int, key_range: KeyRange, gaps: list[KeyRange], visited: set[int]
     ) -> Iterator[list[Row]]:
-        """Yield the rows of each intact leaf at or below a page."""
+        """Yield the rows of each intact leaf at or below page ``number``.
+
+        Arguments:
+            depth: the number of levels that the parent expects from here down; 1 for a leaf.
+            key_range: the keys that the parent assigns to this page, as (first, after the last).
+            gaps: receives the key range of each page that is damaged, or does not fit these expectations.
+            visited: the pages of this walk so far, which guards against cycles.
+        """
         try:
             kind, page = self._page(number)
             nodes = self._nodes(page)
-            found = [node[0] for node in nodes]
+            page_keys = [node[0] for node in nodes]
             if kind != _LEAF:
-                found[:1] = keys[:1]  # a branch page does not store its first key
-            bounds = [keys[0], *found, keys[1]]
+                page_keys[:1] = key_range[:1]  # a branch page does not store its first key
+            bounds = [key_range[0], *page_keys, key_range[1]]
             # A page that was reused for something else rarely has both the expected kind and the expected keys.
             is_expected_kind = depth == 1 if kind == _LEAF else depth > 1
-            is_ours = is_expected_kind and bounds == sorted(bounds)
+            is_plausible = is_expected_kind and bounds == sorted(bounds)
         except lmdb.CorruptedError:
-            is_ours = False
-        if not is_ours or number in seen:
-            gaps.append(keys)
+            is_plausible = False
+        if not is_plausible or number in visited:
+            gaps.append(key_range)
             return
-        seen.add(number)
-        self._linked.add(number)
+        visited.add(number)
+        self._reachable_pages.add(number)
         if kind == _LEAF:
             yield self._rows(page, nodes)
         else:
-            for child, low, high in zip(self._children(page), found, bounds[2:], strict=False):
-                yield from self._walk(child, depth - 1, (low, high), gaps, seen)
+            for child, low, high in zip(self._children(page), page_keys, bounds[2:], strict=False):
+                yield from self._walk(child, depth - 1, (low, high), gaps, visited)
 
     def scan(self, *, skips_free: bool) -> Iterator[list[Row]]:
         """Yield the rows of each leaf page in the file, reachable or not.
@@ -134,39 +150,47 @@ class DamagedFile(LmdbFile):
         """
         skipped = set()
         if skips_free:
-            skipped |= self._linked
+            skipped |= self._reachable_pages
             with contextlib.suppress(lmdb.CorruptedError, struct.error):
                 skipped.update(self._free_pages())
-        self._ignore_meta_page()
+        self._distrust_meta_page()
         for page in self._all_leaves(skipped):
             with contextlib.suppress(lmdb.CorruptedError):
                 yield self._rows(page, self._nodes(page))
 
-    def _ignore_meta_page(self) -> None:
-        # The meta page may be older than other pages.
-        self.last_page = self._pages_there
+    def _distrust_meta_page(self) -> None:
+        """Accept pages of any number and any transaction from now on, because the meta page may be older than they are."""
+        self.last_page = self._pages_in_file
         self.transaction = _NO_PAGE
 
     def _all_leaves(self, skipped: set[int]) -> Iterator[bytes]:
-        for number in range(_METAS, self._pages_there):
+        for number in range(_METAS, self._pages_in_file):
             if number not in skipped:
                 with contextlib.suppress(lmdb.CorruptedError):
                     page = self._read(number * self.page_bytes, self.page_bytes)
-                    stored, *_, flags, _, _ = self._layout.header.unpack_from(page)
-                    if stored == number and flags & _KINDS == _LEAF:
+                    stored_number, *_, flags, _, _ = self._layout.header.unpack_from(page)
+                    if stored_number == number and flags & _KINDS == _LEAF:
                         yield page
 
     def _rows(self, page: bytes, nodes: list[Node]) -> list[Row]:
+        """Return the keys and values of a leaf page. A value is None if it cannot be read, or may be another key's.
+
+        That is suspected if the key is out of order with its neighbors, or fails :meth:`_belongs_to_key`. Such keys are
+        added to :attr:`unattributed`.
+        """
+        # The lowest and the highest possible key serve as neighbors at both ends.
         keys = [ALL_KEYS[0], *[node[0] for node in nodes], ALL_KEYS[1]]
         rows: list[Row] = []
         trusted_bytes = 0 if self.may_be_torn else len(page)
-        for before, (key, flags, at, size), after in zip(keys, nodes, keys[2:], strict=False):
-            if not flags and at + size <= trusted_bytes and before < key < after:
-                rows.append((key, page[at : at + size]))  # Fast path: saves a backup three calls for each small value.
+        for previous_key, (key, flags, position, size), next_key in zip(keys, nodes, keys[2:], strict=False):
+            if not flags and position + size <= trusted_bytes and previous_key < key < next_key:
+                rows.append(
+                    (key, page[position : position + size])
+                )  # Fast path: saves a backup three calls for each small value.
                 continue
             try:
-                value: bytes | None = self._value(page, flags, at, size)
-                if not (before < key < after and self._belongs_to_key(page, key, flags, at)):
+                value: bytes | None = self._value(page, flags, position, size)
+                if not (previous_key < key < next_key and self._belongs_to_key(page, key, flags, position)):
                     self.unattributed.add(key)
                     value = None
             except lmdb.CorruptedError:
@@ -175,24 +199,30 @@ class DamagedFile(LmdbFile):
         return rows
 
     def _belongs_to_key(self, page: bytes, key: bytes, flags: int, position: int) -> bool:
-        # A sector must hold both the key and what identifies the value: its checksum, or its link.
-        first = position - len(key) - 1
-        last = position + (_OVERFLOW_LINK.size if flags & _IN_OVERFLOW else _CHECKSUM_END) - 1
-        if self.may_be_torn and first // _SECTOR_BYTES != last // _SECTOR_BYTES:
+        """Return whether the value at ``position`` in a leaf page can be trusted to be this key's."""
+        # A disk writes each sector atomically. So in a torn page, one sector must hold both the key and what identifies the
+        # value: its checksum, or its link to overflow pages.
+        first_byte = position - len(key) - 1
+        last_byte = position + (_OVERFLOW_LINK.size if flags & _IN_OVERFLOW else _CHECKSUM_END) - 1
+        if self.may_be_torn and first_byte // _SECTOR_BYTES != last_byte // _SECTOR_BYTES:
             return False
         if not flags & _IN_OVERFLOW:
             return True
         if not self._layout.has_transactions:
+            # LMDB 0.9 does not record when an overflow page was written, so a reused one would go unnoticed.
             return not self.may_be_stale
-        link = self._part(page, position, _OVERFLOW_LINK.size)
+        # The link and the overflow page both begin with the page number and the transaction. They differ after a reuse.
+        link = self._slice_of(page, position, _OVERFLOW_LINK.size)
         return link == self._read(_OVERFLOW_LINK.unpack(link)[0] * self.page_bytes, len(link))
 
     def is_of_one_commit(self, databases: Iterable[bytes]) -> bool:
         """Return whether nothing suggests that a write was lost. Call this before :meth:`scan`.
 
-        The trees must be complete, and so must those of the commit before, whose pages LMDB has not reused yet.
+        The trees of ``databases``, which are entries of the catalogue, must be complete. So must those of the commit before,
+        whose pages LMDB has not reused yet.
         """
         try:
+            # The two meta pages alternate, so the next commit's page still has the previous commit.
             with DamagedFile(self._path, self.read_roots(self.transaction + 1)) as earlier:
                 if not earlier._is_complete(record_trees(dict(earlier.main_records())).values()):
                     return False
@@ -201,17 +231,22 @@ class DamagedFile(LmdbFile):
             return False
 
     def _is_complete(self, databases: Iterable[bytes]) -> bool:
+        """Return whether the trees of ``databases``, which are entries of the catalogue, look like those of one whole commit.
+
+        Each must have as many readable rows as its entry says, and share no page with another tree or the free list. Where
+        pages record their transaction, LMDB's two roots must be from this commit. Raises ``lmdb.CorruptedError``.
+        """
         self.check_all()
         gaps: list[KeyRange] = []
-        used = set(self._free_pages())
+        claimed_pages = set(self._free_pages())
         for database in databases:
             *_, depth, root = _DATABASE.unpack(database)
-            pages: set[int] = set()
-            rows = chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, pages))
-            readable = sum(value is not None for _, value in rows)  # the walk also fills ``pages``
-            if readable != entries_of(database) or not used.isdisjoint(pages):
+            tree_pages: set[int] = set()
+            rows = chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, tree_pages))
+            readable_rows = sum(value is not None for _, value in rows)  # the walk also fills ``pages``
+            if readable_rows != entries_of(database) or not claimed_pages.isdisjoint(tree_pages):
                 return False
-            used |= pages
+            claimed_pages |= tree_pages
         for root in (self._main_root, self._free_root):  # each commit writes both
             if self._layout.has_transactions and root != _NO_PAGE:
                 _, page = self._page(root)
@@ -221,18 +256,21 @@ class DamagedFile(LmdbFile):
         return not gaps
 
     def has_torn_leaf(self, is_intact: Callable[[bytes, bytes], bool]) -> bool:
-        """Return whether a leaf has keys out of order, or both intact and damaged records within the page."""
+        """Return whether any leaf with records looks torn: its keys are out of order, or only some of its records are intact.
+
+        ``is_intact`` takes a key and a record. Values in overflow pages are not checked, since they are outside the leaf.
+        """
         for page in self._all_leaves(set()):
             with contextlib.suppress(lmdb.CorruptedError):
                 nodes = self._nodes(page)
                 keys = [node[0] for node in nodes]
-                states = set()
-                for key, flags, at, size in nodes:
+                intact_results = set()
+                for key, flags, position, size in nodes:
                     if not flags & _IN_OVERFLOW:
-                        states.add(is_intact(key, page[at : at + size]))
-                if True not in states:
+                        intact_results.add(is_intact(key, page[position : position + size]))
+                if True not in intact_results:
                     continue  # it may be a leaf of an index, whose rows are no records
-                if False in states or keys != sorted(set(keys)):
+                if False in intact_results or keys != sorted(set(keys)):
                     return True
         return False
 
@@ -258,6 +296,7 @@ def record_trees(catalogue: dict[bytes, bytes]) -> dict[int, bytes]:
 def kept_counts(catalogue: dict[bytes, bytes]) -> Counter[int]:
     """Return the number of non-evictable records of each database that has any."""
     counts = Counter[int]()
+    # The catalogue has two arrays of 64-bit counts: one for the ordinary databases, and one for those of models.
     for base, name in zip((0, MODELS_BASE), _KEPT_KEYS, strict=True):
         data = catalogue.get(name, b"")
         for index in range(len(data) // 8):

@@ -1,4 +1,9 @@
-"""Finds out which row of which table occupies each page of a data file."""
+"""Finds out which row of which table occupies each page of a data file.
+
+LMDB never writes in place, so rewriting a row moves its pages. A ``Row`` is ``(adjacent pages, table name, key)``, where the
+first item is the length of its overflow value, or 0 if it fits into a leaf. So the smallest ``Row`` is the easiest to rewrite.
+``FIXED`` is the largest, and stands for pages that cannot be moved in that way.
+"""
 
 from __future__ import annotations
 
@@ -26,46 +31,51 @@ FIXED: Final[Row] = (2**63, b"", b"")
 class PageMap(LmdbFile):
     """A data file that no process writes to meanwhile."""
 
-    def walk(self, note: Note, after: int = -1) -> None:
-        """Call ``note`` for the pages that are in use. Raises ``lmdb.CorruptedError``.
+    def walk(self, on_pages: Note, after: int = -1) -> None:
+        """Call ``on_pages(first page, number of pages, row)`` for the pages that are in use. Raises ``lmdb.CorruptedError``.
 
         Arguments:
             after: pages that have not changed since this transaction may be skipped.
         """
         for root in (self._free_root, self._main_root):
-            self._walk(root, b"", note, after)
+            self._walk(root, b"", on_pages, after)
 
-    def _walk(self, number: int, table: bytes, note: Note, after: int) -> Row:
-        """Walk a subtree, and return its row that is the easiest to rewrite. That moves all pages above the row, too."""
+    def _walk(self, number: int, table: bytes, on_pages: Note, after: int) -> Row:
+        """Report the pages of the subtree at page ``number``, and return its row that is the easiest to rewrite.
+
+        A branch or leaf is reported with that row, since rewriting a row moves all pages above it, too. ``table`` is empty in
+        LMDB's own trees, whose rows are not rewritten. ``after`` is as for :meth:`walk`.
+        """
         if number == _NO_PAGE:
             return FIXED
         # A write copies all pages above the one that it changes, so nothing below an old page is new.
         # LMDB 0.9 (engine 0) does not record when a page was written.
-        if after >= 0 and self.engine and self._written_in(number) <= after:
+        if after >= 0 and self.engine and self._transaction_of_page(number) <= after:
             return FIXED
         kind, page = self._page(number)
         if kind == _BRANCH:
-            easiest = min(self._walk(child, table, note, after) for child in self._children(page))
+            easiest = min(self._walk(child, table, on_pages, after) for child in self._children(page))
         else:
             easiest = FIXED
             header_bytes = self._layout.header.size
             has_small_row = False
             for key, flags, position, size in self._nodes(page):
                 if flags & _IN_OVERFLOW:
-                    length = -(-(header_bytes + size) // self.page_bytes)
-                    row = (length, table, key) if table else FIXED
-                    note(_NUMBER.unpack_from(page, position)[0], length, row)
+                    overflow_pages = -(-(header_bytes + size) // self.page_bytes)
+                    row = (overflow_pages, table, key) if table else FIXED
+                    on_pages(_NUMBER.unpack_from(page, position)[0], overflow_pages, row)
                     easiest = min(easiest, row)
                 elif flags & _IS_DATABASE:
+                    # The row is the record of a table, and its key is the table's name.
                     *_, root = _DATABASE.unpack_from(page, position)
-                    self._walk(root, key.rstrip(b"\0"), note, after)
+                    self._walk(root, key.rstrip(b"\0"), on_pages, after)
                 elif table and not has_small_row:
                     easiest = (0, table, key)
                     has_small_row = True
-        note(number, 1, easiest)
+        on_pages(number, 1, easiest)
         return easiest
 
-    def _written_in(self, number: int) -> int:
+    def _transaction_of_page(self, number: int) -> int:
         header = self._layout.header
         _, transaction, *_ = header.unpack(self._read(number * self.page_bytes, header.size))
         return int(transaction)

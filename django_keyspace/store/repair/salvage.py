@@ -1,4 +1,12 @@
-"""Copies the readable non-evictable records of a refused or damaged store into a new one."""
+"""Copies the readable non-evictable records of a refused or damaged store into a new one.
+
+The file's *catalogue* has the root of each database's B-tree. A *gap* is a range of keys whose part of a tree could not be read.
+Records in gaps are searched for in all pages of the file, and are called *unlinked*. A page does not name its database, so a
+record may be *unattributed*: intact, but left out because it may belong to another key or database.
+
+A file is *synced* if it is known to hold one whole commit, because the store was clean or has a checkpoint. Otherwise a power
+cut may have left *stale* pages of earlier commits, or *torn* pages with sectors of different commits.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +52,7 @@ from django_keyspace.store.writes.write_transaction import WriteContext
 
 _MODEL_KEY: Final = re.compile(rb"[a-z][^\0]+\0").match
 _TYPES: Final = frozenset(ValueType)
-_GUESS: Final = (
+_GUESS_ADVICE: Final = (
     "Nothing was saved. Restore a backup, or add --guess-databases, which may give one alias another's records."
 )
 _COMMIT_BYTES: Final = 16 * 2**20
@@ -53,7 +61,7 @@ _SKIPPED_BLOCKS: Final = 1000
 _MAP_FACTOR: Final = 3
 """The map of the new store is at least this many times as large as the old data file."""
 
-Found = tuple[int, bytes, bytes]
+SalvagedRecord = tuple[int, bytes, bytes]
 """Database, key and record."""
 
 
@@ -100,8 +108,9 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
     """
     old = Folder(os.path.abspath(source))
     target = os.path.realpath(target)
-    partial = f"partial-{os.getpid()}"
-    new = Folder(os.path.join(target, partial) if os.path.isdir(target) else f"{target}.{partial}")
+    # The store is built in a temporary folder, inside the target if that exists, and moved into place when it is complete.
+    partial_name = f"partial-{os.getpid()}"
+    new = Folder(os.path.join(target, partial_name) if os.path.isdir(target) else f"{target}.{partial_name}")
     try:
         _check_folders(old, target)
         checkpoint = None
@@ -116,14 +125,15 @@ def salvage(source: str, target: str, *, guesses_databases: bool = False, only_d
             salvager = _Salvage(file, is_synced or checkpoint is not None, guesses_databases)
             if old.lacks_state() and file.transaction <= 1:  # a compact copy, in which no page was ever reused
                 file.may_be_stale = False
-            report = salvager.into(new, map_bytes)
+            report = salvager.copy_into(new, map_bytes)
         is_empty = not (report.records or report.model_records)
+        # Refuse a result that may have mixed up databases, or that is empty only because they could not be told apart.
         if report.database_assumed and not (is_empty or only_database_0 or guesses_databases):
             raise ConfigurationError(
-                f"{old.path} has lost its list of databases, and this site uses others than 0. {_GUESS}"
+                f"{old.path} has lost its list of databases, and this site uses others than 0. {_GUESS_ADVICE}"
             )
         if report.database_unknown and is_empty:
-            remedy = default_node_advice(old.path) if needs_default_node else _GUESS
+            remedy = default_node_advice(old.path) if needs_default_node else _GUESS_ADVICE
             raise ConfigurationError(f"{old.path} is too damaged to tell the records of its databases apart. {remedy}")
         report.needs_default_node = needs_default_node
         report.from_checkpoint = checkpoint is not None
@@ -163,117 +173,148 @@ class _Salvage:
     """Walks the trees of a file, then scans all its pages for the keys that are no longer reachable."""
 
     def __init__(self, file: DamagedFile, is_synced: bool, guesses_databases: bool) -> None:
+        """Read the catalogue, and decide how far the file can be trusted.
+
+        Arguments:
+            is_synced: whether the folder's state says that the file holds one whole commit.
+            guesses_databases: trust the trees even if they may lead to the records of another database.
+        """
         self._file = file
         self._guesses_databases = guesses_databases
-        catalogue, is_current = file.catalogue()
-        self._is_synced = is_synced and is_current
+        catalogue, is_catalogue_current = file.catalogue()
+        self._is_synced = is_synced and is_catalogue_current
         self._trees = record_trees(catalogue)
         file.may_be_stale = not self._is_synced
         file.may_be_torn = file.may_be_stale and file.has_torn_leaf(_is_intact)
         self._gaps: dict[int, list[KeyRange]] = {number: [] for number in self._trees}
-        self._report = Report(database_assumed=not self._trees and not is_current)
+        self._report = Report(database_assumed=not self._trees and not is_catalogue_current)
         if self._report.database_assumed:
+            # The list of databases is lost. Search the whole file, and assume that it had only database 0 and its models.
             self._gaps = {0: [ALL_KEYS], MODELS_BASE: [ALL_KEYS]}
-        versions = [catalogue] if self._is_synced else [catalogue, *file.catalogues()]
-        self._keepers = {number for version in versions for number in kept_counts(version)} or set(self._gaps)
+        # Which databases can have non-evictable records? In an unsynced file, any version of the catalogue may tell.
+        catalogues = [catalogue] if self._is_synced else [catalogue, *file.catalogues()]
+        self._non_evictable_databases = {number for version in catalogues for number in kept_counts(version)} or set(
+            self._gaps
+        )
         self._pages_tree = pages_tree(catalogue)
         self._collections = SalvagedCollections()
 
-    def into(self, folder: Folder, map_bytes: int) -> Report:
-        """Make the new store."""
+    def copy_into(self, folder: Folder, map_bytes: int) -> Report:
+        """Create the new store in ``folder``, with a map of at least ``map_bytes``, and return the report."""
         report = self._report
         databases = max([DATABASES_DEFAULT, *(number % MODELS_BASE + 1 for number in self._trees)])
         folder.create()
         options = StoreOptions("commit", databases)
         with contextlib.closing(open_environment(folder, options, Counters())) as environment:
             environment.lmdb.set_mapsize(max(map_bytes, environment.lmdb.info()["map_size"]))
-            linked = self._write(environment, self._linked())
+            reachable_count = self._store_records(environment, self._reachable_records())
             if any(self._gaps.values()):
-                report.unlinked = self._write(environment, self._unlinked())
-            incomplete = self._copy_pages(environment) if self._collections else 0
+                report.unlinked = self._store_records(environment, self._unreachable_records())
+            incomplete_collections = self._copy_pages(environment) if self._collections else 0
             with environment.begin(write=True) as txn:
+                # Lost writes may have issued revisions and automatic ids. Continue beyond them.
                 revision = clock.revision_floor()
                 skip_blocks(WriteContext(txn, environment, 0, revision), _SKIPPED_BLOCKS)
                 environment.write_meta(txn, environment.read_meta(txn)._replace(revision=revision))
                 report.records = sum(environment.kept_records(txn, number) for number in range(databases))
+                # A doubtful key counts only if no other copy of it was saved.
                 report.unattributed = sum(
                     all(txn.get(key, None, environment.databases[number]) is None for number in self._gaps)
                     for key in self._file.unattributed
                     if _is_key(key)
                 )
-        saved = linked + report.unlinked - incomplete
-        report.unlinked = min(report.unlinked, saved)
-        if saved:
+        saved_count = reachable_count + report.unlinked - incomplete_collections
+        report.unlinked = min(report.unlinked, saved_count)
+        if saved_count:
             folder.mark_keeps_records()
-        report.model_records = saved - report.records
-        # A torn catalogue has impossible counts.
-        counts = [count for count in map(entries_of, self._trees.values()) if count < map_bytes // HEADER_BYTES]
-        lost = max(sum(counts) - saved - report.evictable, 0)
-        if counts and len(counts) == len(self._trees):  # stale pages also hold keys that were deleted
-            report.unattributed = min(report.unattributed, lost)
-        report.unreadable = max(lost - report.unattributed, 0)
-        report.exact = self._is_synced and not any(self._gaps.values()) and not incomplete
+        report.model_records = saved_count - report.records
+        # Estimate the losses from the number of rows that the catalogue gives each tree. A torn one has impossible numbers.
+        tree_sizes = [count for count in map(entries_of, self._trees.values()) if count < map_bytes // HEADER_BYTES]
+        lost_count = max(sum(tree_sizes) - saved_count - report.evictable, 0)
+        if tree_sizes and len(tree_sizes) == len(self._trees):  # stale pages also hold keys that were deleted
+            report.unattributed = min(report.unattributed, lost_count)
+        report.unreadable = max(lost_count - report.unattributed, 0)
+        report.exact = self._is_synced and not any(self._gaps.values()) and not incomplete_collections
         return report
 
-    def _linked(self) -> Iterator[Found]:
+    def _reachable_records(self) -> Iterator[SalvagedRecord]:
+        """Yield the database, key and record of each intact non-evictable record that the trees lead to.
+
+        A record is yielded only if its database is certain enough: the file is synced, no other database can hold the key,
+        or the trees are trusted. This also fills ``_gaps``, which :meth:`_unreachable_records` searches afterwards.
+        """
         trusts_trees = self._is_synced or self._guesses_databases or self._file.is_of_one_commit(self._trees.values())
         for database, tree in self._trees.items():
             gaps = self._gaps[database]
-            rows = 0
+            row_count = 0
             for key, record in self._file.rows(tree, gaps):
                 if record is None or not _is_intact(key, record):
+                    # A gap of just this key, since the scan may find an intact copy.
                     gaps.append((key, key + b"\0"))
                 elif record[FLAGS_AT] & Flag.EVICTABLE:
                     self._report.evictable += 1
                 elif (
                     self._is_synced
-                    or self._homes(key) == [database]
+                    or self._candidate_databases(key) == [database]
                     or (trusts_trees and self._may_hold(database, key))
                 ):
                     yield database, key, record
                 else:  # the tree may have led to a stale page of another database
                     self._file.unattributed.add(key)
-                    self._report.database_unknown |= len(self._homes(key)) > 1
-                rows += 1
-            # Gaps bound the damage only in a synced file. Without gaps, a wrong count is the only sign of it.
-            is_suspect = not self._is_synced if gaps else rows != entries_of(tree)
+                    self._report.database_unknown |= len(self._candidate_databases(key)) > 1
+                row_count += 1
+            # Search for all keys if the gaps may not show all damage: an unsynced file has gaps, or there is none and yet the
+            # number of rows is wrong.
+            is_suspect = not self._is_synced if gaps else row_count != entries_of(tree)
             if is_suspect:
                 gaps[:] = [ALL_KEYS]  # the tree may point to stale pages
 
     def _may_hold(self, database: int, key: bytes) -> bool:
-        return database in self._keepers and (database < MODELS_BASE or bool(_MODEL_KEY(key)))
+        """Return whether a database has non-evictable records, and the key has a form that it can hold."""
+        return database in self._non_evictable_databases and (database < MODELS_BASE or bool(_MODEL_KEY(key)))
 
-    def _homes(self, key: bytes) -> list[int]:
+    def _candidate_databases(self, key: bytes) -> list[int]:
         """Return the databases to which a non-evictable record may belong. A page does not name its database."""
-        return [number for number in self._keepers if (number >= MODELS_BASE) == bool(_MODEL_KEY(key))]
+        return [number for number in self._non_evictable_databases if (number >= MODELS_BASE) == bool(_MODEL_KEY(key))]
 
     def _is_in_gap(self, database: int, key: bytes) -> bool:
         """Return whether a key belongs to a part of a database's tree that could not be read."""
         return any(low <= key < high for low, high in self._gaps.get(database, ()))
 
-    def _unlinked(self) -> Iterator[Found]:
+    def _unreachable_records(self) -> Iterator[SalvagedRecord]:
+        """Scan all leaf pages, and yield the intact non-evictable records whose keys fall into a gap, with their database.
+
+        :meth:`_reachable_records` must have run, since it finds the gaps. A key may be yielded in several versions.
+        """
         for rows in self._file.scan(skips_free=self._is_synced):
             for key, record in rows:
                 if record is None or not _is_intact(key, record):
                     continue
                 if record[FLAGS_AT] & Flag.EVICTABLE:
                     continue
-                candidates = self._homes(key)
-                homes = [number for number in candidates if self._is_in_gap(number, key)]
-                if len(homes) == 1 and (self._is_synced or len(candidates) == 1):
-                    yield homes[0], key, record
-                elif homes:
+                candidates = self._candidate_databases(key)
+                databases_with_gap = [number for number in candidates if self._is_in_gap(number, key)]
+                # In a synced file, the only database that lacks the key is its own. Otherwise the page may be a stale one of
+                # any candidate.
+                if len(databases_with_gap) == 1 and (self._is_synced or len(candidates) == 1):
+                    yield databases_with_gap[0], key, record
+                elif databases_with_gap:
                     self._file.unattributed.add(key)
 
-    def _write(self, environment: Environment, found: Iterator[Found]) -> int:
-        """Store records with their revisions, the latest one of each key. Return the number of new keys."""
+    def _store_records(self, environment: Environment, records: Iterator[SalvagedRecord]) -> int:
+        """Store records with their original revisions, and return the number of new keys.
+
+        Of several versions of a key, the one with the highest revision wins. The loop commits after each ``_COMMIT_BYTES``, and
+        continues with the same iterator in a new transaction.
+        """
         added = 0
         has_more = True
         while has_more:
             with environment.begin(write=True) as txn:
                 context = WriteContext(txn, environment, 0, 0)
                 has_more = False
-                for database, key, record in found:
+                for database, key, record in records:
+                    # put() gives the record the context's revision.
                     value_type, flags, _, context.revision, deadline_ms, _ = unpack_header(record)
                     stored, _ = context.find(database, key)
                     if stored is None or revision_of(stored)[0] < context.revision:
@@ -281,12 +322,16 @@ class _Salvage:
                         self._collections.add_record(database, key, record)
                     if has_more := context.written_bytes > _COMMIT_BYTES:
                         break
+                # context.kept has the change in the number of non-evictable records of each database.
                 environment.change_kept_records(txn, context.kept)
                 added += sum(context.kept.values())
         return added
 
     def _copy_pages(self, environment: Environment) -> int:
-        """Copy the pages of collections. Return how many collections were incomplete, and so are left out."""
+        """Copy the pages of the large collections whose records were stored, in commits of about ``_COMMIT_BYTES``.
+
+        Returns how many collections were incomplete. Their records are deleted again.
+        """
         rows = self._file.rows(self._pages_tree, []) if entries_of(self._pages_tree) else ()
         pages = self._collections.intact_pages(rows)
         has_more = True
@@ -294,8 +339,9 @@ class _Salvage:
             with environment.begin(write=True) as txn:
                 written_bytes = 0
                 has_more = False
-                for row, data in pages:
-                    txn.put(row, data, db=environment.deadlines)
+                for row_key, data in pages:
+                    # Pages share the table of the deadline index.
+                    txn.put(row_key, data, db=environment.deadlines)
                     written_bytes += len(data)
                     if written_bytes > _COMMIT_BYTES:
                         has_more = True
