@@ -92,9 +92,11 @@ def note_key(key: object) -> None:
 
 
 def _start(scope: object = None, **details: object) -> None:
+    """Receive ``request_started``, and make a new request the current one. Only ASGI sends a ``scope``."""
     global _site_prefix
-    store = getattr(sys.modules.get(settings.SESSION_ENGINE), "SessionStore", None)
-    prefix = getattr(store, "cache_key_prefix", None)
+    # note_key() recognizes the keys of the site's session engine by this prefix.
+    session_store = getattr(sys.modules.get(settings.SESSION_ENGINE), "SessionStore", None)
+    prefix = getattr(session_store, "cache_key_prefix", None)
     _site_prefix = prefix if isinstance(prefix, str) else _SESSION_PREFIX
     _finish()  # a server may have failed to close the previous response
     request = RunningRequest()
@@ -105,5 +107,6 @@ def _start(scope: object = None, **details: object) -> None:
 
 
 def _finish(**details: object) -> None:
+    """End the current request. Under ASGI, the context variable and ``_asgi_requests`` may each hold one."""
     while (request := current()) is not None:
         request.is_running = False

@@ -51,7 +51,7 @@ class Check:
 
 
 class Wait(NamedTuple):
-    """The step that waits until a check has ended, or until a deadline. Its answer is whether the check has ended."""
+    """The step that waits until a check has ended, or until a deadline. Its result is whether the check has ended."""
 
     check: Check
     until_ns: int
@@ -65,24 +65,24 @@ class Wait(NamedTuple):
         return not self.check.call_at_end(gate.release) or gate.acquire(timeout=self._left_s())
 
     async def suspend(self) -> bool:
-        """Wait in this task."""
+        """Wait in this task. Returns False if the deadline has passed first. The check may end in any thread."""
         loop = asyncio.get_running_loop()
-        thread = threading.get_ident()
+        loop_thread = threading.get_ident()
         ended: asyncio.Future[bool] = loop.create_future()
 
-        def answer(has_ended: bool) -> None:
+        def resolve(has_ended: bool) -> None:
             if not ended.done():
                 ended.set_result(has_ended)
 
         def wake() -> None:
-            if threading.get_ident() == thread:
-                answer(True)  # Fast path: saves a system call.
+            if threading.get_ident() == loop_thread:
+                resolve(True)  # Fast path: saves a system call.
             else:
-                loop.call_soon_threadsafe(answer, True)
+                loop.call_soon_threadsafe(resolve, True)
 
         if not self.check.call_at_end(wake):
             return True
-        timer = call_later(loop, self._left_s(), lambda: answer(False))
+        timer = call_later(loop, self._left_s(), lambda: resolve(False))
         try:
             return await ended
         finally:

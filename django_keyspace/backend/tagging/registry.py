@@ -1,4 +1,9 @@
-"""The models of ``tags.register()``, and the signal receivers that turn their changes into names of tags."""
+"""The models of ``tags.register()``, and the signal receivers that turn their changes into names of tags.
+
+Other models need receivers too. A *through* model joins the two *ends* of a many-to-many relation, and its rows change them.
+Deleting an object of a *watched* model can change a registered object without a signal, as with ``SET_NULL``. Deleting one of a
+*moving* model can point a through row to another object. ``changed_rows.py`` finds these models.
+"""
 
 from __future__ import annotations
 
@@ -33,24 +38,25 @@ def _dispatch_uid(entry: tuple[Any, ...]) -> object:
 
 
 def _is_connected(signal: Signal, dispatch_uid: str, sender: type) -> bool:
-    wanted = (dispatch_uid, id(sender))
-    return any(key == wanted for key, *_ in signal.receivers)
+    lookup_key = (dispatch_uid, id(sender))
+    return any(key == lookup_key for key, *_ in signal.receivers)
 
 
 def connect_first(signal: Signal, receiver: Callable[..., None], sender: type) -> None:
-    """Connect a receiver, and if others precede it, also ahead of them.
+    """Connect a bound method to a signal. If other receivers precede it, connect it a second time, ahead of them.
 
-    One of those may raise, which skips the rest although the change is committed. It may also change the row again.
+    It has to run first, because another receiver may raise, which skips the rest although the change is committed. It has to
+    run after them too, because they may change the row again.
     """
-    name = f"{__name__}.{id(receiver.__self__)}"  # type: ignore[attr-defined]
-    if signal.has_listeners(sender) and not _is_connected(signal, name, sender):
-        first = f"{name}.first"
-        signal.connect(receiver, sender, dispatch_uid=first)
+    uid = f"{__name__}.{id(receiver.__self__)}"  # type: ignore[attr-defined]
+    if signal.has_listeners(sender) and not _is_connected(signal, uid, sender):
+        first_uid = f"{uid}.first"
+        signal.connect(receiver, sender, dispatch_uid=first_uid)
         # Django has no way to connect ahead of other receivers. The sort is stable, so they keep their order.
         with signal.lock:
-            signal.receivers.sort(key=lambda entry: _dispatch_uid(entry) != first)
+            signal.receivers.sort(key=lambda entry: _dispatch_uid(entry) != first_uid)
             signal.sender_receivers_cache.clear()
-    signal.connect(receiver, sender, dispatch_uid=name)
+    signal.connect(receiver, sender, dispatch_uid=uid)
 
 
 class Registry:
@@ -63,7 +69,9 @@ class Registry:
     def __init__(self, changed: Changed) -> None:
         self._changed = changed
         self._relations = Relations()
-        self._classes: defaultdict[str, WeakSet[type]] = defaultdict(WeakSet)  # by the tag of each of their tables
+        self._models_by_tag: defaultdict[str, WeakSet[type]] = defaultdict(
+            WeakSet
+        )  # by the tag of each of their tables
         # Signals hold receivers weakly, so those of a migration's many short-lived classes go with their classes.
         self._receivers: WeakKeyDictionary[type, _Receivers] = WeakKeyDictionary()
         self._deletions: WeakKeyDictionary[object, Deletion] = WeakKeyDictionary()
@@ -79,10 +87,11 @@ class Registry:
             raise InvalidArgument(f"tags.register() takes concrete model classes, not {shown(model, 80)}.")
         registered_tags.update(class_names(model))
         if not is_key_value_model(model):
+            # Any model may have a relation to this one, so inspect those that exist and those that are defined later.
             signals.class_prepared.connect(self._class_prepared)
-            for app in list(meta.apps.all_models.values()):
-                for other in list(app.values()):
-                    self._class_prepared(other)
+            for app_models in list(meta.apps.all_models.values()):
+                for other_model in list(app_models.values()):
+                    self._class_prepared(other_model)
             self._connect_all([*class_names(model), *self._relations.follow_all()])
 
     def key_value_object_changed(self, sender: type, instance: object, **details: object) -> None:
@@ -90,31 +99,44 @@ class Registry:
         self._changed(names_of([sender, instance]), None)
 
     def _class_prepared(self, sender: Any, **details: object) -> None:
-        if sender in self._classes.get(sender._meta.label_lower, ()) or is_key_value_model(sender):
+        """Index a model class by its tags, connect its receivers, and record its relations. Each class is handled once.
+
+        Receives ``class_prepared``. A relation may name a model that is not loaded yet, and is then recorded later.
+        """
+        if sender in self._models_by_tag.get(sender._meta.label_lower, ()) or is_key_value_model(sender):
             return
         for tag in (sender._meta.label_lower, *class_names(sender)):
-            self._classes[tag].add(sender)
+            self._models_by_tag[tag].add(sender)
         self._connect(sender)
         for field in sender._meta.local_many_to_many:
             if (remote := field.remote_field).through is not None:
-                named = getattr(remote, "through_fields", None) or ()
-                note = partial(self._relations.add_many_to_many, through_fields=named)
-                lazy_related_operation(self._resolved, sender, remote.model, remote.through, note=note)
+                through_fields = getattr(remote, "through_fields", None) or ()
+                add_relation = partial(self._relations.add_many_to_many, through_fields=through_fields)
+                lazy_related_operation(
+                    self._on_models_loaded, sender, remote.model, remote.through, add_relation=add_relation
+                )
         for field in sender._meta.local_fields:
             if field.many_to_one or field.one_to_one:
-                note = partial(self._relations.add_foreign_key, field=field)
-                lazy_related_operation(self._resolved, sender, field.remote_field.model, note=note)
+                add_relation = partial(self._relations.add_foreign_key, field=field)
+                lazy_related_operation(
+                    self._on_models_loaded, sender, field.remote_field.model, add_relation=add_relation
+                )
 
-    def _resolved(self, *models: Any, note: Callable[..., Iterable[str]]) -> None:
-        self._connect_all(note(*models))
+    def _on_models_loaded(self, *models: Any, add_relation: Callable[..., Iterable[str]]) -> None:
+        """Record a relation whose models are all loaded, and connect the receivers that it makes necessary."""
+        self._connect_all(add_relation(*models))
 
     def _connect_all(self, tags: Iterable[str]) -> None:
+        """Connect the receivers of all model classes that have one of these tags."""
         for tag in tags:
-            for model in list(self._classes[tag]):
+            for model in list(self._models_by_tag[tag]):
                 self._connect(model)
 
     def _connect(self, model: Any) -> None:
-        """Receivers without a sender would cost all other models their fast deletes."""
+        """Connect the receivers that a model's roles need. This is called again whenever the model may have gained a role.
+
+        Each model is connected separately, because a receiver without a sender would cost all other models their fast deletes.
+        """
         is_through = self._relations.is_through(model)
         is_watched = not self._relations.watched.isdisjoint(class_names(model))
         is_moving = not self._relations.moving.isdisjoint(class_names(model))
@@ -130,11 +152,13 @@ class Registry:
         if model._meta.auto_created:  # it sends no other signals
             return
         if is_through:
+            # A save may point the row elsewhere, so its old ends are read first.
             signals.pre_save.connect(receivers.before_save, model)
         if self._relations.has_tags(model):
             connect_first(signals.post_save, receivers.after_save, model)
         if is_watched:
             signals.pre_delete.connect(receivers.before_delete, model)
+        # The new ends of moved through rows are known only after the deletion.
         if is_moving or is_registered(model):
             signals.post_delete.connect(receivers.after_delete, model)
 
@@ -168,21 +192,33 @@ class _Receivers:
     def relation_changed(
         self, sender: Any, instance: Any, action: str, model: Any, pk_set: Any, using: str, **details: Any
     ) -> None:
+        """Receive ``m2m_changed``, and report the tags of the objects on both ends of the added or removed relations.
+
+        As in Django's signal, ``sender`` is the through model, ``instance`` is the object whose relation was changed, and
+        ``model`` and ``pk_set`` give the objects at the other end.
+        """
         if not any(map(is_registered, (sender, instance.__class__, model))):
             return
         if action == "pre_clear" and sender._meta.auto_created:  # the rows of other through models send signals
+            # clear() sends no pk_set, so the ends are read from the rows before those are deleted.
             is_reverse = details["reverse"]
             fields = (model if is_reverse else instance)._meta.many_to_many
             field = next(field for field in fields if field.remote_field.through is sender)
-            own = field.m2m_reverse_field_name() if is_reverse else field.m2m_field_name()
-            names = self._relations.stored_end_names(sender, own, [instance], using)
+            instance_field_name = field.m2m_reverse_field_name() if is_reverse else field.m2m_field_name()
+            names = self._relations.stored_end_names(sender, instance_field_name, [instance], using)
         elif action in ("post_add", "post_remove") and pk_set:
             names = names_of([instance, instance.__class__])
-            ends = self._relations.end_fields(sender)
-            others = [end for end in ends if end.related_model._meta.label_lower == model._meta.label_lower]
-            for end in others:  # pk_set has the values of this foreign key, which need not be primary keys
-                names |= target_names(end, pk_set, using)
-            if not others:
+            end_fields = self._relations.end_fields(sender)
+            other_end_fields = [
+                end_field
+                for end_field in end_fields
+                if end_field.related_model._meta.label_lower == model._meta.label_lower
+            ]
+            for (
+                end_field
+            ) in other_end_fields:  # pk_set has the values of this foreign key, which need not be primary keys
+                names |= target_names(end_field, pk_set, using)
+            if not other_end_fields:
                 names |= row_names(model, pk_set)
         else:
             return
@@ -191,7 +227,11 @@ class _Receivers:
         self._report(names, using)
 
     def _deletion(self, origin: object, using: str) -> Deletion:
-        """Each ``delete()`` opens an atomic block of its own. Packages that imitate its signals may not."""
+        """Return the ``Deletion`` that the signals of one ``delete()`` share.
+
+        Each ``delete()`` opens an atomic block of its own, which identifies it. Packages that imitate its signals may open no
+        block or give no origin, and then get a new ``Deletion`` each time.
+        """
         block = transactions.innermost_block(connections[using])
         deletion = self._deletions.get(block) if block is not None else None
         if deletion is None or deletion.origin is not origin:

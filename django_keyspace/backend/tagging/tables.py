@@ -68,51 +68,53 @@ class Scanner:
 
     def __init__(self, tables: Mapping[str, Table]) -> None:
         self._tables = tables
-        self._by_word: dict[str, list[tuple[str, Table]]] = {}
+        self._tables_by_word: dict[str, list[tuple[str, Table]]] = {}
         for name, table in tables.items():
             longest_word = max(_WORD.findall(name), key=len, default="")
-            self._by_word.setdefault(longest_word, []).append((name, table))
+            self._tables_by_word.setdefault(longest_word, []).append((name, table))
 
     def scan(self, sql: str) -> Access:
-        """Return what a statement, or several with semicolons between them, reads and writes."""
+        """Return the tags of the tables that a statement reads, and of those that it writes. Semicolons may separate several."""
         text = sql.replace("%s", "?").lower()
         words = set(_WORD.findall(text))  # also in literals, which may hold the code of a DO block
-        named = self._named_tables(text, words)
-        if not named:
+        named_tables = self._named_tables(text, words)
+        if not named_tables:
             return Access(frozenset())
-        tags = _union(table.tags for table in named)
+        tags = _union(table.tags for table in named_tables)
+        # Replace literals and comments, whose semicolons and keywords mean nothing. Most statements have neither.
         code = _NOT_CODE.sub(_stand_in, text) if re.search(r"['$]|--|/\*", text) else text
         statements = [part.strip() for part in code.split(";") if part.strip()]
         if all(map(_only_reads, statements)):
             return Access(tags)
         if len(statements) == 1:
-            writes = self._ordinary_write(statements[0])
+            writes = self._single_table_write(statements[0])
             if writes is not None:
                 return Access(tags - writes, writes)
         # Any other statement may write every table that it names, and those that the database changes along with them.
-        indirect = _union(table.dependents if "cascade" in words else table.cascades for table in named)
-        return Access(tags, tags | indirect)
+        indirect_tags = _union(table.dependents if "cascade" in words else table.cascades for table in named_tables)
+        return Access(tags, tags | indirect_tags)
 
     def _named_tables(self, text: str, words: set[str]) -> list[Table]:
         """Return the tables whose names occur in a statement. Each table is filed under the longest word of its name."""
         tables = []
-        for word in self._by_word.keys() & words:
-            tables += [table for name, table in self._by_word[word] if name in text]
+        for word in self._tables_by_word.keys() & words:
+            tables += [table for name, table in self._tables_by_word[word] if name in text]
         return tables
 
-    def _ordinary_write(self, code: str) -> frozenset[str] | None:
+    def _single_table_write(self, code: str) -> frozenset[str] | None:
         """Return the tags that a write to a single table invalidates, or None for any other statement."""
-        found = _INSERT.match(code) or _UPDATE.match(code) or _DELETE.match(code)
-        if found is None:
+        match = _INSERT.match(code) or _UPDATE.match(code) or _DELETE.match(code)
+        if match is None:
             return None
-        table = self._tables.get(plain_name(found["table"]), Table(frozenset()))
-        if found.re is _UPDATE and table.excluded_columns and _sets_only(code[found.end() :], table.excluded_columns):
+        table = self._tables.get(plain_name(match["table"]), Table(frozenset()))
+        if match.re is _UPDATE and table.excluded_columns and _sets_only(code[match.end() :], table.excluded_columns):
             return frozenset()
-        return table.tags | table.cascades if found.re is _DELETE else table.tags
+        return table.tags | table.cascades if match.re is _DELETE else table.tags
 
 
-def _stand_in(found: re.Match[str]) -> str:
-    return _STAND_INS.get(found.lastgroup, found[0])
+def _stand_in(match: re.Match[str]) -> str:
+    """Return the replacement for a match of ``_NOT_CODE``. A quoted name stays as it is."""
+    return _STAND_INS.get(match.lastgroup, match[0])
 
 
 def _only_reads(code: str) -> bool:
@@ -121,13 +123,15 @@ def _only_reads(code: str) -> bool:
 
 def _sets_only(assignments: str, columns: frozenset[str]) -> bool:
     """Return whether the text after an UPDATE's ``SET`` assigns only these columns."""
-    count = 1
-    while count:  # remove nested parentheses from the inside out, so that each comma that is left separates assignments
-        assignments, count = _PARENTHESES.subn("?", assignments)
+    replacements = 1
+    while (
+        replacements
+    ):  # remove nested parentheses from the inside out, so that each comma that is left separates assignments
+        assignments, replacements = _PARENTHESES.subn("?", assignments)
     assignments, _, _ = assignments.partition(" returning ")
     for assignment in assignments.split(","):
-        found = _ASSIGNMENT.match(assignment)
-        if found is None or plain_name(found[1]) not in columns:
+        match = _ASSIGNMENT.match(assignment)
+        if match is None or plain_name(match[1]) not in columns:
             return False
     return True
 

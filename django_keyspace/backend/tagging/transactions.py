@@ -83,15 +83,16 @@ class _ManualTransaction:
     def __init__(self, connection: Any) -> None:
         self.invalidations: dict[Invalidate, _ManualInvalidation] = {}
         self._connection = connection
-        self._attributes: dict[str, object] = {
-            name: partial(self._call, name, getattr(connection, name))
+        self._shadows: dict[str, object] = {
+            name: partial(self._call_and_watch, name, getattr(connection, name))
             for name in ("_commit", "_rollback", "_close", "_set_autocommit")
         }
-        self._attributes["keyspace_transaction"] = self
-        self._replaced = {name: value for name, value in vars(connection).items() if name in self._attributes}
-        vars(connection).update(self._attributes)
+        self._shadows["keyspace_transaction"] = self
+        self._original_attributes = {name: value for name, value in vars(connection).items() if name in self._shadows}
+        vars(connection).update(self._shadows)
 
-    def _call(self, name: str, method: Callable[..., object], *arguments: object) -> object:
+    def _call_and_watch(self, name: str, method: Callable[..., object], *arguments: object) -> object:
+        """Call one of the shadowed methods, and run the invalidations if it ends the transaction."""
         if name == "_close":  # it may fail, and commits nothing
             self._end(was_committed=False)
         result = method(*arguments)
@@ -100,12 +101,16 @@ class _ManualTransaction:
         return result
 
     def _end(self, *, was_committed: bool) -> None:
+        """Restore the connection's own methods, and run the transaction's invalidations, even after a rollback.
+
+        An invalidation that fails is only logged, so that the commit or rollback does not raise.
+        """
         attributes = vars(self._connection)
-        for name, shadow in self._attributes.items():
+        for name, shadow in self._shadows.items():
             if attributes.get(name) is shadow:  # otherwise a patch of the site's has replaced it
                 del attributes[name]
-                if name in self._replaced:
-                    attributes[name] = self._replaced[name]
+                if name in self._original_attributes:
+                    attributes[name] = self._original_attributes[name]
         while self.invalidations:
             _, invalidation = self.invalidations.popitem()
             invalidation.was_committed = was_committed
@@ -177,10 +182,11 @@ def open_transactions() -> list[Any]:
 
 def open_invalidations() -> Sequence[DeferredInvalidation]:
     """Return the invalidations of this context whose transactions may hold uncommitted changes."""
-    return [invalidation for invalidation in _waiting() if invalidation.is_open()] if _deferred.get() else ()
+    return [invalidation for invalidation in _prune_waiting() if invalidation.is_open()] if _deferred.get() else ()
 
 
-def _waiting() -> tuple[DeferredInvalidation, ...]:
+def _prune_waiting() -> tuple[DeferredInvalidation, ...]:
+    """Forget this context's invalidations whose transactions have ended, and return the others."""
     waiting = tuple(invalidation for invalidation in _deferred.get() if invalidation.is_waiting())
     _deferred.set(waiting)
     return waiting
@@ -188,16 +194,19 @@ def _waiting() -> tuple[DeferredInvalidation, ...]:
 
 def defer(connection: Any, names: Collection[str], invalidate: Invalidate) -> DeferredInvalidation:
     """Invalidate tags when a connection's transaction commits, together with the others of that transaction."""
-    waiting = _waiting()
-    found = next((each for each in waiting if each.connection is connection and each.invalidate == invalidate), None)
-    if found is None:
-        found = _schedule(connection, invalidate)
-        _deferred.set((*waiting, found))
-    found.names.update(names)
-    return found
+    waiting = _prune_waiting()
+    invalidation = next(
+        (other for other in waiting if other.connection is connection and other.invalidate == invalidate), None
+    )
+    if invalidation is None:
+        invalidation = _schedule(connection, invalidate)
+        _deferred.set((*waiting, invalidation))
+    invalidation.names.update(names)
+    return invalidation
 
 
 def _schedule(connection: Any, invalidate: Invalidate) -> DeferredInvalidation:
+    """Return an invalidation, still without names, that will run at the end of the connection's transaction."""
     if is_manual(connection):
         transaction = vars(connection).get("keyspace_transaction") or _ManualTransaction(connection)
         return transaction.invalidations.setdefault(invalidate, _ManualInvalidation(connection, invalidate))
