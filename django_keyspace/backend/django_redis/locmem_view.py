@@ -42,11 +42,11 @@ class LocMemView:
         """Return the keys, with their prefix and version."""
         pattern = self._backend._pattern("*", None)
         scan = RangeScan(self._backend._database, pattern.prefix)
-        found: list[bytes] = []
+        stored_keys: list[bytes] = []
         for call in scan:
             page = scan.take(self._execute(call))
-            found += pattern.names(page)
-        return [MadeKey(key.decode(errors="surrogateescape")) for key in found]
+            stored_keys += pattern.names(page)
+        return [MadeKey(key.decode(errors="surrogateescape")) for key in stored_keys]
 
     def copy(self) -> dict[str, bytes]:
         """Return a dict of the keys and their pickles."""

@@ -19,8 +19,8 @@ logger = logging.getLogger("django_keyspace.conf")
 
 _NATIVE: Final = frozenset(filter(str.islower, OPTIONS))
 """All options but MAX_ENTRIES and CULL_FREQUENCY. django-redis ignores those, so a leftover must not start to delete keys."""
-_REMEMBERED_MAX: Final = 256
-_remembered: dict[tuple[object, ...], tuple[object, dict[str, object]]] = {}
+_TRANSLATIONS_MAX: Final = 256
+_translations: dict[tuple[object, ...], tuple[object, dict[str, object]]] = {}
 
 
 def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, object]:
@@ -29,19 +29,20 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     Raises:
         ConfigurationError: the location is invalid, or an option cannot be translated.
     """
-    given = params.get("OPTIONS")
-    reverse = params.get("REVERSE_KEY_FUNCTION")
+    given_options = params.get("OPTIONS")
+    reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
     ignores_outages = bool(getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False))
     # Fast path: Django creates a cache object for each task, and get_alias_state recognizes options by identity.
-    identity = (str(location), id(given), reverse, ignores_outages)
-    if (remembered := _remembered.get(identity)) is not None:
-        return remembered[1]
-    options = restore_case(given or {}, OPTIONS)
+    cache_key = (str(location), id(given_options), reverse_key_function, ignores_outages)
+    if (cached := _translations.get(cache_key)) is not None:
+        # The entry is (given_options, translated).
+        return cached[1]
+    options = restore_case(given_options or {}, OPTIONS)
     is_remote = parse_store_location(location).is_remote
     native = {name: value for name, value in options.items() if _is_native(name)}
     translated: dict[str, object] = {
         "on_error": "miss" if ignores_outages else "raise",
-        "reverse_key_function": reverse,
+        "reverse_key_function": reverse_key_function,
     }
     ignored = []
     for name in options.keys() - native.keys():
@@ -54,9 +55,9 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     if ignored:
         _log_once(frozenset(ignored))
     translated |= native
-    if len(_remembered) >= _REMEMBERED_MAX:
-        _remembered.clear()
-    _remembered[identity] = (given, translated)  # holding on to the options keeps their id unique
+    if len(_translations) >= _TRANSLATIONS_MAX:
+        _translations.clear()
+    _translations[cache_key] = (given_options, translated)  # holding on to the options keeps their id unique
     return translated
 
 

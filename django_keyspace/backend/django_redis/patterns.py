@@ -30,6 +30,7 @@ class KeyPattern:
 
     def __init__(self, text: str) -> None:
         encoded = utf8_key(text)
+        # A pattern without wildcards names one key. For any other, this is None.
         self._whole_key = literal_of(encoded)
         if self._whole_key is not None:  # a key may have any length, so it is never compiled
             self.prefix = stored_key(self._whole_key)

@@ -17,13 +17,15 @@ Target = bytes | Call
 def outdated_by(call: Call, evictable: bool) -> Iterator[tuple[Target, bool]]:
     """Yield each target that a failed call leaves outdated, and whether the caller asked for its deletion.
 
-    A non-evictable record may be the only copy, so it is deleted only if the call deletes its key unconditionally. A
-    failed ``touch`` or ``incr`` invalidates nothing: deleting the key would free a lock or reset a rate limit.
+    ``evictable`` is the alias's option. A non-evictable record may be the only copy, so it is deleted only if the call deletes
+    its key unconditionally. A failed ``touch`` or ``incr`` invalidates nothing: deleting the key would free a lock or reset a
+    rate limit.
     """
     match call:
         case ("batch" | "atomic") as name, *_, calls:
-            for inner in calls if evictable or name == "batch" else ():
-                yield from outdated_by(inner, evictable)
+            # The deletes of an atomic block are conditional.
+            for inner_call in calls if evictable or name == "batch" else ():
+                yield from outdated_by(inner_call, evictable)
         case ("set", _, _, _, _, "absent", *_) | ("cas", _, ("absent", _), _, _):
             pass  # it would not have changed an existing value, which may be another process's lock
         case "invalidate", _, tag_keys:
@@ -36,13 +38,17 @@ def outdated_by(call: Call, evictable: bool) -> Iterator[tuple[Target, bool]]:
             pass
         case name, *_ if name in _OVERWRITES:
             yield from ((key, False) for key in named_keys(call) or ())
+        # An expiry of 0 deletes the key.
         case "set_expiry", _, key, 0:
             yield key, True
         case "prune", database, prefix:
+            # The last two arguments are a filter for the keys and "atomic". None lets delete_range() choose.
             yield ("delete_range", database, prefix, None, None), True
         case "delete_range", database, prefix, matches, atomic:
+            # The late delete does not insist on being atomic.
             yield ("delete_range", database, prefix, matches, False if atomic is False else None), True
         case "clear", database, _:
+            # False spares the records that are not evictable.
             yield ("clear", database, False), True
 
 

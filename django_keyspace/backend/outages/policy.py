@@ -45,12 +45,13 @@ class OutagePolicy:
         self._log = RateLimitedLog(logger, LOG_INTERVAL_S)
 
     def is_miss(self, error: KeyspaceError) -> bool:
-        """Return whether callers carry on after this error (rules 7 and 8)."""
+        """Return whether callers carry on after this error: it is an outage, and the alias has ``on_error="miss"``."""
         return self._config.on_error == "miss" and isinstance(error, OUTAGES)
 
     def answer(self, call: Call, error: KeyspaceError) -> Any:
         """Return the fallback result of a failed call, or raise its error."""
         name, arguments = call[0], call[1:]
+        # An invalidation of tags is repeated later even if its error is raised.
         if self.is_miss(error) or (name == "invalidate" and isinstance(error, OUTAGES)):
             self._remember(call, error)
         if name not in MISS_ANSWERS:
@@ -62,15 +63,15 @@ class OutagePolicy:
         """Raise an error unless it counts as a miss. ``outdated_key`` is a key whose new value could not be stored."""
         if not self.is_miss(error):
             raise error
-        self._note("answers as if the store were empty", error)
+        self._count_and_log("answers as if the store were empty", error)
         if outdated_key is not None and self._config.evictable:
             self._remember(("delete", self._config.database, outdated_key), error)
 
     def note_failed_release(self, error: KeyspaceError) -> None:
         """Log that a lease could not be released. Raising this error would hide the caller's own error or result."""
-        self._note("could not release a lock, and will try again", error)
+        self._count_and_log("could not release a lock, and will try again", error)
 
-    def _note(self, consequence: str, error: KeyspaceError) -> None:
+    def _count_and_log(self, consequence: str, error: KeyspaceError) -> None:
         number = self.counts[error.code] = next(self._counters[error.code])
         if not error._is_logged:
             message = f"{self._config.location} {consequence} ({error.code}, {number} so far): {error}"

@@ -45,7 +45,7 @@ class Streak:
             self.until_s = 0.0
 
     def add(self, kind: int, began_s: float, now_s: float) -> None:
-        """Count a slow call."""
+        """Count a slow call, unless it overlaps the last one that was counted, or its kind is paused already."""
         if began_s < self._counted_until_s or (self.paused_from is not None and kind >= self.paused_from):
             return
         self._counted_until_s = now_s
@@ -86,9 +86,9 @@ class LagMonitor:
         if self._timer is not None:
             self._timer.cancel()
 
-    def blames_store(self, took_s: float) -> bool:
+    def blames_store(self, duration_s: float) -> bool:
         """Return whether the process was ready for the answer during most of a slow call."""
-        return self._ticks * self._tick_s >= max(self._slow_s, took_s / 2)
+        return self._ticks * self._tick_s >= max(self._slow_s, duration_s / 2)
 
     def _tick_on_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         self._ticks += 1

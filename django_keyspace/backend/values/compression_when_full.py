@@ -47,10 +47,11 @@ class Fullness:
     def refresh(self) -> None:
         """Ask the node now. An outage changes nothing."""
         with contextlib.suppress(KeyspaceError):
-            figures = self._engine.execute("status")
-            used_bytes = figures["used_bytes"]
-            max_bytes = figures["max_bytes"]
+            status = self._engine.execute("status")
+            used_bytes = status["used_bytes"]
+            max_bytes = status["max_bytes"]
             self._is_filling = _FILLING * used_bytes > max_bytes
+            # A store that is growing quickly may soon need compression, so ask again sooner.
             if not self._is_filling and _GROWING * (used_bytes - self._used_bytes) > max_bytes:
                 self._next_refresh_s = monotonic() + _SOON_S
             self._used_bytes = used_bytes

@@ -38,19 +38,22 @@ def parse_pickle(payload: bytes) -> list[Opcode] | None:
 
 def named_globals(opcodes: list[Opcode]) -> Iterator[tuple[str, str]]:
     """Yield the module and the name of each class or function that the opcodes spell out."""
-    steps = [opcode for opcode in opcodes if opcode.name not in _BOOKKEEPING]
-    for index, opcode in enumerate(steps):
+    instructions = [opcode for opcode in opcodes if opcode.name not in _BOOKKEEPING]
+    for index, opcode in enumerate(instructions):
         if opcode.name == "GLOBAL":
             module, _, name = str(opcode.argument).partition(" ")
             yield module, name
         elif opcode.name == "STACK_GLOBAL":
-            texts = [step.argument for step in steps[index - 2 : index] if isinstance(step.argument, str)]
+            # STACK_GLOBAL takes the module and the name from the stack, where the two previous opcodes have put them.
+            texts = [
+                previous.argument for previous in instructions[index - 2 : index] if isinstance(previous.argument, str)
+            ]
             if len(texts) == 2:  # otherwise, one of them comes from the memo
                 yield texts[0], texts[1]
 
 
 def _first_opcodes(payload: bytes) -> list[Opcode]:
-    """Raises ``ValueError`` for invalid syntax."""
+    """Return a pickle's opcodes, up to ``_OPCODES_MAX`` of them. Raises ValueError for invalid syntax."""
     opcodes = []
     heights = [0]
     for info, argument, position in islice(pickletools.genops(payload), _OPCODES_MAX):
@@ -72,13 +75,14 @@ def _follow_stack(info: pickletools.OpcodeInfo, heights: list[int]) -> None:
     if info.name == "MARK":
         heights.append(0)
         return
-    taken = len(info.stack_before)
+    operands = len(info.stack_before)
+    # The opcode takes the topmost mark with everything above it, and perhaps some operands below it.
     if pickletools.markobject in info.stack_before:
         heights.pop()
-        taken = info.stack_before.index(pickletools.markobject)
+        operands = info.stack_before.index(pickletools.markobject)
     elif info.name == "POP" and heights[-1] == 0:  # it discards a mark
         heights.pop()
-        taken = 0
-    if not heights or heights[-1] < taken:
+        operands = 0
+    if not heights or heights[-1] < operands:
         raise ValueError(f"{info.name} lacks an operand")
-    heights[-1] += len(info.stack_after) - taken
+    heights[-1] += len(info.stack_after) - operands

@@ -1,10 +1,13 @@
 """Keeps ``pop``, ``lpop``, ``rpop`` and ``lmove`` from removing what this process cannot load.
 
-Only the client can tell whether a value loads. So it reads the value first, and removes nothing if it does not load. The method
-then gets that value as its answer, and reports the failure when it decodes it.
+Only the client can tell whether a value loads. So it *peeks* at the value first, and removes nothing if it does not load. The
+method then gets that value as its result, and reports the failure when it decodes it.
 
 The removal is not conditional on that read, since a busy list would never stay unchanged. If it yields another value that does
 not load, the value is put back.
+
+Any of the four calls is a *pop* here. Its *source* is a key and an *end*: the left or right end of a list, or ``_WHOLE``, which
+is empty, for the key's whole value. A *block* is a batch or an atomic block.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ class _Pop(NamedTuple):
 
 
 def _pop_of(call: Call) -> _Pop | None:
-    """Return what a call removes and answers. Returns None for other calls, and for those that the store will refuse."""
+    """Return what a call removes and returns. Returns None for other calls, and for those that the store will refuse."""
     match call:
         case "remove", _, key:
             return _Pop(key, _WHOLE)
@@ -60,6 +63,7 @@ def _pop_of(call: Call) -> _Pop | None:
             end = _LEFT if name == "lpop" else _RIGHT
             if not count:
                 return _Pop(key, end)
+            # The count is ASCII digits, as Redis takes it. A count of 0 removes nothing.
             if count[0].isdigit() and int(count[0][:_DIGITS_MAX]):
                 return _Pop(key, end, int(count[0][:_DIGITS_MAX]))
         case "collection_write", _, "lmove", [key, target, end, target_end], *_:
@@ -74,7 +78,7 @@ def _calls_of(call: Call) -> Sequence[Call]:
 
 
 def has_pops(call: Call) -> bool:
-    """Return whether a call, or a call in its block, removes what it answers."""
+    """Return whether a call, or a call in its block, removes what it returns."""
     return any(map(_pop_of, _calls_of(call)))
 
 
@@ -103,55 +107,61 @@ class DestructiveReads:
         self._codec = codec
         self._database = database
         self._plan = plan
-        self._loadable: set[bytes] = set()
+        self._known_loadable: set[bytes] = set()
 
     def steps(self, call: Call) -> Steps[Any]:
-        """Return the call's answer. Raises WrongType if an atomic block would remove what cannot be loaded."""
+        """Run the call or block without the pops whose data cannot be loaded, and return its result.
+
+        Raises:
+            WrongType: an atomic block would remove what cannot be loaded.
+        """
         calls = list(_calls_of(call))
         pops = {index: pop for index, pop in enumerate(map(_pop_of, calls)) if pop}
-        foreseeable = dict(_foreseeable(calls, pops))
-        found = yield from self._peek(list(foreseeable.values()))
-        kept = dict(self._unloadable(foreseeable, found))  # the answers of the pops that must remove nothing
+        predictable = dict(_predictable_pops(calls, pops))
+        peeked = yield from self._peek(list(predictable.values()))
+        withheld = dict(self._unloadable(predictable, peeked))  # the answers of the pops that must remove nothing
         if call[0] in BLOCKS:
-            return (yield from self._block(call, pops, kept))
-        if kept:
-            return kept[0]
-        if [] in found.values():  # there is nothing to remove
+            return (yield from self._run_block(call, pops, withheld))
+        # From here on, the call is a single pop, which has the index 0.
+        if withheld:
+            return withheld[0]
+        if [] in peeked.values():  # there is nothing to remove
             return None
-        answer = yield from self._plan(call)
+        result = yield from self._plan(call)
         if call[0] == "remove":  # the planner checks tags only in blocks
-            answer = yield from checked(self._database, call, answer)
-        yield from self._put_back(pops[0], answer)
-        return answer
+            result = yield from checked(self._database, call, result)
+        yield from self._put_back(pops[0], result)
+        return result
 
-    def _block(self, block: Call, pops: dict[int, _Pop], kept: dict[int, Any]) -> Steps[Any]:
-        """Run a batch or an atomic block, and return its answer.
+    def _run_block(self, block: Call, pops: dict[int, _Pop], withheld: dict[int, Any]) -> Steps[Any]:
+        """Run a batch or an atomic block, and return its result. Afterwards, put back any unloadable data that it has removed.
 
         Arguments:
             pops: what its calls remove, by their index.
-            kept: the answers of the calls that must not run, by their index.
+            withheld: for each pop that must not run, by its index, the unloadable data. That data becomes the call's result.
         """
         is_atomic = block[0] == "atomic"
         calls = list(_calls_of(block))
-        for index, data in kept.items():
+        for index, data in withheld.items():
             pop = pops[index]
             is_item = pop.end != _WHOLE
             # The method would raise only after the block's other calls had been applied.
             if is_atomic and (is_item or is_durable_value(data)):
                 raise cannot_load(pop.key.decode(errors="replace"), is_item=is_item)
             calls[index] = ("remove", self._database, UNCOUNTED_KEY)  # changes nothing
-        answer = yield from self._plan((*block[:-1], calls))
+        block_result = yield from self._plan((*block[:-1], calls))
         if is_atomic:
-            done, results = answer
-            if not done:
-                return answer
+            was_applied, results = block_result
+            if not was_applied:
+                return block_result
+            # Give the results the form of a batch's, so that one loop serves both.
             replies = [(OK, result) for result in results]
         else:
-            replies = list(answer)
+            replies = list(block_result)
         for index in reversed(pops):  # undoing the last pop first restores a list's order
             status, result = replies[index]
-            if index in kept:
-                replies[index] = OK, kept[index]
+            if index in withheld:
+                replies[index] = OK, withheld[index]
             elif status == OK:
                 yield from self._put_back(pops[index], result)
         if is_atomic:
@@ -159,97 +169,108 @@ class DestructiveReads:
         return replies
 
     def _peek(self, pops: Sequence[_Pop]) -> Steps[dict[_Source, list[bytes]]]:
-        """Read what the calls would remove, in that order. A list that cannot be read is left out: its call will fail too."""
+        """Read what the pops would remove. Returns the records or items of each source, in the order of their removal.
+
+        A list that cannot be read is left out, since its pop will fail too.
+        """
         counts = Counter[_Source]()
         for pop in pops:
             counts[pop.key, pop.end] += pop.number or 1
-        keys = [key for key, end in counts if not end]
-        records = yield from latest_records(self._database, keys)
-        found = {(key, _WHOLE): [record] if record else [] for key, record in zip(keys, records, strict=True)}
-        list_ends = [source for source in counts if source not in found]
+        whole_keys = [key for key, end in counts if not end]
+        records = yield from latest_records(self._database, whole_keys)
+        peeked = {(key, _WHOLE): [record] if record else [] for key, record in zip(whole_keys, records, strict=True)}
+        list_ends = [source for source in counts if source not in peeked]
         if not list_ends:
-            return found
-        reads = [self._range(key, end, counts[key, end]) for key, end in list_ends]
+            return peeked
+        reads = [self._range_call(key, end, counts[key, end]) for key, end in list_ends]
         replies, *_ = yield safe_read(("batch", reads))
         for (key, end), (status, items) in zip(list_ends, replies, strict=True):
             if status == OK:
-                found[key, end] = list(items if end == _LEFT else reversed(items))
-        return found
+                peeked[key, end] = list(items if end == _LEFT else reversed(items))
+        return peeked
 
-    def _range(self, key: bytes, end: bytes, count: int) -> Call:
+    def _range_call(self, key: bytes, end: bytes, count: int) -> Call:
         first, last = (0, count - 1) if end == _LEFT else (-count, -1)
         return collection_call(self._database, "lrange", [key, b"%d" % first, b"%d" % last])
 
-    def _unloadable(self, pops: dict[int, _Pop], found: dict[_Source, list[bytes]]) -> Iterator[tuple[int, Any]]:
-        """Yield the index and the answer of each call that must not run."""
-        taken = Counter[_Source]()
+    def _unloadable(self, pops: dict[int, _Pop], peeked: dict[_Source, list[bytes]]) -> Iterator[tuple[int, Any]]:
+        """Yield the index of each pop that would remove unloadable data, with the result that it would have had.
+
+        Successive pops of one source get successive items of ``peeked``. One that must not run leaves its items to the next.
+        """
+        removed_counts = Counter[_Source]()
         for index, pop in pops.items():
             source = (pop.key, pop.end)
-            start = taken[source]
-            rows = found.get(source, [])[start : start + (pop.number or 1)]
+            start = removed_counts[source]
+            rows = peeked.get(source, [])[start : start + (pop.number or 1)]
             if self._can_load(pop, rows):
-                taken[source] += len(rows)
+                removed_counts[source] += len(rows)
             else:
                 yield index, rows if pop.number else rows[0]
 
     def _can_load(self, pop: _Pop, rows: Sequence[bytes]) -> bool:
         for data in rows:
             record = record_in(data) if pop.end else _value_in(data)
-            if record is not None and data not in self._loadable:
+            if record is not None and data not in self._known_loadable:
                 try:
                     self._codec.decode(record)
                 except Unreadable:
                     return False
-                self._loadable.add(data)
+                self._known_loadable.add(data)
         return True
 
-    def _put_back(self, pop: _Pop, answer: Any) -> Steps[None]:
-        """Undo a removal if its answer cannot be loaded."""
-        if answer is None:
+    def _put_back(self, pop: _Pop, result: Any) -> Steps[None]:
+        """Undo a pop that has run, if its result cannot be loaded. If that fails, the error is only logged."""
+        if result is None:
             return
-        rows = list(answer) if pop.number else [answer]
+        rows = list(result) if pop.number else [result]
         if self._can_load(pop, rows):
             return
         try:
             if not pop.end:  # pop(): restore the record with its deadline, unless the key has a new value
-                (deadline_ms,) = deadline_of(answer)
-                value = (answer[TYPE_AT], answer[FLAGS_AT] & ~int(Flag.OVERLAID), answer[HEADER_BYTES:])
+                (deadline_ms,) = deadline_of(result)
+                # The store itself sets OVERLAID, for a key that has an expiry of its own.
+                value = (result[TYPE_AT], result[FLAGS_AT] & ~int(Flag.OVERLAID), result[HEADER_BYTES:])
                 yield "set", self._database, pop.key, value, ("at", deadline_ms) if deadline_ms else None, "absent"
             elif pop.target:  # lmove(): move the item back
-                calls = [self._drop(*pop.target, answer), self._push(pop, rows)]
+                calls = [self._remove_call(*pop.target, result), self._push_call(pop, rows)]
                 _, (was_there, _) = yield "atomic", [], calls
                 if not was_there:  # another client has taken it from the second list
-                    yield self._drop(pop.key, pop.end, answer)
+                    yield self._remove_call(pop.key, pop.end, result)
             else:  # lpop() or rpop(): push the items back, the last one first
                 rows.reverse()
                 for start in range(0, len(rows), MEMBERS_PER_CALL_MAX):
-                    yield self._push(pop, rows[start : start + MEMBERS_PER_CALL_MAX])
+                    yield self._push_call(pop, rows[start : start + MEMBERS_PER_CALL_MAX])
         except KeyspaceError as error:  # the block's other calls still need their answers
             logger.error(
                 "Data of %s cannot be loaded, and may be lost: putting it back failed. %s", shown(pop.key), error
             )
 
-    def _push(self, pop: _Pop, items: Sequence[bytes]) -> Call:
+    def _push_call(self, pop: _Pop, items: Sequence[bytes]) -> Call:
         name = "lpush" if pop.end == _LEFT else "rpush"
         return collection_call(self._database, name, [pop.key, *items], self._codec.flags)
 
-    def _drop(self, key: bytes, end: bytes, item: bytes) -> Call:
+    def _remove_call(self, key: bytes, end: bytes, item: bytes) -> Call:
         return collection_call(self._database, "lrem", [key, b"1" if end == _LEFT else b"-1", item])
 
 
-def _foreseeable(calls: Sequence[Call], pops: dict[int, _Pop]) -> Iterator[tuple[int, _Pop]]:
-    """Yield the calls whose result shows before the block runs, because no earlier call has replaced it."""
-    changed: set[bytes] = set()
+def _predictable_pops(calls: Sequence[Call], pops: dict[int, _Pop]) -> Iterator[tuple[int, _Pop]]:
+    """Yield the index and the pop of each call whose data can be read beforehand, since no earlier call has changed its key.
+
+    Earlier pops of the same key do not count as changes, because it is known what they remove.
+    """
+    changed_keys: set[bytes] = set()
     for index, call in enumerate(calls):
         if pop := pops.get(index):
-            if pop.key not in changed:
+            if pop.key not in changed_keys:
                 yield index, pop
             if pop.target:
-                changed.add(pop.target[0])
+                changed_keys.add(pop.target[0])
         elif changes_data(call):
+            # A call that does not name its keys, such as prune, may change any of them.
             if (keys := named_keys(call)) is None:
                 return
-            changed.update(keys)
+            changed_keys.update(keys)
 
 
 def _value_in(record: bytes) -> bytes | None:
