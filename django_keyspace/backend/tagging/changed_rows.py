@@ -122,7 +122,7 @@ class Relations:
         self.watched: set[str] = set()
         self.moving: set[str] = set()
         self._upstream: set[str] = set()  # the watched models, and those whose deletions cascade to them
-        self._many_to_many: dict[str, set[_ManyToMany]] = {}  # by through model, if they concern a registered model
+        self._joins: dict[str, set[_ManyToMany]] = {}  # by through model, if they concern a registered model
         self._relations: set[_ForeignKey | _ManyToMany] = set()
 
     def add_many_to_many(self, model: Any, related: Any, through: Any, through_fields: Iterable[str]) -> set[str]:
@@ -156,17 +156,15 @@ class Relations:
         if isinstance(relation, _ManyToMany):
             target = relation.through[0]
             # Skip a relation that concerns no registered model, or that was followed before.
-            if registered_tags.isdisjoint(relation.through + relation.ends) or relation in self._many_to_many.get(
-                target, ()
-            ):
+            if registered_tags.isdisjoint(relation.through + relation.ends) or relation in self._joins.get(target, ()):
                 return []
-            self._many_to_many.setdefault(target, set()).add(relation)
+            self._joins.setdefault(target, set()).add(relation)
             # Deleting a through row changes its ends, which get no signal of their own.
             self.watched.add(target)
             self._upstream.add(target)
             return [target]
         source, target, is_silent, removes = relation
-        is_through = not self._many_to_many.keys().isdisjoint(source)
+        is_through = not self._joins.keys().isdisjoint(source)
         has_tags = is_through or not registered_tags.isdisjoint(source)
         # No signal announces the source's change, so the target's deletion has to be watched in its place.
         if is_silent and (has_tags or (removes and source[0] in self.watched)):
@@ -184,7 +182,7 @@ class Relations:
 
     def is_through(self, model: Any) -> bool:
         """Return whether a model's rows are many-to-many relations that concern a registered model."""
-        return not self._many_to_many.keys().isdisjoint(class_names(model))
+        return not self._joins.keys().isdisjoint(class_names(model))
 
     def has_tags(self, model: Any) -> bool:
         """Return whether a change of a model's rows invalidates anything."""
@@ -196,7 +194,7 @@ class Relations:
 
     def end_fields(self, through: Any) -> list[Any]:
         """Return the foreign keys of a through model that point to the ends of its relation."""
-        relations = [relation for table in class_names(through) for relation in self._many_to_many.get(table, ())]
+        relations = [relation for table in class_names(through) for relation in self._joins.get(table, ())]
         end_tags = {end for relation in relations for end in relation.ends}
         declared_names = {name for relation in relations for name in relation.through_fields}
         foreign_keys = [field for field in through._meta.concrete_fields if field.is_relation]
