@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import inspect
 import warnings
 from collections.abc import Callable
 
@@ -10,11 +11,13 @@ import pytest
 from django.core.cache.backends.base import CacheKeyWarning
 from django.utils.safestring import mark_safe
 
+from django_keyspace.backend import KeyspaceCache
 from django_keyspace.backend.methods import member_keys
 from django_keyspace.exceptions import InvalidKey, KeyTooLong
 from tests.contract.engines import Place
 from tests.contract.faces import Face
 from tests.support.aliases import full_key
+from tests.support.sample_calls import SAMPLE_CALLS
 
 pytestmark = pytest.mark.contract
 covers = pytest.mark.covers
@@ -31,34 +34,14 @@ BAD_KEYS = [
     ("ü" * 511, KeyTooLong),
 ]
 
-ONE_KEY: dict[str, tuple[object, ...]] = {
-    "get": (),
-    "set": (1,),
-    "add": (1,),
-    "touch": (),
-    "delete": (),
-    "has_key": (),
-    "incr": (),
-    "decr": (),
-    "incr_version": (),
-    "decr_version": (),
-    "get_or_set": (1,),
-    "ttl": (),
-    "pttl": (),
-    "expire": (5,),
-    "expire_at": (9e9,),
-    "persist": (),
-    "incr_float": (),
-    "incr_double": (),
-    "append": ("x",),
-    "get_with_revision": (),
-    "cas": (None, 1),
-    "test_and_set": (None, 1),
-    "rename": ("other",),
-    "remove": (),
-    "pop": (),
-    "length": (),
-}
+
+def _begins_with_key(method: str) -> bool:
+    parameters = list(inspect.signature(getattr(KeyspaceCache, method)).parameters)
+    return parameters[1:2] == ["key"]
+
+
+ONE_KEY = {method: sample.arguments[1:] for method, sample in SAMPLE_CALLS.items() if _begins_with_key(method)}
+"""The methods whose first argument is a key, with their other arguments."""
 
 
 @covers(*ONE_KEY, "get_many", "delete_many")
