@@ -160,10 +160,11 @@ class Combined(Expression):
         return self.left, self.right
 
     def evaluate(self, values: Mapping[str, Any]) -> Any:
-        """The result of the operator."""
+        """Apply the operator to the operands' values for one object. Raises QueryError if it does not take them."""
         left, right = self.left.evaluate(values), self.right.evaluate(values)
         if left is None or right is None:
             return None
+        # Decimals have operators of their own, since Python's round a result to 28 digits.
         is_decimal = {type(left), type(right)} in ({Decimal}, {Decimal, int})
         operators = _DECIMAL_OPERATORS if is_decimal else _OPERATORS
         try:

@@ -68,6 +68,7 @@ class Constructor:
         best = self._attempt(ways[0], stored)
         if len(ways) > 1:
             failed_before_model_init = best.error is not None and STORED in vars(best.obj)
+            # For example, self.token = kwargs.get("token") or new_token() replaces the stored token without keywords.
             may_lack_keywords = self._may_need_keywords and (best.error or best.replaced)
             if failed_before_model_init or may_lack_keywords:
                 # Try the other way as well, and keep the better result.
@@ -172,7 +173,7 @@ def _ways_to_call(init: Callable[..., None], names: tuple[str, ...]) -> tuple[Pa
     kinds = [parameter.kind for parameter in signature.parameters.values()]
     if inspect.Parameter.VAR_POSITIONAL not in kinds:
         return ()
-    # In the calls of _accepts(), None stands for self and for each value.
+    # _accepts() only binds the arguments, so any values will do. The first one stands for self.
     if inspect.Parameter.VAR_KEYWORD not in kinds:
         return ("positions",) if _accepts(signature, None, *names) else ()
     if not _accepts(signature, None, **dict.fromkeys(names)):

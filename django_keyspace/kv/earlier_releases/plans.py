@@ -27,8 +27,9 @@ class LenientFieldPlan(CustomFieldPlan):
     lookups, and *converters* such as ``from_db_value`` for loading. This plan may also run ``to_python`` before the
     saving and lookup hooks, and loads by it if there is no converter.
 
-    Releases before 0.3.0 stored the result of ``get_prep_value``, without calling ``get_db_prep_*``. A *derived* value
-    is computed from the field, such as a sum or a JSON key, and need not be a valid value of it.
+    Releases before 0.3.0 stored the result of ``get_prep_value``, without calling ``get_db_prep_*``, so
+    ``_prepares_to(value, stored)`` tests whether they would have stored a value like that. A *derived* value is
+    computed from the field, such as a sum or a JSON key, and need not be a valid value of it.
     """
 
     _hooks_class: type[FieldHooks] = LenientHooks
@@ -56,6 +57,7 @@ class LenientFieldPlan(CustomFieldPlan):
         """
         preferred_form = self._as_from_database(stored)
         fallback_form = stored
+        # For this column, the two forms are the same.
         if preferred_form is stored:
             return super()._load_by_hooks(stored)
         # A from_db_value() that does not seem to parse JSON text expects the stored document.
@@ -95,7 +97,7 @@ class LenientFieldPlan(CustomFieldPlan):
         try:
             by_hooks = self._plan_without_to_python.prepared(value)
         except InvalidValue:
-            return self._prepared_as_earlier(value)
+            return self._prepare_as_in_earlier_releases(value)
         without_hooks = _unless_refused(self._prepared_without_hooks, value)
         if without_hooks is _REFUSED or without_hooks == by_hooks:
             return by_hooks
@@ -103,12 +105,12 @@ class LenientFieldPlan(CustomFieldPlan):
         # One is a number as text: value * 100 would repeat its digits.
         is_unparsed_text = isinstance(value, str) and not isinstance(without_hooks, str)
         if is_unparsed_text:
-            return self._prepared_as_earlier(value)
+            return self._prepare_as_in_earlier_releases(value)
         # The other is the stored form: " ".join(value) expects a list of words, and would join the letters of "ab c".
         is_stored_form = _unless_refused(self.prepared, value) == without_hooks
         return without_hooks if is_stored_form else by_hooks
 
-    def _prepared_as_earlier(self, value: Any) -> Any:
+    def _prepare_as_in_earlier_releases(self, value: Any) -> Any:
         """Convert an operand for which the ORM's way fails. Release 0.12.0 ran ``to_python`` first, and 0.11.0 no hook."""
         conversions = [self.prepared, self._prepared_without_hooks]
         if self.kind is Json:  # to_python() might make a whole document of a key's value
@@ -211,6 +213,7 @@ class LenientFieldPlan(CustomFieldPlan):
             may_be_digest = len(saved_now) == len(stored)
             if may_be_digest:  # release 0.3.0 may have stored it, and hashing a digest again would lose the key
                 return False
+        # Keys are made from column values, so the key changes only if those differ.
         return bool(self.column(saved_now) != self.column(stored))
 
     def _in_current_form(self, stored: Any, may_narrow: bool = False) -> Any:

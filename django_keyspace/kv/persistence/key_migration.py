@@ -29,6 +29,7 @@ def move_objects(storage: Storage) -> None:
         ModelChanged: an object has no key, or two have the same. Nothing was moved.
     """
     highest_id = check_keys(storage)
+    # In this state, no index is ready, and objects may lack any computed default.
     unindexed = IndexState(frozenset(), storage.meta.volatile_names, is_verified=False)
     # From here on, all processes refuse to use the model.
     storage._run(_store_index_state(storage, unindexed._replace(has_key=False)))
@@ -92,8 +93,9 @@ def _move(storage: Storage, source: bytes) -> Steps[None]:
     meta = storage.meta
     database = storage.database
 
-    def put(key: bytes, payload: bytes, old: bytes) -> Call:
-        return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, old), "always"
+    def put(key: bytes, payload: bytes, deadline_from: bytes) -> Call:
+        """Return the call that stores a record under a key, with the deadline of the record ``deadline_from``."""
+        return "set", database, key, (RECORD_TAG, 0, payload), storage.expire_of(UNSET, deadline_from), "always"
 
     while record := (yield from ops.get(database, source)):
         data = storage.schema.fields.with_current_key(record)

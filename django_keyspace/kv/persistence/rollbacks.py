@@ -66,6 +66,7 @@ def warn_on_rollback(label: str) -> None:
         latest_hook = first_commit_hook(connection)  # each of our hooks is put first
         savepoints = open_savepoints(connection)
         transaction = latest_hook.transaction if isinstance(latest_hook, _Hook) else latest_hook
+        # This is the transaction's first write. Registered for no savepoint, the hook lasts until the transaction ends.
         if not isinstance(transaction, _Transaction):
             transaction = _Transaction()
             on_commit_first(connection, transaction, frozenset())

@@ -36,7 +36,7 @@ class Batch:
         """Decode records."""
         datas = storage.data_of_many(list(map(itemgetter(1), records)))
         is_plain = storage.meta.version == 1 and not storage.schema.fields.has_renames
-        return cls(storage, datas if is_plain else list(map(storage.completed, datas)))
+        return cls(storage, datas if is_plain else list(map(storage.up_to_date_data, datas)))
 
     def __len__(self) -> int:
         return len(self._objects_data)
@@ -47,7 +47,7 @@ class Batch:
             try:
                 stored = list(map(itemgetter(name), self._objects_data))
             except KeyError:  # some objects are older than the field
-                self._objects_data = list(map(self._storage.completed, self._objects_data))
+                self._objects_data = list(map(self._storage.up_to_date_data, self._objects_data))
                 stored = list(map(itemgetter(name), self._objects_data))
             self._columns[name] = self._storage.meta.plans[name].columns(stored)
         return self._columns[name]

@@ -19,7 +19,7 @@ from django_keyspace.kv.queries.batches import matching
 from django_keyspace.kv.queries.lookups import joined
 from django_keyspace.kv.queries.paged_reader import ScanReply
 from django_keyspace.kv.queries.planner import QueryPlan
-from django_keyspace.kv.queries.scan_warning import note_examined
+from django_keyspace.kv.queries.scan_warning import warn_if_scan_passes_limit
 from django_keyspace.kv.queries.scans import scan
 from django_keyspace.kv.queries.terms import Order, Term
 from django_keyspace.kv.records import Data, Found
@@ -74,7 +74,7 @@ class Matches:
         if records is None:
             return None
         if self.may_warn:
-            note_examined(storage, self._plan, self.loaded_count, self.loaded_count + len(records))
+            warn_if_scan_passes_limit(storage, self._plan, self.loaded_count, self.loaded_count + len(records))
         self.loaded_count += len(records)
         self.page_rows = 2 * page_size
         if storage.schema.known.unfilled:  # objects that are older than a field get its default before they are tested
@@ -100,6 +100,7 @@ class Matches:
                 expected_rows = self.loaded_count * high // (match_count + 1)
                 if expected_rows >= loaded_max:
                     return None
+                # Make the next page large enough to finish the slice at that rate.
                 self.page_rows = max(self.page_rows, expected_rows)
         return records
 

@@ -51,6 +51,7 @@ def _matching_intervals(meta: Options, source: Source, where: Term) -> Intervals
     """
     required = operands(where)
     excluded = Intervals()
+    # The planner finds the intervals for the plain lookups, such as score__gt=5.
     if field_lookups := tuple(term for term in required if isinstance(term, Condition)):
         if (intervals := _planned_intervals(meta, source, Group(field_lookups))) is None:
             return None
@@ -60,6 +61,7 @@ def _matching_intervals(meta: Options, source: Source, where: Term) -> Intervals
         if not isinstance(group, Group):
             return None
         union = Intervals()
+        # An AND counts as a single alternative. The group's negation is applied below.
         for alternative in group.children if group.any_of else [Group(group.children)]:
             if (intervals := _matching_intervals(meta, source, alternative)) is None:
                 return None

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from django_keyspace.kv.queries.planner import QueryPlan, Range, Source, fixed_fields, presorted, sources
+from django_keyspace.kv.queries.planner import QueryPlan, Range, Source, count_presorted, fixed_fields, sources
 from django_keyspace.kv.queries.terms import Order
 from django_keyspace.operations.scan_arguments import LEVELS_MAX
 from django_keyspace.operations.scan_questions import Level, Ranges
@@ -52,13 +52,14 @@ def levels_of(storage: Storage, plan: QueryPlan) -> list[Level]:
 
         # The same source may order the ties, in the other direction. The next level then walks each run itself.
         ranges = []
-        provided_count = presorted(source, remaining_order, tied_fields)
+        provided_count = count_presorted(source, remaining_order, tied_fields)
         if remaining_order and not provided_count:
+            # This source cannot order the ties, so walk the whole of another that begins with the next term.
             next_source = _source_for(storage, remaining_order)
             if next_source is not None:
                 source = next_source
                 ranges = [Range(next_source.prefix, next_source.prefix, None).bounds]
-                provided_count = presorted(next_source, remaining_order, tied_fields)
+                provided_count = count_presorted(next_source, remaining_order, tied_fields)
     return levels
 
 
