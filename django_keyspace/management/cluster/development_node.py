@@ -24,7 +24,10 @@ def development_folder() -> Path:
 
 
 def used_databases(folder: Path) -> set[int]:
-    """Return the databases that may hold records in a node's folder. The node may be running or stopped."""
+    """Return the databases that may hold records in a node's folder: all of them, if the folder cannot be read.
+
+    The node may be running or stopped.
+    """
     try:
         require_permission(str(folder))  # since Python 3.14, exists() hides a missing permission
         if not (folder / IDENTITY_FILE).exists():

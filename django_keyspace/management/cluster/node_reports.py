@@ -32,12 +32,13 @@ def ask_reports(nodes: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dic
         KeyspaceError: no node reports.
     """
     answers = ask_all(nodes).answers
-    there = [answer for answer in answers if answer.status is not None]
-    silent = [f"{answer.name or answer.endpoint}: {answer.error}" for answer in answers if answer.status is None]
-    if not there:
+    reachable = [answer for answer in answers if answer.status is not None]
+    problems = [f"{answer.name or answer.endpoint}: {answer.error}" for answer in answers if answer.status is None]
+    if not reachable:
         raise next((answer.error for answer in answers if answer.error), NoConnection("No node answers."))
 
     def ask(answer: Answer) -> Any:
+        """Return a node's report, or the error as a value, so that one failure does not hide the other reports."""
         call = ("node_report", subject, window_ms)
         try:
             return ask_node(answer.endpoint, nodes.security, *call, timeout_ms=window_ms + PATIENCE_MS)
@@ -46,16 +47,18 @@ def ask_reports(nodes: NodeGroup, subject: str, window_ms: int = 0) -> tuple[dic
         except KeyspaceError as error:
             return error
 
-    with ThreadPoolExecutor(len(there)) as threads:
-        found = list(threads.map(ask, there))
+    with ThreadPoolExecutor(len(reachable)) as threads:
+        results = list(threads.map(ask, reachable))
     reports = {
         answer.name: list(report)
-        for answer, report in zip(there, found, strict=True)
+        for answer, report in zip(reachable, results, strict=True)
         if not isinstance(report, Exception)
     }
-    silent += [
-        f"{answer.name}: {report}" for answer, report in zip(there, found, strict=True) if isinstance(report, Exception)
+    problems += [
+        f"{answer.name}: {report}"
+        for answer, report in zip(reachable, results, strict=True)
+        if isinstance(report, Exception)
     ]
     if not reports:
-        raise next(report for report in found if isinstance(report, Exception))
-    return reports, silent
+        raise next(report for report in results if isinstance(report, Exception))
+    return reports, problems

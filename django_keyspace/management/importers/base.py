@@ -162,12 +162,12 @@ class KeyListingSource:
     request_keys = PAGE_KEYS
     """The number of values to fetch per request."""
     _parts: SplitResult
-    _sorted: list[bytes] | None = None
+    _sorted_keys: list[bytes] | None = None
 
     def _all_keys(self) -> list[bytes]:
         raise NotImplementedError
 
-    def _rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
+    def _read_rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
         """Yield the records of some keys as they arrive; ``page`` counts those that are left out."""
         raise NotImplementedError
 
@@ -181,38 +181,45 @@ class KeyListingSource:
 
     def names(self) -> list[bytes]:
         """Return all keys, sorted."""
-        if self._sorted is None:
+        if self._sorted_keys is None:
             with as_transport_errors(self._parts):
-                self._sorted = sorted(self._all_keys())
-        return self._sorted
+                self._sorted_keys = sorted(self._all_keys())
+        return self._sorted_keys
 
     def total(self) -> int | None:
         """Return the number of keys."""
         return len(self.names())
 
     def pages(self, mark: str | None) -> Iterator[Page]:
-        """Yield the records in the order of their keys."""
+        """Yield the records in the order of their keys, starting after the key ``mark``, which is in hexadecimal.
+
+        Each request for values gives one page, or several if the values are large. Only the request's last page
+        advances the mark, so an interrupted import repeats the request unless all its keys were written. The very last
+        mark is None.
+        """
         keys = self.names()
         if mark is not None:
-            last = bytes.fromhex(mark)
-            keys = [key for key in keys if key > last]
+            last_key = bytes.fromhex(mark)
+            keys = [key for key in keys if key > last_key]
         for begin in range(0, len(keys), self.request_keys):
-            some = keys[begin : begin + self.request_keys]
+            requested_keys = keys[begin : begin + self.request_keys]
             page = Page([], mark, 0)
-            size = 0
-            rows = self._rows(some, page)
+            page_bytes = 0
+            # This also counts the keys that it leaves out, in page.skipped.
+            rows = self._read_rows(requested_keys, page)
             while True:
                 with as_transport_errors(self._parts):
                     row = next(rows, None)
                 if row is None:
                     break
                 page.rows.append(row)
-                size += len(row.value)
-                if size >= PAGE_BYTES:  # an interrupted import repeats the request unless all its keys were written
+                page_bytes += len(row.value)
+                if page_bytes >= PAGE_BYTES:
+                    # An empty mark resumes at the beginning, while None would mean that the import is complete.
                     yield Page(page.rows, mark or "", 0, page.skipped)
                     page.rows = []
                     page.skipped = {}
-                    size = 0
-            mark = some[-1].hex()
-            more = begin + self.request_keys < len(keys)
-            yield Page(page.rows, mark if more else None, len(some), page.skipped)
+                    page_bytes = 0
+            mark = requested_keys[-1].hex()
+            has_more = begin + self.request_keys < len(keys)
+            yield Page(page.rows, mark if has_more else None, len(requested_keys), page.skipped)

@@ -54,7 +54,7 @@ class KyotoSource(KeyListingSource):
         self._stream = Stream(self._address)
 
     def _call(self, procedure: str, **arguments: str) -> Iterator[tuple[bytes, bytes]]:
-        """Call a procedure. Returns the names and values of its answer."""
+        """Call a procedure of the HTTP interface for this database, and return the names and values in its reply."""
         connection = http.client.HTTPConnection(*self._address, timeout=CONNECT_TIMEOUT_S)
         body = "".join(f"{name}\t{value}\n" for name, value in {"DB": str(self._number), **arguments}.items())
         try:
@@ -64,8 +64,9 @@ class KyotoSource(KeyListingSource):
             data = response.read()
         finally:
             connection.close()
-        kind, _, encoding = response.getheader("Content-Type", "").partition("colenc=")
-        if response.status != http.client.OK or "tab-separated" not in kind:
+        # "colenc" names the encoding of the reply's columns: base64, URL encoding, quoted-printable, or none.
+        content_type, _, encoding = response.getheader("Content-Type", "").partition("colenc=")
+        if response.status != http.client.OK or "tab-separated" not in content_type:
             raise TransportError(
                 f"Kyoto Tycoon refuses {procedure} of database {self._number}: HTTP {response.status} {data!r:.200}. Nothing was "
                 "imported. Check that the server has this database."
@@ -75,9 +76,15 @@ class KyotoSource(KeyListingSource):
         return ((decode(name), decode(value)) for name, _, value in pairs)
 
     def _all_keys(self) -> list[bytes]:
+        # The reply has an underscore before each key, to tell the keys from its other fields.
         return [name[1:] for name, _ in self._call("match_prefix", prefix="") if name[:1] == b"_"]
 
-    def _rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
+    def _read_rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
+        """Fetch records with the binary command ``get_bulk``.
+
+        The request has flags, a count, and each key after its database and size. The reply has a count, and for each
+        record its database, the sizes of its key and value, its expiry, the key, and the value.
+        """
         request = [pack("!HI", self._number, len(key)) + key for key in keys]
         self._stream.send(_KYOTO_GET_BULK + pack("!II", 0, len(keys)) + b"".join(request))
         magic = self._stream.read(1)
@@ -118,7 +125,7 @@ class TokyoSource(KeyListingSource):
         (number,) = unpack("!I", self._stream.read(4))
         return [self._stream.read(unpack("!I", self._stream.read(4))[0]) for _ in range(number)]
 
-    def _rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
+    def _read_rows(self, keys: list[bytes], page: Page) -> Iterator[Row]:
         request = [pack("!I", len(key)) + key for key in keys]
         self._ask(_TOKYO_MGET + pack("!I", len(keys)) + b"".join(request))
         for _ in range(unpack("!I", self._stream.read(4))[0]):

@@ -51,17 +51,17 @@ def open_source(url: str) -> Source:
         parts = urlsplit(url)
     except ValueError as error:
         raise ConfigurationError(f"{shown(url)} is not a valid URL: {error}.") from error
-    source = SOURCES.get(parts.scheme)
-    if source is None:
-        known = ", ".join(f"{scheme}://" for scheme in SOURCES)
+    source_class = SOURCES.get(parts.scheme)
+    if source_class is None:
+        schemes = ", ".join(f"{scheme}://" for scheme in SOURCES)
         raise ConfigurationError(
-            f"Cannot import from {shown(url)}. Use one of {known}, followed by host, port and database."
+            f"Cannot import from {shown(url)}. Use one of {schemes}, followed by host, port and database."
         )
     with as_transport_errors(parts):
-        return source(url, parts)
+        return source_class(url, parts)
 
 
-def _library(name: str, distribution: str) -> Any:
+def _import_library(name: str, distribution: str) -> Any:
     try:
         return import_module(name)
     except ImportError:
@@ -75,9 +75,9 @@ class RedisSource:
 
     def __init__(self, url: str, parts: SplitResult) -> None:
         address_of(parts, _REDIS_PORT)
-        library = _library("redis", "redis")
+        library = _import_library("redis", "redis")
         self._parts = parts
-        self._refusal = library.exceptions.ResponseError
+        self._response_error = library.exceptions.ResponseError
         # Use RESP2: servers before Redis 6 support nothing else.
         self._client = library.Redis.from_url(
             url, protocol=2, socket_timeout=READ_TIMEOUT_S, socket_connect_timeout=CONNECT_TIMEOUT_S
@@ -87,21 +87,22 @@ class RedisSource:
     def identity(self) -> str | None:
         """Return the run id. Redis orders its keys differently after each restart, which invalidates old cursors."""
         try:
-            found = self._client.info("server").get("run_id")
-        except self._refusal:  # some hosted services hide it
+            run_id = self._client.info("server").get("run_id")
+        except self._response_error:  # some hosted services hide it
             return None
-        return str(found) if found else None
+        return str(run_id) if run_id else None
 
     def warnings(self) -> list[str]:
         """Return a sentence if this is one of several masters of a cluster."""
         try:
             if not self._client.info("cluster").get("cluster_enabled"):
                 return []
+            # Each item is a range of slots: its first slot, its last slot, its master, and the replicas.
             masters = {
                 f"{host.decode()}:{port}"
                 for _, _, (host, port, *_), *_ in self._client.execute_command("CLUSTER SLOTS", keys=[])
             }
-        except (self._refusal, AttributeError, LookupError, TypeError, ValueError):
+        except (self._response_error, AttributeError, LookupError, TypeError, ValueError):
             return []
         if len(masters) < 2:
             return []
@@ -122,69 +123,83 @@ class RedisSource:
 
     def used_databases(self) -> list[str]:
         """Return the numbers of the server's databases that have keys."""
-        with as_transport_errors(self._parts), contextlib.suppress(self._refusal):
+        with as_transport_errors(self._parts), contextlib.suppress(self._response_error):
             return [name.removeprefix("db") for name in self._client.info("keyspace")]
         return []
 
     def pages(self, mark: str | None) -> Iterator[Page]:
-        """Yield a page for each step of SCAN, or several if its values are large. The mark is the cursor."""
+        """Yield a page for each step of SCAN, or several if its values are large.
+
+        A page's mark is the cursor at which to resume, or None after the last page. Only a step's last page has the
+        next cursor, so an interrupted import repeats the step.
+        """
         cursor = int(mark or 0)
         while True:
             with as_transport_errors(self._parts):
-                following, keys = self._client.scan(cursor, count=PAGE_KEYS)
-                portions = self._portions(keys)
+                next_cursor, keys = self._client.scan(cursor, count=PAGE_KEYS)
+                portions = self._split_by_size(keys)
             for number, portion in enumerate(portions, 1):
-                is_last = number == len(portions)  # an interrupted import repeats the step
+                is_last = number == len(portions)
                 with as_transport_errors(self._parts):
-                    page = self._page(portion, (str(following) if following else None) if is_last else str(cursor))
+                    page = self._read_page(
+                        portion, (str(next_cursor) if next_cursor else None) if is_last else str(cursor)
+                    )
                 yield page
-            cursor = following
+            cursor = next_cursor
             if not cursor:
                 return
 
-    def _portions(self, keys: Sequence[bytes]) -> list[list[bytes]]:
+    def _split_by_size(self, keys: Sequence[bytes]) -> list[list[bytes]]:
         """Split keys so that the values of each part fit into a page; a larger value has one of its own."""
         pipeline = self._client.pipeline(transaction=False)
         for key in keys:
             pipeline.strlen(key)
         sizes = pipeline.execute(raise_on_error=False) if keys else []
         portions: list[list[bytes]] = [[]]
-        total = 0
+        portion_bytes = 0
         for key, size in zip(keys, sizes, strict=True):
             size = size if isinstance(size, int) else 0  # the error shows when the value is read
-            if portions[-1] and total + size > PAGE_BYTES:
+            if portions[-1] and portion_bytes + size > PAGE_BYTES:
                 portions.append([])
-                total = 0
+                portion_bytes = 0
             portions[-1].append(key)
-            total += size
+            portion_bytes += size
         return portions
 
-    def _page(self, keys: Sequence[bytes], mark: str | None) -> Page:
+    def _read_page(self, keys: Sequence[bytes], mark: str | None) -> Page:
+        """Read the values and expiries of keys in one round trip. A collection's row reads its members later."""
         pipeline = self._client.pipeline(transaction=False)
         for key in keys:
             pipeline.get(key)
             pipeline.pttl(key)
             pipeline.type(key)
-        answers = pipeline.execute(raise_on_error=False)
+        replies = pipeline.execute(raise_on_error=False)
         now_ms = wall_ms()
         page = Page([], mark, len(keys))
-        for key, value, left_ms, kind in zip(keys, answers[::3], answers[1::3], answers[2::3], strict=True):
-            is_string = not (isinstance(value, self._refusal) and "WRONGTYPE" in str(value))
-            for answer in (left_ms, value if is_string else kind):
-                if isinstance(answer, Exception):
-                    raise answer
-            if value is None or left_ms < -1 or kind == b"none":  # it has expired since the scan
+        for key, value, ttl_ms, redis_type in zip(keys, replies[::3], replies[1::3], replies[2::3], strict=True):
+            # GET fails with WRONGTYPE for a collection. Any other error ends the import.
+            is_string = not (isinstance(value, self._response_error) and "WRONGTYPE" in str(value))
+            for reply in (ttl_ms, value if is_string else redis_type):
+                if isinstance(reply, Exception):
+                    raise reply
+            # PTTL returns -2 for a missing key, and -1 for a key that never expires.
+            if value is None or ttl_ms < -1 or redis_type == b"none":  # it has expired since the scan
                 continue
-            deadline_ms = None if left_ms == -1 else now_ms + left_ms
+            deadline_ms = None if ttl_ms == -1 else now_ms + ttl_ms
             if is_string:
                 page.rows.append(Row(key, value, deadline_ms))
-            elif (form := kind.decode()) in ADD_COMMANDS:
-                page.rows.append(Row(key, b"", deadline_ms, form, partial(self._words, key, form)))
+            elif (form := redis_type.decode()) in ADD_COMMANDS:
+                page.rows.append(Row(key, b"", deadline_ms, form, partial(self._read_collection, key, form)))
             else:
                 page.skip("streams and other unsupported types")
         return page
 
-    def _words(self, key: bytes, form: str) -> Generator[bytes]:
+    def _read_collection(self, key: bytes, form: str) -> Generator[bytes]:
+        """Yield the content of a collection as the arguments of the command that would add it.
+
+        A hash gives each field and then its value, and a sorted set each score and then its member. A set or a list
+        gives its items.
+        """
         client = self._client
         with as_transport_errors(self._parts):
             if form == "hash":
