@@ -26,6 +26,7 @@ def watch() -> None:
 
 
 def _requeue_if_unsent(task: Any = None, task_id: str = "", retval: object = None, **details: object) -> None:
+    """After a task has run, requeue its job if it has ``acks_late``, and an outage of this broker failed its retry."""
     if not isinstance(retval, Reject):
         return
     if not task.acks_late:

@@ -35,8 +35,9 @@ def stop_if_asked(loop: Any) -> None:
 
 
 def _read_until_quiet(loop: Any) -> None:
-    ends_s = steady_s() + _READING_S_MAX
-    while steady_s() < ends_s:
+    """Run the loop's callbacks for readable descriptors, and no others, until none has had data for a moment."""
+    deadline_s = steady_s() + _READING_S_MAX
+    while steady_s() < deadline_s:
         descriptors = wait(list(loop.readers), _QUIET_S)
         if not descriptors:
             return

@@ -67,7 +67,7 @@ def test_durations_may_be_decimals(app: Any) -> None:
     result = start_chord(app, 2)
     with pytest.raises(celery.exceptions.TimeoutError):
         result.get(timeout=Decimal("0.02"), interval=Decimal("0.001"))
-    app.backend._renew_group(result.parent.id, left_s=1)
+    app.backend._renew_group(result.parent.id, group_ttl_s=1)
     assert caches["jobs"].ttl(app.backend.get_key_for_group(result.parent.id)) > 3600
 
 
