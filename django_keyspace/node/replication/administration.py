@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from django_keyspace.exceptions import ChangeRefused
 from django_keyspace.node.config import format_address, parse_listen
@@ -13,6 +13,7 @@ from django_keyspace.node.replication.log_driver import ChangeDone
 from django_keyspace.node.replication.parts import RuntimeStatus
 from django_keyspace.node.state.entries import ENTRY_VERSION, oldest_release
 from django_keyspace.operations import Call
+from django_keyspace.operations.node_status import ClusterStatus, MemberStatus
 
 if TYPE_CHECKING:
     from django_keyspace.node.replication.driver import RaftDriver
@@ -94,7 +95,7 @@ def find_member(membership: Membership, member: str, among: tuple[str, ...]) -> 
     return matches[0]
 
 
-def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Mapping[str, int]) -> dict[str, Any]:
+def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Mapping[str, int]) -> ClusterStatus:
     """Return a node's status as plain data, for ``keyspace_status``: see :meth:`LogDriver.describe`.
 
     Arguments:
@@ -106,7 +107,7 @@ def describe(runtime: RaftDriver, connected: Collection[str], entry_versions: Ma
     core = status.core
     tick_ms = runtime.settings.tick_ms
     leader = core.leader
-    members = []
+    members: list[MemberStatus] = []
     for member in core.membership.members:
         # Only a leader tracks the progress of its peers. On other nodes, the fields that come from it are None.
         peer = core.peers.get(member)

@@ -18,6 +18,7 @@ from django_keyspace.node.state.snapshot_files import THREAD as SNAPSHOT_THREAD
 from django_keyspace.node.state.snapshot_files import SnapshotStore
 from django_keyspace.node.state.staleness_publisher import StalenessPublisher, StorePosition
 from django_keyspace.node.state.state_machine import Machine
+from django_keyspace.operations.node_status import ClusterStatus
 from django_keyspace.store.environment import Environment
 from django_keyspace.store.options import Counters
 
@@ -100,7 +101,7 @@ class ServedMember(ABC):
         """Return rows for the summary that the node prints when it is ready."""
 
     @abstractmethod
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> ClusterStatus:
         """Return the result of :meth:`LogDriver.describe`."""
 
     @abstractmethod
