@@ -26,6 +26,7 @@ from django_keyspace.operations import BLOCKS, Call, changes_data, named_keys, s
 from django_keyspace.operations.collections import MEMBERS_PER_CALL_MAX, collection_call
 from django_keyspace.operations.steps import Steps
 from django_keyspace.protocol.frames import OK
+from django_keyspace.store.concurrency.switch_interval import with_short_interval
 from django_keyspace.store.records.record import COLLECTION_TYPES, FLAGS_AT, HEADER_BYTES, TYPE_AT, Flag, deadline_of
 from django_keyspace.store.records.tag_records import PLACEHOLDER, UNCOUNTED_KEY, Current, inner_record
 
@@ -203,7 +204,7 @@ class DestructiveReads:
             source = (pop.key, pop.end)
             start = removed_counts[source]
             rows = peeked.get(source, [])[start : start + (pop.number or 1)]
-            if self._can_load(pop, rows):
+            if with_short_interval(self._can_load, pop, rows):
                 removed_counts[source] += len(rows)
             else:
                 yield index, rows if pop.number else rows[0]
@@ -224,7 +225,7 @@ class DestructiveReads:
         if result is None:
             return
         rows = list(result) if pop.number else [result]
-        if self._can_load(pop, rows):
+        if with_short_interval(self._can_load, pop, rows):
             return
         try:
             if not pop.end:  # pop(): restore the record with its deadline, unless the key has a new value

@@ -35,6 +35,7 @@ from django_keyspace.exceptions import NotANumber, WrongType
 from django_keyspace.operations import DEADLINE_MS_MAX, INT64_MAX, INT64_MIN, KEEP, Call, Expire, Value, ops
 from django_keyspace.operations.steps import Steps
 from django_keyspace.store.collections.words import add_floats, float_text
+from django_keyspace.store.concurrency.switch_interval import with_short_interval
 from django_keyspace.store.records.record import COLLECTION_TYPES, TYPE_AT, Flag, unchanged, unpack_header
 
 _EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
@@ -50,7 +51,7 @@ def get(context: Context, arguments: Sequence[bytes]) -> Steps[bytes | None]:
 def mget(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     records = yield from ops.get_many(context.database, tuple(arguments))
     strings = (None if record and record[TYPE_AT] in COLLECTION_TYPES else record for record in records)
-    return context.reply_budget().collect(map(context.data_of, strings))
+    return with_short_interval(context.reply_budget().collect, map(context.data_of, strings))
 
 
 @command("strlen", 2, "read", ONE_KEY)

@@ -47,10 +47,10 @@ class ValueType(IntEnum):
     MSGPACK = 18
     RAW = 19
     LARGE_PICKLE = 20
-    """An evictable, uncompressed pickle after a BLAKE3 signature.
+    """An evictable pickle after a BLAKE3 signature.
 
-    It lacks the flag ``SIGNED``, so that earlier releases treat it as another serializer's value, which is a silent
-    miss.
+    Unless it is compressed, it lacks the flag ``SIGNED``, so that earlier releases treat it as another serializer's
+    value, which is a silent miss.
     """
     PLACEHOLDER = 32
     """With ``LEASE``, reserves a missing key while single flight computes its value. Without, see ``tag_records.py``."""

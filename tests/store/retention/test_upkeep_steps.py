@@ -65,6 +65,19 @@ def test_a_sweep_ends_when_another_process_takes_over(expired_store: Store) -> N
     assert count_records(expired_store) == len(KEYS) - 2
 
 
+def test_a_long_sweep_stops_for_the_next_tick(expired_store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "TICK_S", 0)
+    expired_store._maintenance._sweep()
+    assert count_records(expired_store) == len(KEYS) - 1 and expired_store._maintenance._is_behind
+
+
+def test_a_sweep_does_not_hold_up_a_fork_or_an_exit(expired_store: Store) -> None:
+    upkeep = expired_store._maintenance
+    upkeep.sleep = lambda pause_s: setattr(upkeep, "is_stopping", True)
+    upkeep._sweep()
+    assert count_records(expired_store) == len(KEYS) - 1
+
+
 def test_the_logged_operation_has_no_time_limit(expired_store: Store) -> None:
     assert expired_store.write("sweep", 100) == (len(KEYS), False)
 
