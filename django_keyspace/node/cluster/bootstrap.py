@@ -238,8 +238,9 @@ def decide(
         if identity.member_id in state.first.members:
             return identity.in_cluster(clusters[0], state.first)
     for state in clustered:
-        # No node lists this one as an initial member. It is refused by any node that knows of members without it.
+        # No node lists this one as an initial member. A node that has just joined knows no members, and cannot judge.
         if state.first.members or state.now.members:
+            # A current member is not refused: it waits below for a node that knows the initial members.
             if identity.member_id in state.now.members:
                 continue
             raise _not_a_member_error(applicant, state)

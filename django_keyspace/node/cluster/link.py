@@ -120,10 +120,9 @@ class PeerLink(asyncio.Protocol):
         # One queue, and its size, for each kind of frame: URGENT, APPENDS and SNAPSHOTS.
         self._queues: tuple[deque[bytes | LongFrame], ...] = (deque(), deque(), deque())
         self._queued_bytes = [0, 0, 0]
-        self._long_in_progress: tuple[bytes | LongFrame, int, int] | None = (
-            None  # the long frame being sent, the offset reached, and its kind
-        )
-        self._paused = False
+        # The long frame that is being sent, the offset reached, and its kind.
+        self._long_in_progress: tuple[bytes | LongFrame, int, int] | None = None
+        self._paused = False  # set while the transport's buffer is full
         self._is_down = False
         self.is_up = False
         self.begun_s = self.heard_s = self.sent_s = monotonic()

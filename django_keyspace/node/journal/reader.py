@@ -109,7 +109,7 @@ class StoredLog:
             for entry in entries:
                 cache[entry.index] = entry
             self._cache_bytes += size_of(entries)
-            # Evict the oldest entries, but never the newest.
+            # Evict the oldest entries, but never the newest. While the cache has only a few, they may exceed its size.
             while len(cache) > 1 and self._cache_bytes > self._cache_bytes_max * self._cache_limit_factor():
                 self._uncache(next(iter(cache)))
 

@@ -41,7 +41,7 @@ class Recovered:
         term, vote, commit: the hard state.
         snapshot: the newest snapshot's description, packed.
         tail: the last file's scan.
-        begins: for each file, the index that the next entry would have had when the file was created.
+        first_indexes: for each file, the index that the next entry would have had when the file was created.
         closed: whether the journal was closed cleanly.
         entry_version: see :class:`Journal`.
     """
@@ -52,7 +52,7 @@ class Recovered:
     commit: int = 0
     snapshot: bytes = b""
     tail: Scan = field(default_factory=lambda: Scan([]))
-    begins: dict[int, int] = field(default_factory=dict)
+    first_indexes: dict[int, int] = field(default_factory=dict)
     closed: bool = False
     entry_version: int = 0
 
@@ -160,7 +160,7 @@ class Recovery:
         elif kind == Kind.SEGMENT:
             self._replay_head(segment_number, SegmentHead.unpack(body))
         elif kind == Kind.BASE:
-            self._forget(*PAIR.unpack(body))
+            self._replay_base(*PAIR.unpack(body))
         elif kind in (Kind.SNAPSHOT, Kind.RESET):
             state.snapshot = body
             if kind == Kind.RESET:
@@ -185,7 +185,7 @@ class Recovery:
     def _replay_head(self, number: int, head: SegmentHead) -> None:
         """Take the initial state from the first segment's head, or check that a later head continues that state."""
         state = self._state
-        if not state.begins:
+        if not state.first_indexes:
             state.term = head.term
             state.vote = head.vote
             state.commit = head.commit
@@ -194,9 +194,10 @@ class Recovery:
         elif (head.term, head.vote, head.next_index) != (state.term, state.vote, state.index.last + 1):
             raise self.damaged("the file does not continue the one before it")
         state.commit = max(state.commit, head.commit)  # the commit index can advance without being written
-        state.begins[number] = head.next_index
+        state.first_indexes[number] = head.next_index
 
-    def _forget(self, index: int, term: int) -> None:
+    def _replay_base(self, index: int, term: int) -> None:
+        """Drop the entries up to ``index``, which were compacted. ``term`` is that of the last one."""
         log = self._state.index
         if log.start <= index <= log.last and log.term(index) != term:
             raise self.damaged(f"entry {index} has term {log.term(index)}, but was compacted with term {term}")

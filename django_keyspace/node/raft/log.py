@@ -118,6 +118,7 @@ class Log:
         entries: list[Entry] = []
         if low > last_index:
             return ()
+        # First, the entries that precede the tail.
         if low < self._tail_first:
             last_stored_index = min(last_index, self._tail_first - 1)
             entries.extend(self._storage.entries(low, last_stored_index, bytes_max))
@@ -126,6 +127,7 @@ class Log:
             # Either the storage has reached the byte limit, or no entry of the tail was requested.
             if entries[-1].index < last_stored_index or last_stored_index == last_index:
                 return tuple(entries)
+        # Then those of the tail, where the entry with index i is at position i - _tail_first.
         room_bytes = bytes_max - size_of(entries)
         tail_offset = max(low, self._tail_first) - self._tail_first
         for entry in self._tail[tail_offset : last_index - self._tail_first + 1]:
@@ -251,6 +253,7 @@ class Log:
             if write.snapshot is not None and write.snapshot is self.pending_snapshot:
                 self.pending_snapshot = None
                 self.stable = self.applied = write.snapshot.index
+            # Replaced entries do not count: truncate_from() and restore() have lowered the last_index of their write.
             if self.pending_snapshot is None and write.last_index > self.stable:
                 # The tail keeps the entries of this write, and drops those of earlier ones.
                 first_written = self.stable + 1

@@ -100,6 +100,7 @@ def status_of(state: State) -> Status:
         first_index=log.first_index,
         last_index=log.last_index,
         last_term=log.last_term,
+        # How long ago the leader was heard: None if there is none, and 0 on the leader itself.
         leader_contact_ticks=None if state.leader is None else 0 if state.is_leader else state.elapsed_ticks,
         membership=state.membership,
         transferee=state.transferee,

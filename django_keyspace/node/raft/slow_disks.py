@@ -32,16 +32,18 @@ def observe(state: State) -> None:
     log = state.log
     disks = state.disks
     waited_ticks = state.disk_wait_ticks
-    # No entry is waiting for the others, so an unchanged commit index is not their fault.
+    # commit_tick is when the commit index last advanced. With everything committed, nothing waits for the others.
     if log.commit == log.last_index:
         disks.commit_tick = state.ticks
-    # Under traffic, some entry is always on its way. The others hold writes up only if the commit index stands still
-    # for a considerable part of this disk's wait. Such ticks count in this leader's favor.
+    # Is it the other voters that hold writes up? Under traffic, some entry is always waiting for them. So they do only
+    # if the commit index has stood still for a considerable part of this disk's wait, and of an election timeout.
     if _MUCH_SLOWER * (state.ticks - disks.commit_tick) > max(waited_ticks, state.config.election_ticks):
         disks.lone_wait_ticks = max(disks.lone_wait_ticks - _OTHERS_WAIT_WEIGHT, 0)
     elif waited_ticks >= state.config.election_ticks:
         disks.lone_wait_ticks += 1
-    # The others may have stored the last entry just before they stalled too. Only a new entry can tell.
+    # Probe after three quarters of stuck_ticks, so that the others can commit the probe before is_stuck() decides.
+    # Older entries prove nothing: the others may have stored them just before they stalled too. There is one probe
+    # per stall, and never two in a row in the log.
     if (
         4 * waited_ticks >= 3 * state.config.stuck_ticks
         and not _has_probed_since_disk_progress(state)

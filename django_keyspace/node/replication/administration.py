@@ -52,6 +52,7 @@ def _move(runtime: RaftDriver, member: str, address: str, done: ChangeDone) -> N
     address = format_address(host, port)
     if core.role == "leader":
         member = find_member(core.membership, member, core.membership.members)
+        # The member that has this address now. If there is none, it counts as this member's own.
         holder = next((other for other in core.membership.members if runtime.address_of(other) == address), member)
         if holder != member:
             raise ChangeRefused(f"{address} is the address of node {name_of(holder)}. Nothing was changed.")

@@ -50,14 +50,17 @@ class FullDisk:
         """
         raft = self._driver.raft
         if raft.hears_leader:
+            # The errors for clients depend on how long this member has been without a leader.
             self._heard_leader_ms = self._parts.clock.monotonic_ms()
         must_lead = self._others_lack_majority()
         if raft.role is not Role.LEADER:
+            # A full leader is only good for safe reads, and those need a store that can apply entries.
             raft.set_may_lead(must_lead and not self.is_store_stuck)
         elif not must_lead and not raft.is_handing_over and self._full_for_ms >= self._handover_wait_ms:
             # A full leader has waited for the other members to report their space. It hands over only to one with room.
             full_voters = self._room.reported_full()
             successor = raft.successor(avoid=full_voters)
+            # successor() falls back on a voter that it should avoid if there is no better one.
             if successor is not None and successor not in full_voters:
                 raft.transfer(successor)
 

@@ -64,11 +64,13 @@ class Changes:
         """
         raft = self._driver.raft
         try:
-            if not self._driver.holds_leadership:  # a handover needs no room on the disk
+            # require_leader() raises the fitting error. It would refuse a full leader too, which may still hand over.
+            if not self._driver.holds_leadership:
                 self._driver.require_leader()
             recently_started = {voter for voter in raft.membership.voters if self._started_recently(voter)} - {
                 raft.status().node
             }
+            # The core picks a recently started voter only if there is no better one.
             successor = raft.successor(recently_started) if target is None else target
             may_begin = successor not in recently_started or wait_left_ms <= 0
             if may_begin:
@@ -77,6 +79,7 @@ class Changes:
             done(self._driver.public(error))
             return
         if may_begin:
+            # leadership_ended() reports the success, and the timer a failure.
             self._transfer_callbacks.append(done)
             self._scheduler.call_later(2 * self._election_timeout_ms, self._check_handover_deadline, done)
         else:

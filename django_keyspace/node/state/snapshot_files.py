@@ -111,6 +111,7 @@ class SnapshotWriter:
         self._temporary = name + NEW_SUFFIX
         disk.remove(self._temporary)
         self._file = disk.create(self._temporary)
+        # The length and the CRC-32 of the file so far, and the digest of the last chunk, which the next one covers.
         self._end = self._crc = 0
         self._digest = b""
         self._store_bytes = 0
@@ -289,6 +290,7 @@ class SnapshotStore:
         self.folder = folder
         self.kept: list[Snapshot] = []
         self.cancelled = Event()
+        # The index of the snapshot that keep_newest() has last left. The journal is not needed up to there.
         self._superfluous_index = 0
         disk.make_folder(folder)
         disk.sync_folder()

@@ -235,7 +235,8 @@ class SnapshotReceiver:
                 begin.transfer, f"it belongs to cluster {begin.cluster!r:.80}, and this node to {self._cluster!r:.80}"
             )
         if begin.last_index <= applied_index:
-            # The leader has missed this node's answer to an earlier transfer. After a refusal, it would never get another.
+            # This node has the data, so the leader has missed its answer to an earlier transfer. Report success,
+            # because only then does the core tell the leader again how far this node's log reaches.
             self._final_ack = SnapshotAck(begin.transfer, begin.size_bytes, DONE)
             return self._final_ack
         if self._has_snapshot_up_to(begin.last_index):

@@ -188,6 +188,7 @@ class StalenessPublisher:
         # Without readers, records are written rarely. The first reader gets a fresh one now, and the short interval.
         if not self._may_have_readers:
             self._may_have_readers = True
+            # There is no timer before the first start(), which will then use the short interval by itself.
             if self._timer is not None:
                 self._timer.cancel()
                 self.start()
@@ -281,6 +282,7 @@ class StalenessPublisher:
         boot_ms = self._boot_ms()  # read first, so that the position is at least this fresh
         position = self._read_position()
         if position is None:
+            # No flags: the store is not READABLE, but the node has not ENDED either.
             return self._unreadable_record(0, boot_ms)
         age_ms = UNKNOWN_AGE_MS if position.age_ms is None else position.age_ms
         return Freshness(

@@ -146,6 +146,7 @@ class LogReads(ABC):
         """
         if (view := self.at_once(level, min_index, max_staleness_ms)) is not None:
             ready(view)
+        # The remaining branches deal with the reasons for which at_once() has no view.
         elif level in (SAFE, LEASE):
             # Wait for the cluster's confirmation.
             self._gather(level == LEASE, ready)
