@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from django_keyspace.exceptions import ConfigurationError
-from django_keyspace.node.cli import _password
+from django_keyspace.node.cli import _etcd_password
 from django_keyspace.protocol.certificates import validity_of
 from django_keyspace.protocol.shared_secret import check_secret, find_secret, read_secret, secrets_of
 from tests.node.peer_secrets import NEW, OLD, greet
@@ -76,8 +76,8 @@ def test_sources_that_differ_only_in_comments_agree(tmp_path: Path) -> None:
 
 
 def test_comments_are_not_part_of_the_password_for_etcd(tmp_path: Path) -> None:
-    assert _password(written(tmp_path, b"# Written by the deployment\nhunter2\n"), {}) == "hunter2"
-    assert _password(written(tmp_path, b"#hunter2\n"), {}) == "#hunter2"
+    assert _etcd_password(written(tmp_path, b"# Written by the deployment\nhunter2\n"), {}) == "hunter2"
+    assert _etcd_password(written(tmp_path, b"#hunter2\n"), {}) == "#hunter2"
 
 
 def test_a_certificate_that_was_commented_out_causes_no_expiry_warning(tmp_path: Path) -> None:
