@@ -228,14 +228,19 @@ class _Salvage:
         if saved_count:
             folder.mark_keeps_records()
         report.model_records = saved_count - report.records
-        # Estimate the losses from the number of rows that the catalogue gives each tree. A torn one has impossible numbers.
+        self._estimate_losses(saved_count, map_bytes)
+        report.exact = self._is_synced and not any(self._gaps.values()) and not incomplete_collections
+        return report
+
+    def _estimate_losses(self, saved_count: int, map_bytes: int) -> None:
+        """Complete the report's ``unattributed`` and ``unreadable``, from the number of rows that each tree should have."""
+        report = self._report
+        # A torn catalogue can claim more rows than the map could hold.
         tree_sizes = [count for count in map(entries_of, self._trees.values()) if count < map_bytes // HEADER_BYTES]
         lost_count = max(sum(tree_sizes) - saved_count - report.evictable, 0)
         if tree_sizes and len(tree_sizes) == len(self._trees):  # stale pages also hold keys that were deleted
             report.unattributed = min(report.unattributed, lost_count)
         report.unreadable = max(lost_count - report.unattributed, 0)
-        report.exact = self._is_synced and not any(self._gaps.values()) and not incomplete_collections
-        return report
 
     def _reachable_records(self) -> Iterator[SalvagedRecord]:
         """Yield the database, key and record of each intact non-evictable record that the trees lead to.
