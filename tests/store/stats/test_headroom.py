@@ -11,13 +11,14 @@ from django_keyspace.operations.collections import collection_call
 from django_keyspace.store import Store
 from django_keyspace.store.collections import pages
 from django_keyspace.store.stats.headroom import headroom, large_collections
-from tests.store.helpers import MIB, put, small_options
+from tests.store.helpers import MIB, put, small_options, spare_rows
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
     """A store with more values in pieces than the sample of one group of ids takes."""
     store = Store(str(tmp_path), small_options(max_bytes=8 * MIB))
+    store._maintenance.start = lambda: None  # it would free what deletions leave
     for number in range(20):
         put(store, b"page:%d" % number, bytes(20_000))
     yield store
@@ -26,6 +27,11 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 def push(store: Store, key: bytes, items: int) -> None:
     store.write(*collection_call(0, "rpush", [key, *[bytes(500)] * items]))
+
+
+def weights(store: Store) -> list[float]:
+    sample = store.read_transaction("test", lambda txn, environment: list(large_collections(txn, environment, 0)))
+    return [weight for _, weight in sample]
 
 
 @pytest.mark.parametrize("first_byte", [0, 1, 255])
@@ -45,5 +51,15 @@ def test_the_first_collections_of_a_group_stand_for_all(
     monkeypatch.setattr(pages, "unused_id", lambda *_: next(ids))
     for number in range(32):
         push(store, b"queue:%d" % number, 5)
-    sample = store.read_transaction("test", lambda txn, environment: list(large_collections(txn, environment, 0)))
-    assert [weight for _, weight in sample] == [4] * 8
+    assert weights(store) == [4] * 8
+
+
+def test_a_deleted_queue_does_not_count_while_its_pages_remain(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    ids = iter([b"a" * pages.ID_BYTES, b"b" * pages.ID_BYTES])
+    monkeypatch.setattr(pages, "unused_id", lambda *_: next(ids))
+    push(store, b"queue", 2_000)
+    store.write("delete", 0, b"queue")
+    assert weights(store) == []
+    push(store, b"queue", 5)
+    assert spare_rows(store)
+    assert weights(store) == [1]
