@@ -84,8 +84,8 @@ def save_checkpoint(path: str, checkpoint: Checkpoint, previous: Checkpoint | No
             pwrite(descriptor, record + _CHECKSUM.pack(crc32(record)), 0)
         flock(descriptor, UNLOCK)  # a process that freezes in the sync must not block others
         sync_data(descriptor)
-        # The file may be new, so its name must become durable too.
         if previous is None:
+            # The file may be new, so its name must become durable too.
             sync_folder(os.path.dirname(path))
     finally:
         os.close(descriptor)

@@ -71,8 +71,8 @@ class Defragmenter:
             evict: evicts a few records, and returns whether there were any.
         """
         began_s = monotonic()
-        # A write has succeeded since the last attempt, so a new series of attempts begins.
         if writes != self._successful_writes:
+            # A write has succeeded since the last attempt, so a new series of attempts begins.
             self._successful_writes = writes
             self._attempts = 0
             self._spent_s = 0.0
