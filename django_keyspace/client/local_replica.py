@@ -121,6 +121,7 @@ class LocalCopy:
             # A node creates a new file at each start, so the file's identity reveals a restart.
             self._file = file_stat.st_dev, file_stat.st_ino
             self._map = map_file(file.fileno(), RECORD_BYTES, mmap.ACCESS_READ)
+        # A placeholder that has already expired. refresh() replaces it, or raises if the store may not be read.
         self.fresh = (0, 0, 0)
         try:
             self.refresh(boot_ns() // 1_000_000)
@@ -128,6 +129,7 @@ class LocalCopy:
             try:
                 # A trial read, of an arbitrary key.
                 self.read(0, None, "exists", (0, b"\0"))
+                # A single node's generation is the inode number of its data file.
                 if self.is_standalone and self.store.file_number() != self._generation:
                     raise StorageError(f"{self.store.path} is not the store that node {self.node} has open.")
             except BaseException:
@@ -295,11 +297,13 @@ class Replica:
         self.reads = self.fallbacks = 0
         self.copy: LocalCopy | None = None
         self.read_cache: RecordCache | None = None
+        # A copy that has been given up, and that the next search will close.
         self._abandoned_copy: LocalCopy | None = None
         self.last_error: str | None = None
         self._rate_limited_log = RateLimitedLog(logger)
         self._search_delay_s = SEEK_S_MIN
         self._next_search_at_s = 0.0
+        # This creates the search's lock.
         self.after_fork()
 
     def after_fork(self) -> None:
@@ -343,6 +347,7 @@ class Replica:
         # A copy that is merely behind stays in use.
         if isinstance(error, TooStale):
             return
+        # An exception from a signal handler is no fault of the copy, and must reach the caller.
         reraise_interrupt(error)
         self._log_fallback(error)
         if not isinstance(error, StorageError):
@@ -366,6 +371,7 @@ class Replica:
     def _seek(self) -> None:
         """Look for the node and open its store, on a background thread. Each failure delays the next search more."""
         search_lock = self._search_lock
+        # Only one search runs at a time, and an earlier one may have succeeded meanwhile.
         if not search_lock.acquire(blocking=False):
             return
         try:
@@ -419,7 +425,8 @@ class Replica:
             )
         cluster = self._engine.cluster
         has_met_cluster = cluster is not None and cluster.id is not None
-        # A single node is identified here. For a member, LocalCopy compares the cluster's id, once that is known.
+        # A single node must be the very process that LOCATION leads to. For a member, LocalCopy compares the cluster's
+        # id. Until that id is known, LOCATION must at least contain the address of one of the members.
         if store_info["alone"]:
             if cluster is not None or not self._is_node_of_location(path, store_info["life"]):
                 raise NoConnection(f"The node at {path} runs alone, and is not the one that LOCATION names.")

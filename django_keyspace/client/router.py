@@ -16,7 +16,7 @@ from django_keyspace.client.retry_limits import NO_WAITING, Answer, Failure, Res
 from django_keyspace.client.topology import Cluster
 from django_keyspace.protocol.addresses import Endpoint
 
-_OTHER_WAYS: Final = frozenset({"members", "script"})
+_SPECIALLY_ROUTED: Final = frozenset({"members", "script"})
 """Operations that need not run on the leader, or get more time there. :class:`Route` plans all their attempts."""
 
 
@@ -54,7 +54,7 @@ class Router:
         """Return the first attempt of a write, or None if the call has to begin with :meth:`steps`."""
         cluster = self._cluster
         leader = cluster.leader
-        if leader is None or request.name in _OTHER_WAYS or cluster.learn_at_s <= now_s:
+        if leader is None or request.name in _SPECIALLY_ROUTED or cluster.learn_at_s <= now_s:
             return None
         name, arguments = request.parts()
         return Ask(leader, name, arguments, now_s + self._attempt_s, now_s + self._connect_s, now_s + self._timeout_s)
@@ -66,7 +66,7 @@ class Router:
         is due for a refresh, or no suitable node is known.
         """
         cluster = self._cluster
-        if name in _OTHER_WAYS or cluster.learn_at_s <= now_s:
+        if name in _SPECIALLY_ROUTED or cluster.learn_at_s <= now_s:
             return None
         at_arguments = with_level(cluster, name, arguments)
         level, _, _, _ = at_arguments

@@ -148,14 +148,17 @@ class ArrivingBody:
                 break
             length = int.from_bytes(small[offset + 1 : content_start], "big")
             if small[offset] == _BIN_32 and length >= LONG_BYTES:
-                # All of the data was appended above, so take back what follows the value's header.
+                # The last len(small) - content_start bytes of small follow the value's header. They are also the
+                # last bytes of the data, so return them from there, and replace the header and them in small.
                 rest = data[len(data) - len(small) + content_start :]
                 small[offset:] = _PLACEHOLDER
                 self._next = len(small)
                 self._values.append(BytesIO())
                 self._left = length
+                # _preallocate() has not allocated this value's whole buffer yet.
                 self._has_room = False
                 return rest
+            # Skip this part. Without a length field, its first byte determines its size.
             offset = content_start + length if length_bytes else offset + _PART_BYTES[small[offset]]
             self._walked += 1
         self._next = offset

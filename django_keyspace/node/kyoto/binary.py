@@ -45,9 +45,9 @@ def _read_set_bulk(budget: Budget, encoding: Encoding) -> Reading:
     flags, record_count = unpack("!II", (yield from budget.read(8)))
     rows = []
     for _ in range(budget.check_count(record_count)):
-        database, key_bytes, value_bytes, expires = unpack("!HIIq", (yield from budget.read(18)))
-        key = yield from budget.read(key_bytes)
-        rows.append((database, key, encoding.encode((yield from budget.read(value_bytes))), expire_of(expires)))
+        database, key_size, value_size, expires = unpack("!HIIq", (yield from budget.read(18)))
+        key = yield from budget.read(key_size)
+        rows.append((database, key, encoding.encode((yield from budget.read(value_size))), expire_of(expires)))
 
     def steps() -> Steps[bytes]:
         yield from records.set_many(rows)
@@ -77,13 +77,14 @@ def _read_remove_bulk(budget: Budget, encoding: Encoding) -> Reading:
 
 def _read_get_bulk(budget: Budget, encoding: Encoding) -> Reading:
     """Parse ``get_bulk``. Its reply is the number of records that exist, followed by those records."""
-    flags, addresses = yield from _read_keys(budget)
+    flags, databases_and_keys = yield from _read_keys(budget)
 
     def steps() -> Steps[bytes]:
         encoded_records = []
         reply_budget = encoding.reply_budget()
-        for database, group in groupby(addresses, itemgetter(0)):
-            # The stored records have a size limit of their own. The other budget counts the decoded values.
+        for database, group in groupby(databases_and_keys, itemgetter(0)):
+            # A budget limits the size of a reply. A fresh one limits these stored records, and reply_budget counts the
+            # values after decoding.
             rows = yield from encoding.reply_budget().run(records.get_many(database, [key for _, key in group]))
             for key, record in rows:
                 value = reply_budget.spend(encoding.decode(record))

@@ -81,7 +81,7 @@ class DialectConnection(BaseConnection):
         self._backlog: deque[Request] = deque()
         self._silent_writes = silent_writes
         self._silent_writes_to_await: int | None = None
-        self._counted_in_backlog = 0  # silent writes at the front of the backlog, which count as begun
+        self._counted_silent_writes = 0  # silent writes at the front of the backlog, which count as begun
         # Whether the request in flight has a reply.
         self._owes_reply = False
 
@@ -101,10 +101,10 @@ class DialectConnection(BaseConnection):
         if self._input_ended:
             return
         for request in self._dialect.feed(data):
-            # Count a silent write on arrival only if no request with a reply is ahead of it. Such a request
-            # could otherwise wait for the write behind it.
-            if request.is_silent and self._counted_in_backlog == len(self._backlog) and not self._owes_reply:
-                self._counted_in_backlog += 1
+            # Count a silent write as begun already if only counted silent writes are ahead of it, in the backlog or in
+            # flight. A request with a reply that is ahead of it could otherwise wait for it forever.
+            if request.is_silent and self._counted_silent_writes == len(self._backlog) and not self._owes_reply:
+                self._counted_silent_writes += 1
                 self._silent_writes.begun += 1
             self._backlog.append(request)
         self._input_ended = self._dialect.is_over
@@ -117,12 +117,13 @@ class DialectConnection(BaseConnection):
             request = self._backlog.popleft()
             began_s = perf_counter()
             # Count a silent write as begun, unless data_received() has done so.
-            if self._counted_in_backlog:
-                self._counted_in_backlog -= 1
+            if self._counted_silent_writes:
+                self._counted_silent_writes -= 1
             elif request.is_silent:
                 self._silent_writes.begun += 1
             self._in_flight = 1
             self._owes_reply = not request.is_silent
+            # _may_start() works this out anew for the next request.
             self._silent_writes_to_await = None
             self._runner.run(request.steps, request.size_bytes, self._on_request_done, is_silent=request.is_silent)
             self._charge_turn(began_s)
@@ -171,8 +172,8 @@ class DialectConnection(BaseConnection):
 
     def _drop_backlog(self) -> None:
         self._backlog.clear()
-        self._end_silent_writes(self._counted_in_backlog)
-        self._counted_in_backlog = 0
+        self._end_silent_writes(self._counted_silent_writes)
+        self._counted_silent_writes = 0
 
     def _closing_message(self, reason: KeyspaceError) -> bytes:
         return self._dialect.refusal(reason) if isinstance(reason, Overloaded) else b""

@@ -45,9 +45,9 @@ class RedisConnection(BaseConnection):
         self._backlog: deque[RedisRequest] = deque()
         self._replies: deque[list[bytes]] = deque()  # a slot for each request, empty until its reply is ready
         self._kind_in_flight = ""
-        self._is_blocked = False  # from the start of a blocking pop to its reply
+        self._is_in_blocking_pop = False  # from the start of a blocking pop to its reply
         # How much the client has sent during blocking pops: see BYTES_BEHIND_WAITER_MAX.
-        self._bytes_behind_waiter = 0
+        self._bytes_sent_during_pop = 0
 
     def client_hello(self) -> ClientHello:
         """Describe the client by the names that it has set."""
@@ -73,8 +73,8 @@ class RedisConnection(BaseConnection):
     def data_received(self, data: bytes) -> None:
         """Serve the requests that are complete."""
         if not self._input_ended:
-            if self._is_blocked:
-                self._bytes_behind_waiter += len(data)
+            if self._is_in_blocking_pop:
+                self._bytes_sent_during_pop += len(data)
             self._parse(data)
             self.make_progress()
 
@@ -86,17 +86,19 @@ class RedisConnection(BaseConnection):
         """Start the commands of the backlog in order, until one has to wait."""
         backlog = self._backlog
         session = self._session
-        while backlog and not self._is_blocked and self._may_serve():
+        while backlog and not self._is_in_blocking_pop and self._may_serve():
             kind = session.kind_of(backlog[0])
             # Only a run of plain reads, or of plain writes, may overlap, since the node keeps those in order.
             if self._in_flight and (kind != self._kind_in_flight or kind not in _OVERLAPPING):
                 return
+            # False means that the node is full, and has disconnected the client.
             if not self._admit_if_authenticated():
                 return
             self._kind_in_flight = kind
             began_s = perf_counter()
             request = backlog.popleft()
-            self._is_blocked = kind == "multistep" and request[0].lower() in COMMAND_NAMES
+            # COMMAND_NAMES are the blocking pops. Inside MULTI, they have another kind, and do not block.
+            self._is_in_blocking_pop = kind == "multistep" and request[0].lower() in COMMAND_NAMES
             self._start_command(session.execute(request), sum(map(len, request)))
             if session.is_leaving:
                 self.close()
@@ -136,16 +138,16 @@ class RedisConnection(BaseConnection):
         self._in_flight -= 1
         self._in_flight_bytes -= size_bytes
         if isinstance(reply, Waiter):
-            if self._bytes_behind_waiter <= BYTES_BEHIND_WAITER_MAX:
+            if self._bytes_sent_during_pop <= BYTES_BEHIND_WAITER_MAX:
                 # The next attempt gets a new slot. The pause is not in flight, so it does not delay closing.
                 self._replies.pop()
                 if not self._input_ended:
                     self._set_timer(reply.next_pause_s(), partial(self._retry_blocking_pop, reply, size_bytes))
                 return
             reply = ErrorReply("ERR more than 1 MiB of commands follow this blocking pop. Wait for its reply first.")
-        self._is_blocked = False
+        self._is_in_blocking_pop = False
         if not self._backlog:  # or each blocking pop of a pipeline would let the backlog grow further
-            self._bytes_behind_waiter = 0
+            self._bytes_sent_during_pop = 0
         version = self._session.version
         try:
             parts = encode_in_parts(error_reply(reply) if isinstance(reply, Exception) else reply, version)
@@ -158,6 +160,7 @@ class RedisConnection(BaseConnection):
         except (TypeError, ValueError, MemoryError, Overloaded) as error:
             parts = [encode(error_reply(error), version)]
         slot += parts
+        # The slots are in the order of the commands. An empty one holds back those behind it.
         replies = self._replies
         while replies and replies[0]:
             for part in replies.popleft():
@@ -165,8 +168,8 @@ class RedisConnection(BaseConnection):
 
     def _has_backlog(self) -> bool:
         """Return whether commands are waiting. A few behind a blocking pop do not count, so that reading goes on."""
-        if self._is_blocked:
-            return self._bytes_behind_waiter > BYTES_BEHIND_WAITER_MAX
+        if self._is_in_blocking_pop:
+            return self._bytes_sent_during_pop > BYTES_BEHIND_WAITER_MAX
         return bool(self._backlog)
 
     def _drop_backlog(self) -> None:

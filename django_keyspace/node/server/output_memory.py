@@ -28,17 +28,17 @@ class OutputBudget:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         # For each transport: when its client last made progress, and how many bytes were unread then.
-        self._backed_up: dict[asyncio.Transport, tuple[float, int]] = {}
+        self._progress_by_transport: dict[asyncio.Transport, tuple[float, int]] = {}
 
     def track(self, transport: asyncio.Transport | None) -> None:
         """Start tracking a connection whose output is backing up."""
         if transport is not None:
-            self._backed_up[transport] = self._now_s(), transport.get_write_buffer_size()
+            self._progress_by_transport[transport] = self._now_s(), transport.get_write_buffer_size()
 
     def untrack(self, transport: asyncio.Transport | None) -> None:
         """Stop tracking a connection."""
         if transport is not None:
-            self._backed_up.pop(transport, None)
+            self._progress_by_transport.pop(transport, None)
 
     def require_room(self, size_bytes: int) -> None:
         """Raise :class:`Overloaded` if a large reply does not fit the budget.
@@ -46,15 +46,15 @@ class OutputBudget:
         To make room, it first disconnects the clients that have read nothing for :data:`STALLED_S`. If no other
         output is unread, a reply of any size is allowed.
         """
-        if not self._backed_up or self._total_unread_bytes() + size_bytes <= BYTES_MAX:
+        if not self._progress_by_transport or self._total_unread_bytes() + size_bytes <= BYTES_MAX:
             return
         now_s = self._now_s()
-        for transport, (progress_s, earlier_unread_bytes) in list(self._backed_up.items()):
+        for transport, (last_read_s, earlier_unread_bytes) in list(self._progress_by_transport.items()):
             unread_bytes = transport.get_write_buffer_size()
             if unread_bytes < earlier_unread_bytes:
-                self._backed_up[transport] = now_s, unread_bytes
-            elif now_s - progress_s >= STALLED_S:
-                del self._backed_up[transport]
+                self._progress_by_transport[transport] = now_s, unread_bytes
+            elif now_s - last_read_s >= STALLED_S:
+                del self._progress_by_transport[transport]
                 transport.abort()
         unread_bytes = self._total_unread_bytes()
         if unread_bytes and unread_bytes + size_bytes > BYTES_MAX:
@@ -82,4 +82,4 @@ class OutputBudget:
         return [size_bytes.to_bytes(HEADER_BYTES, "big"), *parts]
 
     def _total_unread_bytes(self) -> int:
-        return sum(transport.get_write_buffer_size() for transport in self._backed_up)
+        return sum(transport.get_write_buffer_size() for transport in self._progress_by_transport)

@@ -55,7 +55,9 @@ class UnauthenticatedConnections:
     def _make_room(self, newest: Abortable, connections: int, connections_max: int) -> bool:
         """Close one unauthenticated connection if the total exceeds the limit. Returns whether ``newest`` may stay.
 
-        If ``newest`` is the one that has to go, the caller must close it.
+        If ``newest`` is the one that has to go, the caller must close it. ``connections`` is the number of the
+        server's client connections. It includes neither TLS handshakes nor connections that claim to be from nodes
+        (``_peer_links``), so those are added here.
         """
         connections += len(self._tls_handshakes)
         if connections + len(self._peer_links) <= connections_max:

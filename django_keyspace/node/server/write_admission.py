@@ -93,6 +93,7 @@ class WriteAdmission:
             # an estimate that counts decompression, which the leader would not do for a forwarded call.
             if not estimate.has_decompressed:
                 log.require_leader()
+            # A plain refusal would tell the client that nothing was changed, which is not certain for a retry.
             if is_retry(call) and changes_data(call):
                 raise UnknownOutcome(
                     "The retry of a write needs too much memory or time, and an earlier attempt may still be applied. Read "
@@ -105,6 +106,7 @@ class WriteAdmission:
         self._writes.propose(call, size_bytes + estimate.total_bytes, on_done, writer)
         # Until the write is applied, later estimates take the sizes of its records from here.
         self._estimates_by_record.update(dict.fromkeys(estimate.written, estimate))
+        # A write in "once" may be retried, and the retry then reuses this estimate.
         if call[0] == "once":
             self._estimates_by_write_id[_session_and_sequence(call)] = estimate
 

@@ -75,7 +75,7 @@ class WriteThrottle:
         self._replies_by_writer: Counter[int] = Counter()
         self._is_checking = False
         self._backlog_since_s: float | None = None
-        self._backlog_seen_s = 0.0
+        self._backlog_last_seen_s = 0.0
         self._ramp_s = 0.0
 
     def delay_s(self, writer: int, size_bytes: int, waited_s: float, timeout_ms: int | None = None) -> float:
@@ -91,7 +91,8 @@ class WriteThrottle:
         max_delay_s = _longest_delay_s(timeout_ms)
         has_backlog = self._observe_backlog()
         if not has_backlog:
-            since_backlog_s = self._loop.time() - self._backlog_seen_s
+            # The ramp begins when the backlog was last seen, and lasts _ramp_s.
+            since_backlog_s = self._loop.time() - self._backlog_last_seen_s
             ramp_left_s = self._ramp_s - since_backlog_s
             if ramp_left_s <= 0:
                 return 0
@@ -100,6 +101,7 @@ class WriteThrottle:
             max_delay_s = min(max_delay_s, ramp_left_s)
         # The time that this write takes at the writer's share of the allowed speed.
         paced_s = size_bytes * self._count_shares(writer) / bytes_per_s
+        # The time that the client has already waited counts towards the longest delay.
         allowed_s = max(max_delay_s - waited_s, 0)
         return min(paced_s, allowed_s)
 
@@ -133,7 +135,7 @@ class WriteThrottle:
         now_s = self._loop.time()
         if self._backlog_since_s is None:
             self._backlog_since_s = now_s - self._carried_over_s(now_s)
-        self._backlog_seen_s = now_s
+        self._backlog_last_seen_s = now_s
         lasted_s = now_s - self._backlog_since_s
         self._ramp_s = min(lasted_s, self._ramp_s_max)
         return True
@@ -143,7 +145,7 @@ class WriteThrottle:
 
         If a backlog returns soon, the last ramp was too short, so the next one starts from that length.
         """
-        since_backlog_s = now_s - self._backlog_seen_s
+        since_backlog_s = now_s - self._backlog_last_seen_s
         has_returned_soon = since_backlog_s < 2 * self._ramp_s
         return self._ramp_s if has_returned_soon else 0
 
