@@ -87,7 +87,7 @@ class StoreSummary(TypedDict, total=False):
     evicted_idle_s: float | None
     kept_bytes: int
     limit_bytes: int
-    created_ms: int | None
+    created_ms: int
     are_syncs_failing: bool
 
 
