@@ -49,7 +49,7 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
         equivalent = translate(name, options, is_remote)
         translated |= equivalent
         value = options[name]
-        is_used = equivalent or _sets_encoding(name, value)
+        is_used = equivalent or _is_pool_encoding_option(name, value)
         if not is_used and value:  # an option that is off or empty asks for nothing
             ignored.append(str(name))
     if ignored:
@@ -61,7 +61,7 @@ def translate_options(location: object, params: Mapping[str, Any]) -> dict[str, 
     return translated
 
 
-def _sets_encoding(name: str, value: object) -> bool:
+def _is_pool_encoding_option(name: str, value: object) -> bool:
     return (
         name == "CONNECTION_POOL_KWARGS"
         and isinstance(value, Mapping)

@@ -40,7 +40,7 @@ def adapt(cls: Any) -> None:
     cls._limits_timeouts = cls.get_backend_timeout is not BaseCache.get_backend_timeout
     # If only incr() is overridden, decr() has to call it. The same goes for incr_version().
     for name, inverse in _INVERSE_METHODS.items():
-        if _is_overridden(cls, inverse, name):
+        if _overrides_first_but_not_second(cls, inverse, name):
             setattr(cls, name, _calling_inverse(getattr(cls, name), inverse))
     # If only the sync version of a method is overridden, the async one has to run it in a thread.
     for name in dir(cls):
@@ -49,12 +49,12 @@ def adapt(cls: Any) -> None:
         if not inspect.isfunction(getattr(cls, name)):
             continue
         async_method = getattr(cls, f"a{name}", None)
-        if inspect.iscoroutinefunction(async_method) and _is_overridden(cls, name, f"a{name}"):
+        if inspect.iscoroutinefunction(async_method) and _overrides_first_but_not_second(cls, name, f"a{name}"):
             setattr(cls, f"a{name}", _calling_sync_in_thread(async_method, name))
     # After a miss, get_or_set() normally returns its new value without reading it back. An overridden get() may change what
     # it reads, so it has to be called.
     for name, reread in (("get", "_reread"), ("aget", "_areread")):
-        if _is_overridden(cls, name, reread):
+        if _overrides_first_but_not_second(cls, name, reread):
             setattr(cls, reread, _always_reading(getattr(cls, name)))
 
 
@@ -125,7 +125,7 @@ def _honoring_tool_wrappers(
     return wrapper
 
 
-def _is_overridden(cls: type, name: str, dependent: str) -> bool:
+def _overrides_first_but_not_second(cls: type, name: str, dependent: str) -> bool:
     """Return whether a subclass overrides ``name`` but not ``dependent``, the method that ought to call it."""
     for ancestor in cls.__mro__:
         if dependent in vars(ancestor):

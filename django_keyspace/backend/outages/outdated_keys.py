@@ -23,7 +23,7 @@ def outdated_by(call: Call, evictable: bool) -> Iterator[tuple[Target, bool]]:
     """
     match call:
         case ("batch" | "atomic") as name, *_, calls:
-            # The deletes of an atomic block are conditional.
+            # The deletes of an atomic block are conditional, so a non-evictable alias does not repeat them.
             for inner_call in calls if evictable or name == "batch" else ():
                 yield from outdated_by(inner_call, evictable)
         case ("set", _, _, _, _, "absent", *_) | ("cas", _, ("absent", _), _, _):
@@ -34,6 +34,7 @@ def outdated_by(call: Call, evictable: bool) -> Iterator[tuple[Target, bool]]:
             pass  # the caller has not received the value
         case _ if _deletes(call):
             yield from ((key, True) for key in named_keys(call) or ())
+        # From here on, only evictable records are deleted. A cas that only renews a timeout leaves its value valid.
         case _ if not evictable or _renews(call):
             pass
         case name, *_ if name in _OVERWRITES:

@@ -71,7 +71,7 @@ def describe_twins(steps: Callable[..., Any], name: str, method: Any, amethod: A
     return_type = str(signature.return_annotation).removeprefix("Steps[").removesuffix("]")
     steps_function = inspect.unwrap(steps)
     class_name, _, _ = steps_function.__code__.co_qualname.rpartition(".")
-    # Python puts this in the TypeError for a wrong argument.
+    # Python names the generator in the TypeError for a wrong argument, so give it the name that the site has called.
     steps_function.__qualname__ = _PUBLIC_NAMES.get(name, name)
     for twin, twin_name in ((method, name), (amethod, f"a{name}")):
         functools.update_wrapper(twin, steps)

@@ -163,7 +163,10 @@ class Relations:
             self.watched.add(target)
             self._upstream.add(target)
             return [target]
+        # source has the class tags of the model with the foreign key, its own first. Deleting the target may change the source's
+        # row without a signal (is_silent), or delete it (removes).
         source, target, is_silent, removes = relation
+        # _joins has the through models whose relations concern a registered model.
         is_through = not self._joins.keys().isdisjoint(source)
         has_tags = is_through or not registered_tags.isdisjoint(source)
         # No signal announces the source's change, so the target's deletion has to be watched in its place.
@@ -278,7 +281,8 @@ class Deletion:
         if self._query_count >= _QUERIES_BEFORE_BULK and not self._is_bulk:
             # Fast path: saves the queries for each object of a large deletion.
             self._is_bulk = True
-            self._seen_pks.clear()  # their cascades were not followed
+            # The objects that were seen so far have to be visited again, since their cascades were not followed.
+            self._seen_pks.clear()
             if isinstance(self.origin, models.Model):
                 names |= self._follow(type(self.origin), [self.origin.pk], is_origin=True)
             elif isinstance(self.origin, models.QuerySet):
@@ -288,7 +292,8 @@ class Deletion:
         # Deleting a through row changes its ends. The switch to bulk mode may just have covered this row.
         if self._relations.is_through(model) and instance.pk not in self._seen_pks[_class_tag(model)]:
             self._query_count += 1
-            if instance is self.origin:  # the others were loaded just now
+            # The caller's object may be outdated, so its row is read again. Django has loaded the others just now.
+            if instance is self.origin:
                 names |= self._relations.stored_end_names(model, "pk", [instance.pk], self._using)
             else:
                 names |= self._relations.end_names(instance, self._using)
@@ -320,7 +325,8 @@ class Deletion:
             # With multi-table inheritance, the parent's row is deleted too, and has the same primary key.
             if self._is_bulk and model._meta.pk in model._meta.parents.values():
                 to_visit.append((model._meta.pk.related_model._meta.concrete_model, pks))
-            # before() finds the ends of the through row that it was called for. In bulk mode, it skips all others.
+            # In bulk mode, before() skips the rows that are marked as seen here, so the ends of through rows are looked up now.
+            # The exception is the row that before() was called for, whose ends it has found itself.
             is_announced_object = candidate_pks is start_pks and not is_origin
             if self._is_bulk and not is_announced_object and self._relations.is_through(model):
                 names |= self._relations.stored_end_names(model, "pk", pks, self._using)

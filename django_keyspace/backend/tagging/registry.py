@@ -164,7 +164,7 @@ class Registry:
 
 
 class _Receivers:
-    """The signal receivers of one model class. They must not refer to it."""
+    """The signal receivers of one model class. They must not refer to it, since the registry holds that class only weakly."""
 
     def __init__(self, changed: Changed, relations: Relations, deletions: WeakKeyDictionary[object, Deletion]) -> None:
         self.roles: tuple[bool, ...] = ()
@@ -214,9 +214,8 @@ class _Receivers:
                 for end_field in end_fields
                 if end_field.related_model._meta.label_lower == model._meta.label_lower
             ]
-            for (
-                end_field
-            ) in other_end_fields:  # pk_set has the values of this foreign key, which need not be primary keys
+            # pk_set has the values of the through model's foreign key, which need not be primary keys.
+            for end_field in other_end_fields:
                 names |= target_names(end_field, pk_set, using)
             if not other_end_fields:
                 names |= row_names(model, pk_set)

@@ -90,7 +90,8 @@ class Scanner:
             writes = self._single_table_write(statements[0])
             if writes is not None:
                 return Access(tags - writes, writes)
-        # Any other statement may write every table that it names, and those that the database changes along with them.
+        # Any other statement may write every table that it names, and those that the database changes along with them. With
+        # the word CASCADE, as in TRUNCATE, those are all the tables that refer to them.
         indirect_tags = _union(table.dependents if "cascade" in words else table.cascades for table in named_tables)
         return Access(tags, tags | indirect_tags)
 

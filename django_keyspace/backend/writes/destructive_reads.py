@@ -64,7 +64,7 @@ def _pop_of(call: Call) -> _Pop | None:
             end = _LEFT if name == "lpop" else _RIGHT
             if not count:
                 return _Pop(key, end)
-            # The count is ASCII digits, as Redis takes it. A count of 0 removes nothing.
+            # The count is ASCII digits, as Redis takes it. A count of 0 removes nothing. The slice bounds the work of int().
             if count[0].isdigit() and int(count[0][:_DIGITS_MAX]):
                 return _Pop(key, end, int(count[0][:_DIGITS_MAX]))
         case "collection_write", _, "lmove", [key, target, end, target_end], *_:
@@ -146,7 +146,8 @@ class DestructiveReads:
         for index, data in withheld.items():
             pop = pops[index]
             is_item = pop.end != _WHOLE
-            # The method would raise only after the block's other calls had been applied.
+            # For a list's item or a non-evictable value, the method would raise only after the block's other calls had been
+            # applied, so raise now. An evictable value merely counts as missing.
             if is_atomic and (is_item or is_durable_value(data)):
                 raise cannot_load(pop.key.decode(errors="replace"), is_item=is_item)
             calls[index] = ("remove", self._database, UNCOUNTED_KEY)  # changes nothing
@@ -224,6 +225,7 @@ class DestructiveReads:
         """Undo a pop that has run, if its result cannot be loaded. If that fails, the error is only logged."""
         if result is None:
             return
+        # A pop with a count returns a list, and any other a single record or item.
         rows = list(result) if pop.number else [result]
         if with_short_interval(self._can_load, pop, rows):
             return
@@ -234,9 +236,11 @@ class DestructiveReads:
                 value = (result[TYPE_AT], result[FLAGS_AT] & ~int(Flag.OVERLAID), result[HEADER_BYTES:])
                 yield "set", self._database, pop.key, value, ("at", deadline_ms) if deadline_ms else None, "absent"
             elif pop.target:  # lmove(): move the item back
+                # Remove it from the target list, and push it onto the source again.
                 calls = [self._remove_call(*pop.target, result), self._push_call(pop, rows)]
                 _, (was_there, _) = yield "atomic", [], calls
                 if not was_there:  # another client has taken it from the second list
+                    # Undo the push, or the item would exist twice.
                     yield self._remove_call(pop.key, pop.end, result)
             else:  # lpop() or rpop(): push the items back, the last one first
                 rows.reverse()
