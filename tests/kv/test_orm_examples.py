@@ -8,8 +8,9 @@ from datetime import date, timedelta
 from typing import Any
 
 import pytest
+from django.core.exceptions import ValidationError
 from django.db import connection, models
-from django.db.models import Count, F, Max, Q, Value
+from django.db.models import Avg, Count, ExpressionWrapper, F, Max, Min, Q, Value
 from django.db.models import functions as db
 
 from django_keyspace import kv
@@ -91,6 +92,13 @@ def test_functions(books: Any) -> None:
         (db.Ceil(Value(-1.5)), -1),
         (db.Floor(Value(-1.5)), -2),
         (db.Sign(F("shelf") - 9), -1),
+        (db.Sign(F("shelf") - 2), 0),
+        (db.Sign("shelf"), 1),
+        (db.Abs(F("shelf") - 9), 7),
+        (db.Mod("rating", 3), 1),
+        (db.Coalesce(F("shelf") - 2, 9), 0),
+        (db.Coalesce(Value(""), "title"), ""),
+        (db.Length(Value("")), 0),
         (db.Power("shelf", 3), 8),
         ((F("shelf") - 9) / 2, -3),
         ((F("shelf") - 9) % 2, -1),
@@ -102,6 +110,10 @@ def test_functions(books: Any) -> None:
         (db.ExtractIsoWeekDay("day"), 4),
         (F("day") - Value(date(2024, 8, 1)), timedelta(days=14)),
         (Value(timedelta(days=1)) + Value(timedelta(hours=2)), timedelta(hours=26)),
+        (ExpressionWrapper(Value(timedelta(hours=2)) * 3, models.DurationField()), timedelta(hours=6)),
+        (ExpressionWrapper(3 * Value(timedelta(hours=2)), models.DurationField()), timedelta(hours=6)),
+        (ExpressionWrapper(Value(timedelta(hours=2)) / 4, models.DurationField()), timedelta(minutes=30)),
+        (Value(datetime.time(7, 30)) - Value(datetime.time(7)), timedelta(minutes=30)),
         (db.TruncHour(Value(datetime.time(7, 30))), datetime.time(7)),
     ]:
         assert ivanhoe.annotate(result=expression).get().result == expected, expression
@@ -119,11 +131,56 @@ def test_conditions(books: Any) -> None:
         (Q(shelf=2) ^ Q(rating=4), [1, 3]),
         (Q(shelf=1) ^ Q(rating=4) ^ Q(title="Emma"), [1, 2, 4]),
         (~Q(rating=4), [2, 3, 5]),
+        (~~Q(rating=4), [1, 4]),
+        (~Q(~Q(rating=4) | Q(shelf=2)), [1]),
+        (~Q(rating__gt=F("shelf")), [2, 3]),
+        (~Q(rating=None), [1, 3, 4, 5]),
+        (~Q(rating__isnull=False), [2]),
+        (~Q(rating__in=[4, 5]), [2, 3]),
+        (Q(rating__range=(2, 4)), [1, 3, 4]),
+        (Q(title__contains="mm") | Q(title__endswith="m"), [1, 5]),
+        (Q(title__contains="mm") | Q(shelf=3), [1, 5]),
         (Q(rating__gt=F("shelf")), [1, 4, 5]),
         (Q(shelf__in=books.filter(rating=4).values("shelf")), [1, 2, 3, 4]),
         (Q(rating=books.filter(pk=1).values("rating")[:1]), [1, 4]),
     ]:
         assert keys(books.filter(condition).order_by("pk")) == expected, condition
+
+
+def test_zero_and_the_empty_text_are_not_none(books: Any) -> None:
+    books.filter(pk=3).update(rating=0, title="")
+    assert keys(books.filter(rating__isnull=True)) == keys(books.filter(rating=None)) == [2]
+    assert keys(books.filter(rating=0)) == keys(books.filter(title="")) == [3]
+    unindexed = books.annotate(copy=F("rating") * 1).order_by("pk")
+    assert keys(unindexed.filter(copy__isnull=True)) == [2]
+    assert keys(unindexed.filter(Q(rating__isnull=True) | Q(copy=5))) == [2, 5]
+    assert books.aggregate(rated=Count("rating"), worst=Min("rating"), mean=Avg("rating")) == {
+        "rated": 4,
+        "worst": 0,
+        "mean": 3.25,
+    }
+    assert keys(books.order_by(F("rating").asc(nulls_last=True), "pk")) == [3, 1, 4, 5, 2]
+
+
+def test_slices(books: Any) -> None:
+    ordered = books.order_by("pk")
+    assert [keys(ordered[:0]), keys(ordered[0:1]), keys(ordered[1:][1:3]), ordered[:0].count()] == [[], [1], [3, 4], 0]
+    for negative in (-1, slice(-1, None), slice(None, -1)):
+        with pytest.raises(ValueError, match="Negative"):
+            ordered[negative]
+    for sliced in (ordered[:0], ordered[1:]):
+        with pytest.raises(TypeError, match="slice"):
+            sliced.order_by("title")
+    assert keys(books.filter(shelf__lte=2).order_by("-title")[:2]) == [3, 4]
+    assert keys(books.order_by("shelf", "-rating", "shelf")[2:]) == [4, 3, 5]
+
+
+def test_a_taken_value_fails_validation(books: Any) -> None:
+    with pytest.raises(ValidationError) as raised:
+        books.model(title="Emma", shelf=0, rating=0, day=date(2024, 1, 1)).full_clean()
+    assert {name: [error.code for error in errors] for name, errors in raised.value.error_dict.items()} == {
+        "title": ["unique"]
+    }
 
 
 def test_combined_query_sets(books: Any) -> None:
@@ -222,3 +279,12 @@ def test_slices_and_distinct_values_beyond_one_page(
     assert list(books.filter(title__endswith="9").dates("day", "week")) == [date(2025, 1, 6), date(2025, 1, 13)]
     by_rating = books.filter(rating__gt=0).values_list("rating").annotate(Count("pk")).order_by("rating")
     assert list(by_rating) == [(1, 8), (2, 8)]
+
+
+def test_a_manager_keeps_to_its_alias(embedded_alias: None) -> None:
+    elsewhere = Book.objects.db_manager("other")
+    book = elsewhere.create(title="Emma", shelf=1, day=date(2024, 1, 1))
+    assert (elsewhere.count(), Book.objects.count()) == (1, 0)
+    book.save(using="default", force_insert=True)
+    book.delete("other")
+    assert (elsewhere.count(), Book.objects.count()) == (0, 1)
