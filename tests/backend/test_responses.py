@@ -54,4 +54,7 @@ def test_an_outage_keeps_the_page(cache: Any) -> None:
 def test_other_calls_report_their_result(cache: Any) -> None:
     rendered = page().render()
     assert [cache.set("page", rendered, xx=True), cache.add("page", rendered)] == [False, True]
+    aset = async_to_sync(cache.aset)
+    for store in (cache.set, aset):
+        assert [store("page", rendered, nx=True), store("page", rendered, xx=True)] == [False, True]
     assert cache.set("page", HttpResponse()) is True

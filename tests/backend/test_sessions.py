@@ -11,13 +11,14 @@ from unittest import mock
 
 import pytest
 from django.contrib.sessions.backends import cache as cache_sessions
-from django.contrib.sessions.backends.base import UpdateError
+from django.contrib.sessions.backends.base import CreateError, UpdateError
 from django.core.cache import caches
 
 from django_keyspace.backend import KeyspaceCache
 from django_keyspace.exceptions import NoConnection, TransportError, UnknownOutcome
-from django_keyspace.sessions import SessionStore
+from django_keyspace.sessions import SessionStore, is_session_engine
 from django_keyspace.testing import running_node
+from tests.support.aliases import alias_params
 
 BACKEND = "django_keyspace.backend.KeyspaceCache"
 Do = Callable[[Any, str], Any]
@@ -51,7 +52,7 @@ def do(request: pytest.FixtureRequest) -> Do:
 
 def log_in(settings: Any, location: object, backend: str = BACKEND) -> SessionStore:
     """Return a session that Django's engine has created."""
-    settings.CACHES = {"default": {"BACKEND": backend, "LOCATION": str(location)}}
+    settings.CACHES = {"default": {"BACKEND": backend, "LOCATION": str(location), **alias_params()}}
     session = cache_sessions.SessionStore()
     session["user"] = "ada"
     session.create()
@@ -105,7 +106,7 @@ def test_an_unreadable_session_in_another_backend_is_no_session(settings: Any, d
 def test_an_outage_raises_and_keeps_the_cookie(settings: Any, do: Do) -> None:
     with running_node() as node:
         session = log_in(settings, node.location)
-    settings.CACHES = {"default": settings.CACHES["default"] | {"OPTIONS": {"timeout_ms": 100}}}
+    settings.CACHES = {"default": settings.CACHES["default"] | alias_params(timeout_ms=100)}
     session = SessionStore(session.session_key)
     for name in ("load", "save", "flush"):
         with pytest.raises(TransportError):
@@ -234,3 +235,64 @@ def test_a_known_session_keeps_its_key_and_data_after_a_failed_create(
     session["basket"] = "pear"
     do(session, "save")
     assert SessionStore(key).load() == {"user": "ada", "basket": "pear"}
+
+
+@pytest.mark.parametrize("backend", [BACKEND, f"{__name__}.TracedCache"])
+def test_an_emptied_session_keeps_its_key_and_gets_its_age(
+    settings: Any, store_folder: Path, do: Do, backend: str
+) -> None:
+    session = log_in(settings, store_folder, backend)
+    key = session.session_key
+    del session["user"]
+    settings.SESSION_COOKIE_AGE = 5_000
+    do(session, "save")
+    assert 4_000 < caches["default"].ttl(session.cache_key) <= 5_000
+    loaded = SessionStore(key)
+    assert (do(loaded, "load"), loaded.session_key) == ({}, key)
+
+
+def test_a_session_that_must_be_new_replaces_no_other(settings: Any, store_folder: Path) -> None:
+    session = log_in(settings, store_folder)
+    session["user"] = "eve"
+    with pytest.raises(CreateError):
+        session.save(must_create=True)
+    with pytest.raises(CreateError):
+        asyncio.run(session.asave(must_create=True))
+    assert session.load() == {"user": "ada"}
+
+
+def test_an_unknown_cookie_is_not_adopted(settings: Any, store_folder: Path, do: Do) -> None:
+    log_in(settings, store_folder)
+    session = SessionStore("x" * 32)
+    assert (do(session, "load"), session.session_key) == ({}, None)
+    do(session, "save")
+    assert len(session.session_key) == 32 and session.session_key != "x" * 32
+
+
+def test_a_failed_read_raises_and_keeps_the_cookie(settings: Any, store_folder: Path, do: Do) -> None:
+    session = log_in(settings, store_folder)
+    with mock.patch.object(caches["default"], "_read", side_effect=NoConnection("gone")), pytest.raises(NoConnection):
+        do(session, "load")
+    assert session["user"] == "ada"
+
+
+@pytest.mark.parametrize(
+    ("engine", "is_ours"),
+    [("django_keyspace.sessions", True), ("django.contrib.sessions.backends.cache", False), ("no.such.engine", False)],
+)
+def test_the_engine_is_recognized(settings: Any, engine: str, is_ours: bool) -> None:
+    settings.SESSION_ENGINE = engine
+    assert is_session_engine() is is_ours
+
+
+def test_an_async_save_calls_a_decorator_of_aset(settings: Any, store_folder: Path) -> None:
+    session, cache = log_in(settings, store_folder), caches["default"]
+    real_aset = cache.aset
+
+    @functools.wraps(real_aset)
+    async def wrapping_aset(key: Any, value: Any, *arguments: Any, **options: Any) -> bool:
+        return await real_aset(key, value | {"wrapped": True}, *arguments, **options)
+
+    with mock.patch.object(cache, "aset", wrapping_aset):
+        asyncio.run(session.asave())
+    assert session.load() == {"user": "ada", "wrapped": True}

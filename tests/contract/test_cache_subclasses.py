@@ -210,3 +210,26 @@ def test_methods_call_those_that_a_subclass_overrides(place: Place) -> None:
 
     assert asyncio.run(both()) == 5 and cache.decr("n") == 4 == asyncio.run(cache.aincr("n", 0))
     assert calls == ["set", "get", "incr", "incr"]
+
+
+def test_get_or_set_reads_back_through_an_override_with_its_version(place: Place) -> None:
+    class Shouting(KeyspaceCache):
+        def get(self, key: Any, default: Any = None, version: Any = None) -> Any:
+            value = super().get(key, default, version)
+            return value.upper() if isinstance(value, str) else value
+
+    cache = make(Shouting, place)
+    cache.set_many({"sync": "other", "async": "other"})
+    assert cache.get_or_set("sync", "tea", version=0) == "TEA"
+    assert asyncio.run(cache.aget_or_set("async", "tea", version=0)) == "TEA"
+
+
+def test_an_override_of_incr_gets_the_arguments_of_decr(place: Place) -> None:
+    class Doubling(KeyspaceCache):
+        def incr(self, key: Any, delta: int = 1, version: Any = None, **more: Any) -> int:
+            return super().incr(key, 2 * delta, version, **more)
+
+    cache = make(Doubling, place)
+    assert cache.decr("n", 3, version=0, default=10) == 4
+    assert asyncio.run(cache.adecr("n", version=0)) == 2
+    assert (cache.get("n"), cache.get("n", version=0)) == (None, 2)

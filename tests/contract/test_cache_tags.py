@@ -166,6 +166,11 @@ def test_a_value_without_the_declared_tags_counts_as_missing(face: Face, options
     assert face.get_or_set("k", "three", tags="b", **options) == "two"
 
 
+def test_a_value_can_have_as_many_tags_as_the_limit(face: Face) -> None:
+    assert face.set("k", 1, tags=map(str, range(TAGS_MAX)))
+    assert (face.get("k"), len(face.tags_of("k"))) == (1, TAGS_MAX)
+
+
 def test_bad_tags_are_refused(face: Face) -> None:
     for bad in (7, "", b"bytes", "x" * 701, "\ud800", [None], object(), map(str, range(TAGS_MAX + 1))):
         with pytest.raises(InvalidArgument, match="tag"):

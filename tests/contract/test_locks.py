@@ -375,3 +375,5 @@ def test_acquire_takes_the_arguments_of_other_locks(face: Face) -> None:
     assert call(face, face.lock("k"), "acquire", True)
     for arguments in ({"blocking": False}, {"blocking_timeout": 0.01}, {"wait": False}):
         assert call(face, face.lock("k"), "acquire", **arguments) is False
+    for arguments in ({"blocking": False}, {"blocking_timeout": 0}):
+        assert call(face, face.lock("k", wait=3600, **arguments), "acquire") is False

@@ -54,6 +54,10 @@ RETURNS = [
     Row("1 get", KV, lambda c: c.get("k"), "v"),
     Row("1 get of an empty value", {"k": ""}, lambda c: c.get("k"), ""),
     Row("1 get of a missing key", {}, lambda c: c.get("k"), None, FAILED),
+    Row("1 get of a key that is not ASCII", {"ü": "é"}, lambda c: c.get(key="ü"), "é"),
+    Row("1 a result of get", KV, lambda c: [c.get("k"), rows(c)], ["v", [("k", "v", 0)]]),
+    Row("1 a result of a failed call", {}, lambda c: [c.get("k"), c.result.key_values()], [None, {}], FAILED),
+    Row("1 test_and_set of an empty value", {"k": ""}, lambda c: c.test_and_set("k", "", ""), ""),
     Row("1 dirty_get", KV, lambda c: c.dirty_get("k"), "v"),
     Row("1 dirty_get of a missing key", {}, lambda c: c.dirty_get("k"), None, FAILED),
     Row("1 test_and_set that matches", KV, lambda c: c.test_and_set("k", "v", "w"), "w", after={"k": "w"}),
@@ -96,6 +100,25 @@ RETURNS = [
         KV,
         lambda c: [c.distribute_dirty(True), c.distribute_dirty(False), c.dirty_get("k")],
         [0, 0, "v"],
+    ),
+    Row("1 get_state of the first node that is not there", {}, lambda c: c.get_state(len(c._master)), API),
+    Row(
+        "1 distributed dirty reads",
+        KV,
+        lambda c: [c.distribute_dirty(), c.dirty_get("k"), c.dirty_count()],
+        [0, "v", 1],
+    ),
+    Row(
+        "1 one timeout leaves the other",
+        {},
+        lambda c: [
+            c.set_master_timeout(30_000),
+            c.set_global_timeout(90_000),
+            c.get_master_timeout(),
+            c.set_master_timeout(40_000),
+            c.get_global_timeout(),
+        ],
+        [0, 0, 30_000, 0, 90_000],
     ),
     Row("1 set_global_timeout", {}, lambda c: [c.set_global_timeout(90_000), c.get_global_timeout()], [0, 90_000]),
     Row("1 set_master_timeout", {}, lambda c: [c.set_master_timeout(19_000), c.get_master_timeout()], [0, 19_000]),
@@ -145,16 +168,28 @@ J = ["j1", "j2", "j25", "j3", "j31"]
 MANY = {f"m{number:04d}": "" for number in range(2_500)}
 
 
-def _lists(name: str, wanted: list[str], given: Mapping[str, str] = TREE, **arguments: Any) -> list[Row]:
+def _lists(
+    name: str, wanted: list[str], given: Mapping[str, str] = TREE, *, is_also_dirty: bool = False, **arguments: Any
+) -> list[Row]:
     """The same arguments for every call that lists."""
     pairs = {key: given[key] for key in wanted}
-    return [
-        Row(f"3 list_keys {name}", given, lambda c: c.list_keys(**arguments), wanted),
-        Row(
-            f"3 list_key_values {name}", given, lambda c: list(c.list_key_values(**arguments).items()), [*pairs.items()]
-        ),
-        Row(f"3 count {name}", given, lambda c: c.count(**arguments), len(wanted)),
-    ]
+
+    def rows_of(kind: str) -> list[Row]:
+        def call(client: Client, method: str) -> Any:
+            return getattr(client, kind + method)(**arguments)
+
+        return [
+            Row(f"3 {kind}list_keys {name}", given, lambda c: call(c, "list_keys"), wanted),
+            Row(
+                f"3 {kind}list_key_values {name}",
+                given,
+                lambda c: [*call(c, "list_key_values").items()],
+                [*pairs.items()],
+            ),
+            Row(f"3 {kind}count {name}", given, lambda c: call(c, "count"), len(wanted)),
+        ]
+
+    return rows_of("") + (rows_of("dirty_") if is_also_dirty else [])
 
 
 LISTS = [
@@ -166,7 +201,7 @@ LISTS = [
     *_lists("start_key is absolute and inclusive", J[1:], prefix="j", start_key="j2"),
     *_lists("start_key that is missing", J[3:], prefix="j", start_key="j26"),
     *_lists("start_key below the prefix is clamped", J, prefix="j", start_key="a"),
-    *_lists("start_key above the prefix is clamped", [], prefix="j", start_key="k"),
+    *_lists("start_key above the prefix is clamped", [], prefix="j", start_key="k", is_also_dirty=True),
     *_lists("start_key that is shorter than the prefix", ["j31"], prefix="j31", start_key="j"),
     *_lists("start_key without a prefix", ["j3", "j31", "k1"], start_key="j3"),
     *_lists("skip with start_key", J[2:], prefix="j", start_key="j2", skip=True),
@@ -188,6 +223,9 @@ LISTS = [
     *_lists("backwards, clamped", J[::-1], prefix="j", start_key="z", forward=False),
     *_lists("backwards, start_key below the prefix", [], prefix="j", start_key="a", forward=False),
     *_lists("backwards with skip and count", ["j3", "j25"], prefix="j", skip=True, count=2, forward=False),
+    *_lists("with all arguments", ["j25", "j2"], prefix="j",
+            start_key="j3", skip=True, count=2, forward=False, is_also_dirty=True),
+    *_lists("of an empty value", ["k"], {"k": ""}, is_also_dirty=True),
     *_lists("of 2,500 rows with a prefix", [*MANY], MANY, prefix="m"),
     *_lists("of 2,500 rows, count above a page", [*MANY][:1_500], MANY, prefix="m", count=1_500),
     *_lists("of 2,500 rows backwards", [*MANY][::-1], MANY, prefix="m", forward=False),
@@ -197,6 +235,7 @@ LISTS = [
     Row("3 dirty_count", TREE, lambda c: c.dirty_count("j3"), 2),
     Row("3 list_keyvalues", TREE, lambda c: c.list_keyvalues("k"), {"k1": "K1"}),
     Row("3 dirty_list_keyvalues", TREE, lambda c: c.dirty_list_keyvalues("k"), {"k1": "K1"}),
+    Row("3 a result of count", TREE, lambda c: [c.count("j"), rows(c)], [5, [("", "5", 0)]]),
     Row("3 a result of list_keys", TREE, lambda c: [c.list_keys("k"), rows(c)], [["k1"], [("k1", "", 0)]]),
     Row("3 a result of list_key_values", TREE, lambda c: [c.list_key_values("k"), rows(c)], [{"k1": "K1"}, [("k1", "K1", 0)]]),
 ]  # fmt: skip
@@ -310,6 +349,14 @@ BATCHES = [
     ),
     Row("5 begin inside a batch, which goes on", {}, batch(lambda c: c.set("a", "1"), lambda c: c.begin()),
         ([0, None, API, 0], [("a", "", OK)]), API, {"a": "1"}),
+    Row(
+        "5 sets of bytes, of other text and of nothing",
+        {},
+        batch(lambda c: c.set("a", b"1"), lambda c: c.set(b"b", "2"), lambda c: c.set("ü", "é"), lambda c: c.set("d", "")),
+        ([0, None, None, None, None, 0], [("a", "", OK), ("b", "", OK), ("ü", "", OK), ("d", "", OK)]),
+        API,
+        {"a": "1", "b": "2", "d": "", "ü": "é"},
+    ),
     Row("5 submit without begin", KV, lambda c: c.submit(), API, API),
     Row("5 cancel without begin", KV, lambda c: c.cancel(), API, API),
     Row("5 cancel sends nothing", KV, lambda c: [c.begin(), c.set("k", "w"), c.cancel(), c.get("k")], [0, None, 0, "v"]),

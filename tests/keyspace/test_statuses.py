@@ -8,20 +8,27 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 
+from django_keyspace._platform import IS_WINDOWS
 from django_keyspace.exceptions import (
     DeadlineExceeded,
     KeyspaceError,
+    NoConnection,
     NoLeader,
     NoSpace,
     UnknownOutcome,
 )
 from django_keyspace.keyspace import Client, str_status
+from django_keyspace.keyspace.base_client import WRITE
 from django_keyspace.keyspace.batches import PIECE_CALLS
+from django_keyspace.kyoto import KyotoTycoon
+from django_keyspace.protocol.addresses import SOCKET_FILE
 from django_keyspace.store import open_store
 from django_keyspace.testing import RunningNode, running_node
+from tests.contract.engines import Place
 from tests.keyspace.conftest import Proxy
 from tests.keyspace.expectations import rows
 
@@ -44,8 +51,6 @@ MASTER_MS = 1_500
 """Time enough to connect to a node on a busy machine, and not too long to wait for one that does not come."""
 READS = {"get", "dirty_get", "list_keys", "count"}
 calls = pytest.mark.parametrize("name", CALLS)
-
-pytestmark = pytest.mark.slow
 
 
 def statuses(client: Client) -> tuple[str, ...]:
@@ -117,6 +122,7 @@ def test_healthy(client: Client, name: str) -> None:
     ],
 )
 @pytest.mark.parametrize("kind", ["free", "silent"])
+@pytest.mark.slow
 @calls
 def test_nothing_listens_or_answers(
     request: pytest.FixtureRequest, kind: str, name: str, global_ms: int, master_ms: int, wanted: tuple[str, ...]
@@ -158,6 +164,16 @@ def test_the_first_address_that_answers_serves(shared_node: RunningNode, free_ad
     assert [client.set("k", "v"), client.get("k"), client.get_master()] == [0, "v", 1]
     assert statuses(client) == HEALTHY
     assert Client([shared_node.address]).remove("k") == "v"
+    assert [client.set_master_timeout(30_000), client.dirty_count("k"), client.get_master()] == [0, 0, 1]
+    assert statuses(client) == HEALTHY
+
+
+@pytest.mark.node
+@pytest.mark.skipif(IS_WINDOWS, reason="needs Unix sockets")
+def test_a_node_behind_its_unix_socket(shared_node: RunningNode) -> None:
+    client = Client([str(shared_node.data / SOCKET_FILE)])
+    assert [client.set("near", "v"), client.get_master(), client.get_state()] == [0, 0, 0]
+    assert Client([shared_node.address]).remove("near") == "v"
 
 
 @pytest.mark.slow
@@ -185,6 +201,7 @@ def test_several_unreachable_addresses(free_address: str, silent_address: str) -
 # --- A node that goes away or does not answer
 
 
+@pytest.mark.slow
 @pytest.mark.node
 @calls
 def test_the_connection_breaks_in_mid_call(proxy: Proxy, name: str) -> None:
@@ -198,6 +215,7 @@ def test_the_connection_breaks_in_mid_call(proxy: Proxy, name: str) -> None:
     assert isinstance(error, NoLeader if name in READS else UnknownOutcome)
 
 
+@pytest.mark.slow
 @pytest.mark.node
 @pytest.mark.parametrize("name", ["set", "add", "get", "list_keys"])
 def test_a_node_that_does_not_answer_in_mid_call(proxy: Proxy, name: str) -> None:
@@ -208,6 +226,7 @@ def test_a_node_that_does_not_answer_in_mid_call(proxy: Proxy, name: str) -> Non
     assert statuses(client) == FROZEN_IN_MID_CALL
 
 
+@pytest.mark.slow
 @pytest.mark.node
 def test_partly_answered_batch(proxy: Proxy) -> None:
     client = with_timeouts([proxy.address], global_ms=60_000, master_ms=MASTER_MS)
@@ -253,6 +272,7 @@ def test_a_node_that_is_killed_and_started_again(free_address: str) -> None:
         assert client.get("later") == "x"
 
 
+@pytest.mark.slow
 @pytest.mark.node
 @pytest.mark.exhaustive
 def test_a_frozen_node(shared_node: RunningNode) -> None:
@@ -300,6 +320,20 @@ def test_writer_lock_is_unavailable(store_folder: Path) -> None:
     finally:
         release.set()
         holder.join()
+
+
+def test_a_batch_that_fails_halfway(store_folder: Path) -> None:
+    client = Client(store_folder)
+    write = client._executors[WRITE]
+    client._executors[WRITE] = Mock(wraps=write, side_effect=[DEFAULT, NoConnection("gone"), DEFAULT])
+    client.begin()
+    for number in range(PIECE_CALLS + 1):
+        client.set(f"k{number}", "v")
+    assert str_status(client.submit()) == "KEYSPACE_PARTIAL"
+    assert statuses(client)[1:3] == ("PARTIAL", "NOCONNECTION")
+    assert [status for _, _, status in rows(client)] == [0] * PIECE_CALLS + [-401]
+    assert client.count() == PIECE_CALLS
+    assert statuses(client) == HEALTHY
 
 
 def test_full_store_refuses_writes_and_still_deletes(store_folder: Path) -> None:
@@ -367,3 +401,12 @@ def test_a_node_with_a_secret(tmp_path: Path) -> None:
         stranger = with_timeouts([node.address], global_ms=60_000, master_ms=200, secret="another secret of the site")
         assert stranger.get("k") is None
         assert statuses(stranger)[:2] != ("SUCCESS", "SUCCESS")
+
+
+@pytest.mark.node
+def test_both_clients_reach_a_node_with_tls_and_a_secret(long_lived: Callable[[str], Place]) -> None:
+    place = long_lived("node-tls")
+    security = {name: place.options[name] for name in ("secret", "tls")}
+    client = Client([str(endpoint) for endpoint in place.engine.endpoints], **security)
+    assert [client.get_master(), client.get_state(), client.set("k", "v")] == [0, 0, 0]
+    assert KyotoTycoon(place.location(), **security).seize("k") == "v"

@@ -19,6 +19,7 @@ from django_keyspace.exceptions import (
 from django_keyspace.keyspace import Client
 from django_keyspace.keyspace.batches import PIECE_BYTES, PIECE_CALLS, submit
 from tests.contract.engines import VALUE_BYTES_MAX
+from tests.support.aliases import DATABASE
 
 
 def a_set(number: int, size_bytes: int = 1) -> tuple[Any, ...]:
@@ -129,6 +130,20 @@ def test_bad_command_does_not_affect_the_others() -> None:
     answers, error = submit(Store(fails), [a_set(number) for number in range(8)], False)
     assert error is None
     assert [isinstance(answer, InvalidArgument) for answer in answers] == [number == 3 for number in range(8)]
+
+
+def test_the_halves_of_a_piece_keep_their_database() -> None:
+    stored = []
+
+    def fails(name: str, arguments: Any) -> KeyspaceError | None:
+        database, pairs, _ = arguments
+        if len(pairs) > 1:
+            return InvalidArgument("the request is too large")
+        stored.append((database, pairs[0][0]))
+        return None
+
+    submit(Store(fails), [(key, (2, 0, b"x")) for key in (b"a", b"b", b"c")], False, DATABASE)
+    assert stored == [(DATABASE, b"a"), (DATABASE, b"b"), (DATABASE, b"c")]
 
 
 def test_writes_with_oversized_replies_are_not_repeated() -> None:

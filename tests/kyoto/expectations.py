@@ -562,7 +562,110 @@ MISC = rows(
     ),
 ]
 
+IN_0_AND_DEFAULT = "db.set('k', '5', 0); db['k'] = 'other'"
+EDGES = [
+    *rows(
+        "database 0",
+        *(
+            (f"db.{call}", answer, IN_0_AND_DEFAULT, f"db['k', 0] == {left!r}", "list(db.items()) == [('k', 'other')]")
+            for call, answer, left in [
+                ("get('k', 0)", "5", "5"),
+                ("get_bytes('k', 0)", b"5", "5"),
+                ("length('k', 0)", 1, "5"),
+                ("get_bulk(['k'], 0)", {"k": "5"}, "5"),
+                ("get_bulk_details(['k'], 0)", [(0, "k", "5", NEVER)], "5"),
+                ("values(0).__next__()", "5", "5"),
+                ("items(0).__next__()", ("k", "5"), "5"),
+                ("cursor(0).__iter__().__next__()", ("k", "5"), "5"),
+                ("set_bytes('k', b'6', 0)", 1, "6"),
+                ("add('j', '6', 0)", True, "5"),
+                ("replace('k', '6', 0)", True, "6"),
+                ("append('k', '6', 0)", True, "56"),
+                ("cas('k', '5', '6', 0)", True, "6"),
+                ("incr('k', 6, 'set', 0)", 6, "6"),
+                ("incr_double('k', 6.5, 'set', 0)", 6.5, "6.5"),
+                ("touch('k', -1, 0)", True, None),
+                ("seize('k', 0)", "5", None),
+                ("remove('k', 0)", 1, None),
+                ("remove_bulk(['k'], 0)", 1, None),
+                ("clear(0)", True, None),
+            ]
+        ),
+    ),
+    *rows(
+        "empty",
+        ("db.set(0, 0)", 1, "", "db['0'] == '0'", "db.get_bulk([0]) == {'0': '0'}"),
+        ("db.remove_bulk([0, ''])", 1, "db['0'] = ''"),
+        ("db.length('k'), db.get_bytes('k'), db.seize('k')", (0, b"", ""), "db['k'] = ''", "'k' not in db"),
+        ("db.get_bulk(['k']), db.get_bulk_raw([(None, 'k')])", ({"k": ""}, {"k": ""}), "db['k'] = ''"),
+        ("db.cas('k', '', 0)", True, "db['k'] = ''", "db['k'] == '0'"),
+        ("db.cas('k', '', 'w')", False, "", "'k' not in db"),
+        ("db.cas('k', None, '')", True, "", "db['k'] == ''"),
+        ("db.cas('k', '', None)", True, "db['k'] = ''", "'k' not in db"),
+        ("db.incr('k', 0), db.incr_double('j', 0)", (0, 0.0)),
+        ("db.add('k', 'v', expire_time='')", InvalidArgument, "", "'k' not in db"),
+        ("db.set('k', 'v', expire_time=False)", InvalidArgument, "", "'k' not in db"),
+        ("db.match_similar('aa', -1)", ["aa", "a", "ab", "ba"], KEYS),
+        ("db.synchronize(command='')", ProtocolError),
+        ("db.synchronize(db=-1)", ProtocolError),
+        ("db.get_bulk_raw(['ab'])", InvalidArgument),
+        ("db.get_bulk_raw([(0, 'a', 'b')])", InvalidArgument),
+        ("db.set_bulk_raw([(0, 'a', '1', None)], no_reply=True)", None, "", "db['a', 0] == '1'"),
+        ("db.remove_bulk_raw([(0, 'a')], no_reply=True)", None, "db['a', 0] = '1'", "db.count(0) == 0"),
+        ("tt.get('k'), tt.error", ("", (0, "success")), "tt['k'] = ''"),
+        ("tt.get_bytes('k'), tt.error", (b"", (0, "success")), "tt['k'] = ''"),
+        ("tt.length('k'), tt.error", (0, (0, "success")), "tt['k'] = ''"),
+        ("tt.seize('k'), tt.error", ("", (0, "success")), "tt['k'] = ''"),
+        ("tt.incr('k', 0), tt.error", (0, (0, "success"))),
+        ("tt.addshl('k', 'w', 0)", True, "tt['k'] = 'v'", "tt['k'] == ''"),
+        ("tt['a':'b':0]", InvalidArgument),
+        ("tt.get_part('k', 1, 1, decode_value=False)", b"\xc3", "tt['k'] = 'süß'"),
+        ("tt.update({'a': '1'}, db=0)", InvalidArgument),
+        ("tt.update({'a': '1'}, expire_time=0)", InvalidArgument),
+        ("tt[0:'a'], list(tt.items(0))", ({"0": ""}, [("0", "")]), "tt.set_bulk({'!': '', '0': ''})"),
+    ),
+    *rows(
+        "error",
+        *(
+            ("tt.error", (22, "no record found"), f"tt['j'] = 'v'; tt.{method}('k')")
+            for method in ("get_bytes", "remove", "seize", "exists", "length", "get_part")
+        ),
+        *(
+            ("tt.error", (0, "success"), f"tt.get('k'); tt.{call}")
+            for call in (
+                "set_bytes('k', b'v')",
+                "add('k', 'v')",
+                "append('k', 'v')",
+                "addshl('k', 'v', 1)",
+                "misc('sync')",
+            )
+        ),
+        ("tt.error", (21, "record exists"), "tt['k'] = 'v'; tt.add('k', 'w')"),
+        *(
+            ("tt.error", (9999, "miscellaneous error"), f"tt['k'] = 'v'; tt.{call}")
+            for call in ("incr('k')", "get_part('k', 1)", "misc('putkeep', ['k', 'w'])")
+        ),
+    ),
+    *rows(
+        "stored form",
+        ("tt.get_range('a', decode_values=False)", {"k": b"[1]"}, "tt['k'] = [1]"),
+        ("tt.get_rangelist(decode_values=False)", [("k", b"[1]")], "tt['k'] = [1]"),
+        ("tt.match_regexlist('k', 1, False)", [("k", b"[1]")], "tt.set_bulk(k=[1], kk=[2])"),
+        ("tt.seize('k', decode_value=False)", b"[1]", "tt['k'] = [1]"),
+        ("tt.set_bulk({'k': b'[1]'}, True, False)", None, "", "tt['k'] == [1]"),
+        ("tt.add('k', b'[1]', encode_value=False)", True, "", "tt['k'] == [1]"),
+        ("tt.misc('get', args=['k'])", [b"[1]"], "tt['k'] = [1]"),
+        ("tt.misc('getlist', ['a', 'b'], decode_values=True)", [b"a", [1], b"b", [2]], "tt.set_bulk(a=[1], b=[2])"),
+        ("tt.misc('error', decode_values=True)", [b"22: no record found"], "tt.misc('get', ['k'])"),
+        ("tt.get_part('k', 1, 1)", b"1", "tt['k'] = [1]"),
+        ("db.append('k', [2])", WrongType, "db['k'] = 1", "db['k'] == 1"),
+        ("db.append('k', 2)", WrongType, "db['k'] = [1]", "db['k'] == [1]"),
+        serializer=KT_JSON,
+    ),
+]
+
 EXPECTATIONS = [
+    *EDGES,
     *RETURNS,
     *KEYS_AND_VALUES,
     *EXPIRY,

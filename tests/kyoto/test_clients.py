@@ -20,6 +20,7 @@ from django_keyspace.exceptions import ERRORS_BY_CODE, KeyspaceError, NotANumber
 from django_keyspace.kyoto import (
     KT_JSON,
     KT_PICKLE,
+    ImproperlyConfigured,
     KyotoTycoon,
     KyotoTycoonError,
     ProtocolError,
@@ -34,7 +35,7 @@ from django_keyspace.kyoto.base_client import GET_KEYS_MAX
 from django_keyspace.store import StoreOptions, open_store
 from django_keyspace.store.records.record import Flag, ValueType
 from tests.contract.engines import Place
-from tests.support.aliases import DATABASE
+from tests.support.aliases import DATABASE, full_key
 
 Make = Callable[..., Any]
 ROOT = Path(__file__).resolve().parents[2]
@@ -50,6 +51,27 @@ def test_a_folder_is_an_embedded_store(form: Callable[[Any], Any], store_folder:
     assert db.path == str(store_folder)
     assert TokyoTyrant(store_folder)["k"] == "v"
     assert str(store_folder) in repr(db)
+
+
+@pytest.mark.parametrize("cls", [KyotoTycoon, TokyoTyrant])
+@pytest.mark.parametrize("arguments", [{}, {"default_db": None}], ids=str)
+def test_the_default_database_is_0(cls: Any, arguments: dict[str, Any], store_folder: Path) -> None:
+    cls(store_folder, **arguments).set("k", "v")
+    assert KyotoTycoon(store_folder, default_db=DATABASE).get("k", 0) == "v"
+
+
+@pytest.mark.parametrize("arguments", [{"timeout": 0}, {"timeout": 86_401}, {"port": 0}, {"port": 65_536}], ids=str)
+def test_arguments_just_out_of_range(arguments: dict[str, Any]) -> None:
+    with pytest.raises(ImproperlyConfigured):
+        KyotoTycoon(**arguments)
+
+
+def test_text_that_a_cache_has_compressed(place: Place, db: KyotoTycoon) -> None:
+    page = "page " * 1000
+    place.cache(compressor="zlib").set("k", page)
+    key = full_key("k")
+    assert (db.get(key), db.get_bytes(key), db.length(key)) == (page, page.encode(), len(page))
+    assert (db.cas(key, page + "!", "wrong"), db.cas(key, page, "new"), db.get(key)) == (False, True, "new")
 
 
 def test_options_of_a_folder(store_folder: Path) -> None:

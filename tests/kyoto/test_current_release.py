@@ -110,6 +110,7 @@ def test_opening_and_closing(db: KyotoTycoon, tyrant: Make) -> None:
     assert db.open() and not db.open()
     db.close()
     assert db.open() and db.close_all() >= 0 and db.close_idle(10) == 0
+    assert db.open()
     with tyrant(connection_pool=True) as tokyo:
         assert tokyo.set("k", "v") and tokyo.close() and tokyo.get("k") == "v"
     assert not tokyo.setdup("k", "other") and tokyo.get("k") == "v"

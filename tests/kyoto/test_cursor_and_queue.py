@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from django_keyspace.exceptions import KeyspaceError, WrongType
+from django_keyspace.exceptions import InvalidArgument, KeyspaceError, KeyTooLong, WrongType
 from django_keyspace.kyoto import KT_JSON, KT_NONE, KT_PICKLE, KyotoTycoon, Queue
 
 Make = Callable[..., Any]
@@ -105,7 +105,14 @@ def test_next(filled: KyotoTycoon) -> None:
     assert next(cursor, None) is None
     cursor.jump("b")
     assert [next(cursor), next(cursor), next(cursor), next(cursor, None)] == [("b", "B"), ("c", "C"), ("e", "E"), None]
-    assert cursor.jump() and cursor.close() and not cursor.close()
+    assert (cursor.jump(), cursor.close(), cursor.close()) == (True, True, False)
+
+
+def test_a_cursor_jumps_to_the_key_0(db: KyotoTycoon) -> None:
+    db.set_bulk({"!": "", "0": "", "a": ""})
+    with db.cursor() as cursor:
+        assert (cursor.jump(0), cursor.key(), cursor.jump_back(0), cursor.key()) == (True, "0", True, "0")
+    assert not cursor.is_valid()
 
 
 # --- Queue ------------------------------------------------------------------------------------------------------------
@@ -219,3 +226,19 @@ def test_removing_reads_up_to_the_last_match_and_deletes_in_bulk(db: KyotoTycoon
         assert (queue.remove("b", 50), queue.rremove("a", 50)) == (50, 50)
     assert (read.call_count, write.call_count) == (2, 2)
     assert (queue.remove("a", 700), queue.remove("b"), len(queue)) == (700, 1_450, 750)
+
+
+def test_a_queue_of_false_items_in_database_0(tycoon: Make) -> None:
+    db = tycoon(serializer=KT_JSON)
+    queue = Queue(db, "jobs", db=0)
+    assert queue.extend([0, "", None, False, 0]) == 5
+    assert (db.count(0), db.count()) == (6, 0)
+    assert (queue.peek(), queue.remove(0), queue.pop(), queue.pop(2)) == (0, 2, "", [None, False])
+    with pytest.raises(InvalidArgument):
+        queue.remove(0, -2)
+
+
+def test_the_longest_name_of_a_queue(db: KyotoTycoon) -> None:
+    assert len(Queue(db, "q" * 1011)) == 0
+    with pytest.raises(KeyTooLong):
+        Queue(db, "q" * 1012)

@@ -31,8 +31,6 @@ from django_keyspace.kyoto import (
 from django_keyspace.kyoto.embedded_server import PORTS, free_port, node_flags
 from tests.support.waiting import await_condition, has_ended
 
-pytestmark = pytest.mark.node
-
 ROOT = Path(__file__).resolve().parents[2]
 WAIT_S = 30.0
 Make = Callable[..., Any]
@@ -63,6 +61,7 @@ def server() -> Iterator[Make]:
     ("cls", "client_class", "answer"),
     [(EmbeddedServer, KyotoTycoon, 1), (EmbeddedTokyoTyrantServer, TokyoTyrant, True)],
 )
+@pytest.mark.node
 def test_the_documented_example(cls: Any, client_class: Any, answer: Any, server: Make) -> None:
     embedded = server(cls)
     assert embedded.pid is None
@@ -86,14 +85,17 @@ def test_a_server_that_is_not_running(server: Make, caplog: pytest.LogCaptureFix
     assert "not running" in caplog.text
 
 
+@pytest.mark.node
 def test_running_twice_and_stopping_twice(server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server()
     assert embedded.run() is True and embedded.run() is False
     assert "running already" in caplog.text
     assert embedded.stop() is True and embedded.stop() is False
+    assert embedded.pid is None and not monitors() and "being restarted" not in caplog.text
 
 
 @pytest.mark.slow
+@pytest.mark.node
 def test_memory_is_gone_after_a_stop_and_the_port_is_kept(server: Make) -> None:
     embedded = server(database="%")
     embedded.run()
@@ -107,6 +109,7 @@ def test_memory_is_gone_after_a_stop_and_the_port_is_kept(server: Make) -> None:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
+@pytest.mark.node
 def test_a_folder_stays(server: Make, tmp_path: Path) -> None:
     embedded = server(database=tmp_path / "data.kct#bnum=1000", server_args=["--durability=commit"])
     embedded.run()
@@ -122,6 +125,7 @@ def test_a_folder_stays(server: Make, tmp_path: Path) -> None:
         assert taken.pid is None and taken.stop() is False
 
 
+@pytest.mark.node
 def test_several_databases(server: Make) -> None:
     embedded = server(database=["*"] * 20, server_args=["*"], serializer=KT_JSON)
     embedded.run()
@@ -134,6 +138,7 @@ def test_several_databases(server: Make) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", [EmbeddedServer, EmbeddedTokyoTyrantServer])
 @pytest.mark.exhaustive
+@pytest.mark.node
 def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server(cls)
     embedded.run()
@@ -158,6 +163,7 @@ def test_a_server_that_dies_is_started_again(cls: Any, server: Make, caplog: pyt
 
 
 @pytest.mark.slow
+@pytest.mark.node
 def test_a_run_right_after_a_stop_has_one_process(server: Make, caplog: pytest.LogCaptureFixture) -> None:
     """The ancestor's old monitor woke up and started a second server, which was never stopped."""
     embedded = server()
@@ -173,6 +179,7 @@ def test_a_run_right_after_a_stop_has_one_process(server: Make, caplog: pytest.L
 
 
 @pytest.mark.slow
+@pytest.mark.node
 def test_a_server_that_always_dies_stays_down(server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server()
     embedded.run()
@@ -187,6 +194,7 @@ def test_a_server_that_always_dies_stays_down(server: Make, caplog: pytest.LogCa
 
 
 @pytest.mark.slow
+@pytest.mark.node
 def test_a_server_that_cannot_be_started_again(server: Make, caplog: pytest.LogCaptureFixture) -> None:
     embedded = server()
     embedded.run()
@@ -199,6 +207,7 @@ def test_a_server_that_cannot_be_started_again(server: Make, caplog: pytest.LogC
     assert embedded.stop() is True
 
 
+@pytest.mark.node
 def test_a_port_that_is_taken(server: Make) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -209,12 +218,12 @@ def test_a_port_that_is_taken(server: Make) -> None:
         assert embedded.pid is None and not monitors()
 
 
-@pytest.mark.slow
 def test_processes_with_the_same_seed_choose_different_ports() -> None:
     state = random.getstate()
     assert len({random.setstate(state) or free_port("127.0.0.1") for _ in range(10)}) > 1
 
 
+@pytest.mark.node
 def test_random_port_is_taken_by_another_process(server: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -255,6 +264,7 @@ def run_program(code: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.node
 def test_it_stops_at_exit() -> None:
     done = run_program("""
         from django_keyspace.kyoto import EmbeddedServer
@@ -267,6 +277,7 @@ def test_it_stops_at_exit() -> None:
     assert has_ended(int(pid)) and not os.path.exists(folder)
 
 
+@pytest.mark.node
 def test_it_does_not_outlive_a_process_that_is_killed() -> None:
     done = run_program("""
         import os, signal
@@ -282,6 +293,7 @@ def test_it_does_not_outlive_a_process_that_is_killed() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="forks")
+@pytest.mark.node
 def test_a_forked_child_leaves_it_alone() -> None:
     done = run_program("""
         import os

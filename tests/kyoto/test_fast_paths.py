@@ -23,4 +23,5 @@ def test_get_bulk_leaves_out_what_get_misses(db: KyotoTycoon) -> None:
     db._run_write("set", DATABASE, b"reserved", (int(ValueType.PLACEHOLDER), 0, b"token"), None, "always")
     db.set("stored", "value")
     keys = ["reserved", "stored", "missing"]
-    assert db.get_bulk(keys) == {key: db.get(key) for key in keys if db.get(key) is not None}
+    assert db.get_bulk(keys) == {"stored": "value"}
+    assert [db.get(key) for key in keys] == [None, "value", None]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from django_keyspace.exceptions import CannotSerialize, UnknownScript
+from django_keyspace.exceptions import CannotSerialize, InvalidArgument, UnknownScript
 from django_keyspace.kyoto import (
     KT_JSON,
     KT_MSGPACK,
@@ -88,6 +88,9 @@ def test_tokyos_functions(tt: TokyoTyrant) -> None:
     assert tt.script("queue_add", "q", "one") == b"ok"
     tt.script("queue_add", "q", "two")
     assert tt.script("queue_size", "q", as_int=True) == 2
+    assert [tt.script("queue_size", "q", **{lock: True}) for lock in ("lock_records", "lock_all")] == [b"2", b"2"]
+    with pytest.raises(InvalidArgument):
+        tt.script("queue_size", "q", lock_records=True, lock_all=True)
     assert tt.script("queue_pop", "q", "2", as_list=True) == [b"one", b"two"]
     assert tt.script("queue_pop", "q", "2", as_list=True) == []
 
@@ -194,3 +197,12 @@ def test_files_of_the_originals_run_unchanged(tmp_path: Path) -> None:
         with pytest.raises(ScriptError):
             tt.script("once", "ab", "2")
         assert tt.script("begin", "a", "9", as_int=True) == 1 and tt["ab"] == "1"
+
+
+def test_a_function_gets_the_number_0_and_an_empty_list(tyrant: Make, tycoon: Make) -> None:
+    tt = tyrant()
+    tt.script("queue_add", "q", 0)
+    assert tt.script("queue_pop", "q", 1, as_list=True, decode_value=True) == ["0"]
+    db = tycoon(serializer=KT_JSON)
+    assert db.script("hset", {"table_key": "h", "key": "a", "value": []}, no_reply=True) is None
+    assert db.script("hget", {"table_key": "h", "key": "a"}, decode_values=False) == {"value": b"[]"}

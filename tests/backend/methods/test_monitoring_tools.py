@@ -112,3 +112,15 @@ def test_a_subclass_with_both_versions_converts_a_value_once(store_folder: Path)
     wrap(cache, ["set"], [])
     asyncio.run(cache.aset("k", 1))
     assert cache.get("k") == 2
+
+
+@pytest.mark.parametrize("wrapped", [["set", "get"], ["set", "get", "aset", "aget"]], ids=["sync", "both"])
+def test_a_wrapped_method_gets_keyword_arguments(cache: KeyspaceCache, wrapped: list[str]) -> None:
+    wrap(cache, wrapped, [])
+
+    async def view() -> object:
+        await cache.aset("k", 1, version=0)
+        return await cache.aget("k", version=0)
+
+    assert asyncio.run(view()) == 1
+    assert (cache.get("k"), cache.get("k", version=0)) == (None, 1)

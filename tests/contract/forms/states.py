@@ -12,7 +12,8 @@ from tests.contract.engines import Place
 from tests.support.aliases import DATABASE
 
 PREFIX = "p"
-VERSION = 7
+VERSION = 0
+"""A false one, which code must not take for a missing argument."""
 SLACK_S = 120
 """No test runs longer than this."""
 
@@ -52,7 +53,7 @@ class Record(NamedTuple):
 
 
 State = dict[str, Record]
-"""By key. A key of another version than ``VERSION`` is written as ``8:k``."""
+"""By key. A key of another version than ``VERSION`` is written as ``1:k``."""
 
 _READERS: dict[str, Callable[[KeyspaceCache, str], Any]] = {
     "hash": lambda cache, key: Hash(cache.hgetall(key)),

@@ -28,7 +28,7 @@ from tests.contract.engines import VALUE_BYTES_MAX, ClusterBesidePlace, Embedded
 from tests.contract.forms import table
 from tests.contract.forms.states import PREFIX, VERSION, About, Records, State, comparable, typed
 from tests.contract.forms.table import DEFAULT, FAILED, GIVEN, OK, OLD, REFUSED, Later, LockRow, Row, call
-from tests.contract.forms.ways import FORMS, Outcome, OverridingCache, Way, general_ways, make_cache, ways_of
+from tests.contract.forms.ways import BLOCKS, FORMS, Outcome, OverridingCache, Way, general_ways, make_cache, ways_of
 from tests.support.aliases import DATABASE
 
 pytestmark = pytest.mark.contract
@@ -198,6 +198,39 @@ def test_a_revision_permits_one_swap(records: Records, ways: list[Way], runner: 
         value, revision = way.run(call.get_with_revision("k"), runner).result
         swap = call.cas("k", None, "new", revision=revision)
         assert (value, way.run(swap, runner), way.run(swap, runner)) == ("old", (True, OK), (False, FAILED)), way
+
+
+@pytest.mark.parametrize(
+    "made",
+    [
+        call.set("k", "new", tags="t"),
+        call.set("k", "new", nx=True, tags="t"),
+        call.add("k", "new", tags="t"),
+        call.set_many({"k": "new"}, tags="t"),
+        call.get_or_set("k", "new", tags="t"),
+        call.get_or_set("k", "new", lock=True, tags="t"),
+    ],
+    ids=str,
+)
+def test_a_write_stores_its_tags(records: Records, ways: list[Way], runner: asyncio.Runner, made: table.Call) -> None:
+    for way in ways:
+        if way.offers(made):
+            records.put(table.NOTHING)
+            way.run(made, runner)
+            assert comparable(records.left()) == comparable(table.k("new", DEFAULT), is_expected=True), way
+            assert way.cache.tags_of("k", VERSION) == ["t"], way
+
+
+@pytest.mark.parametrize("options", [{}, {"tags": "t"}, {"lock": True}, {"stale_timeout": 60}], ids=str)
+def test_get_or_set_keeps_to_its_version(
+    records: Records, ways: list[Way], runner: asyncio.Runner, options: dict[str, Any]
+) -> None:
+    for way in ways:
+        if way.cache.version != VERSION and way.form not in BLOCKS:
+            records.put(table.NOTHING)
+            way.cache.set("k", "of the alias's version", tags="t")
+            assert way.run(call.get_or_set("k", "first", **options), runner).result == "first", way
+            assert way.run(call.get_or_set("k", pytest.fail, **options), runner).result == "first", way
 
 
 def test_an_expiry_of_a_key_can_be_removed(records: Records, ways: list[Way], runner: asyncio.Runner) -> None:
