@@ -22,7 +22,7 @@ def test_a_large_hash_is_read_and_decoded_in_a_thread(tmp_path: Path, monkeypatc
     def noted(function: Any) -> Any:
         return lambda *arguments: threads.add(threading.current_thread()) or function(*arguments)
 
-    monkeypatch.setattr(collections, "_run", noted(collections._run))
+    monkeypatch.setattr(collections, "_run_in_memory", noted(collections._run_in_memory))
     monkeypatch.setattr(methods, "decode_field", noted(methods.decode_field))
     assert asyncio.run(cache.ahgetall("prices")) == fields
     assert threads and threading.current_thread() not in threads
