@@ -59,7 +59,8 @@ def find_page(keys: Keys, stored_prefix: bytes, cursor: str = "", *, forward: bo
     signer = Signer(salt=_SALT)
     start_key = b""
     if cursor:
-        try:  # signed, because a freely chosen start would reveal an id by bisection
+        # Cursors are signed, because a user who could start a page at any key could find a masked id by bisection.
+        try:
             key_reference = signer.unsign(cursor)
         except BadSignature as error:
             raise Http404("This link to a page of keys is not valid. Search again.") from error

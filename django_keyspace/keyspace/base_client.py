@@ -69,6 +69,7 @@ def command(
                 call = build_call(self, *args, **kwargs)
                 batch = self._batch
                 if batch is not None:
+                    # The first command decides the batch's kind. For a later command of another kind, this raises.
                     if batch.kind != kind:
                         self._set_batch_kind(batch, kind)
                     batch.calls.append(call)
@@ -256,11 +257,13 @@ class BaseClient:
         try:
             key_range, is_forward = self._validate_range(prefix, start_key, count, skip, forward)
             counter = RangeCount(*key_range, forward=is_forward, limit=count or None)
+            # A long range is counted in parts. The counter yields the operation for each, and take() adds its result.
             for call in counter:
                 counter.take(self._executors[kind](*call))
         except KeyspaceError as error:
             self._record_failure(error)
             return None
+        # The result has one row, with an empty key and the number as its value.
         self._record_success(
             counter.number, lambda number: (Status.SUCCESS, self._text(b""), self._text(b"%d" % number)), kind
         )
@@ -295,7 +298,8 @@ class BaseClient:
         batch, self._batch = self._batch, None
         if batch is None:
             return self._report_misuse("There is no batch to submit. Call begin() first.")
-        # An empty batch has no kind, and sends nothing.
+        # This is batches.submit(), whose third argument says that the calls are reads. An empty batch has no kind, and
+        # sends nothing.
         replies, error = submit(self._executors[batch.kind or SAFE], batch.calls, batch.kind != WRITE, self._database)
         if error is None:
             self._update_statuses(batch.kind)

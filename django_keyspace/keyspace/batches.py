@@ -105,12 +105,14 @@ def _estimate_sizes(execute: Execute, piece: Sequence[Call], names: Set[str]) ->
         for index, (_, length) in zip(
             returning_indexes, execute("batch", length_calls) if length_calls else (), strict=True
         ):
-            length = length if type(length) is int else 0  # a missing key, or the error for a collection
+            # There is no length for a missing key, nor for a collection, whose result is an error.
+            length = length if type(length) is int else 0
             sizes[index] += length
             match piece[index]:
                 case "cas", _, (_, _, _, expected), _, _ if _COMPRESSED_BYTES_MIN <= length < len(expected):
-                    # A stored value that is shorter than the expected one may be its compressed form.
-                    # execute_write() compares those only for a cas that is sent alone, which this size ensures.
+                    # This cas expects a payload. A stored value that is shorter may be the compressed form of that
+                    # payload. execute_write() decompresses and compares it only for a cas that is sent alone, so claim
+                    # a whole piece.
                     sizes[index] += PIECE_BYTES
     return sizes
 
@@ -133,6 +135,7 @@ def _run_piece(execute: Execute, piece: Sequence[Call], reads: bool, database: i
     """
     try:
         if reads:
+            # Each read is ("get", database, key), and all use the same database.
             _, read_database, _ = piece[0]
             results += execute("get_many", read_database, [key for _, _, key in piece])
         else:

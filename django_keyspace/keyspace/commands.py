@@ -123,7 +123,8 @@ def _protect_unreadable_values(execute: Callable[..., Any], calls: Sequence[Call
     removes = [call for call in calls if call[0] == "remove"]
     if not removes:
         return list(calls)
-    # If another call writes a key, the remove may find a different value from the one that is stored now.
+    # A key that another of these calls writes is not protected, since the remove may find a different value from the
+    # one that is stored now.
     written_keys: set[bytes] = set()
     for call in calls:
         if call[0] != "remove":

@@ -83,6 +83,7 @@ def _combined_class(
     name = f"{'Script' if kt_class is ScriptError else 'Kyoto'}{error_class.__name__}"
     # Each combined class is a global of this module, where pickle finds it by its name.
     combined = globals().get(name)
+    # Create the class, unless an earlier call has made it for this error class.
     if not isinstance(combined, type) or not issubclass(combined, error_class):
         attributes = {"__doc__": error_class.__doc__, "__module__": __name__, "code": error_class.code}
         combined = globals()[name] = type(name, (kt_class, error_class), attributes)

@@ -181,9 +181,11 @@ class Queue:
         removed = 0
         scan = RangeScan(self._database, self._prefix, forward=forward, with_values=True, page_rows=_SEARCH_ROWS)
         for call in scan:
+            # The scan yields the operation for each page, and take() turns its result into rows of (key, record).
             page = scan.take(self._client._run_read(*call))
             matches = (row for row in page if self._client._holds_value(row[1], data))
-            # Repeats if another consumer has taken some matches: later ones of this page then make up the number.
+            # Take only as many matches as are still needed. If another consumer removes some of them first, the next
+            # round makes up the number with later matches of this page.
             while True:
                 remaining = None if limit is None else limit - removed
                 rows = list(islice(matches, remaining))

@@ -184,6 +184,7 @@ class ViewTransaction:
     def _record_change(self, db: Any, key: bytes, record: bytes | None) -> None:
         """Record a write, or a delete if ``record`` is None. Within a savepoint, also record how to undo it."""
         changes = self._changes.get(id(db)) or self._changes.setdefault(id(db), _Changes())
+        # Undoing puts back the script's earlier change of this key, or forgets the key if this is its first.
         if self._undo is not None:
             changed_records = changes.records
             self._undo.append(
@@ -257,6 +258,7 @@ class ViewTransaction:
                 if not high or key <= high:
                     continue  # the span's condition covers it
             record = self.base.get(key, None, watched)
+            # A deadline of 0 means that the record never expires.
             if record is None or 0 < deadline_of(record)[0] <= now_ms:
                 conditions.append((database, ("absent", key)))
             else:

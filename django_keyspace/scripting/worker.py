@@ -156,6 +156,8 @@ class Interpreter:
                 attribute_filter=refuse_attribute,
                 max_memory=memory_bytes,
             )
+            # The prelude runs the request. It calls ask() for each db method, and fetch() for a library file that the
+            # index names.
             final_frame: bytes = runtime.execute(self._prelude, ask, self.fetch, self.index, request, seed)
         except (lua.LuaMemoryError, MemoryError):
             return b"Xlimit\0not enough memory"
@@ -210,7 +212,8 @@ def enter_sandbox(memory_bytes_max: int) -> None:
             used_bytes = int(file.read().split()[0]) * resource.getpagesize()
     except (OSError, ValueError):
         pass
-    if used_bytes:  # Lua's memory, and frames on their way in and out
+    if used_bytes:
+        # The factor leaves room for the frames on their way in and out, in addition to Lua's memory.
         address_space_bytes = used_bytes + 4 * memory_bytes_max + 64 * _MIB
         _limit(resource, "RLIMIT_AS", address_space_bytes, address_space_bytes)
     _limit(resource, "RLIMIT_CORE", 0, 0)
@@ -219,16 +222,16 @@ def enter_sandbox(memory_bytes_max: int) -> None:
     _limit(resource, "RLIMIT_NOFILE", 0, 0)
 
 
-def confine(control: Any) -> bool:
+def confine(prctl: Any) -> bool:
     """Make sure that root and its capabilities do not bypass the limits.
 
     Arguments:
-        control: what :func:`load_prctl` returned before the process gave up opening files.
+        prctl: what :func:`load_prctl` returned before the process gave up opening files.
     Returns:
         False if this process can still start others.
     """
     give_up_root()
-    filter_system_calls(control)
+    filter_system_calls(prctl)
     return not _can_fork()
 
 
@@ -237,11 +240,11 @@ def load_prctl() -> Any:
     try:
         import ctypes
 
-        control = ctypes.CDLL(None, use_errno=True).prctl
+        prctl = ctypes.CDLL(None, use_errno=True).prctl
     except (ImportError, OSError, AttributeError):
         return None
-    control.argtypes = [ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p, ctypes.c_ulong, ctypes.c_ulong]
-    return control
+    prctl.argtypes = [ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p, ctypes.c_ulong, ctypes.c_ulong]
+    return prctl
 
 
 def give_up_root() -> None:
@@ -255,15 +258,18 @@ def give_up_root() -> None:
             return
 
 
-def filter_system_calls(control: Any) -> None:
+def filter_system_calls(prctl: Any) -> None:
     """Make Linux refuse the system calls that start processes, open files or sockets, or act on other processes.
 
+    Does nothing on another system, or on an architecture whose numbers for the calls are not listed here.
+
     Arguments:
-        control: as in :func:`confine`.
+        prctl: Linux's ``prctl``, from :func:`load_prctl`, or None.
     """
     machine = _MACHINES.get(os.uname().machine)
-    if control is None or machine is None:
+    if prctl is None or machine is None:
         return
+    # Calls have other numbers on each architecture, and the tables have a column for each.
     column, architecture = machine
     prlimit = _PRLIMIT64[column]
     machine_numbers = [numbers[column] for numbers in _REFUSED_CALLS.values()]
@@ -273,24 +279,29 @@ def filter_system_calls(control: Any) -> None:
     jump_if_equal = 0x15
     jump_if_at_least = 0x35
     return_action = 0x06
-    # An instruction is (opcode, how many to skip if true, how many if false, operand). The program ends with "allow" and
-    # then "refuse", and the jumps count towards those. It begins by refusing calls of another architecture.
+    # An instruction is (opcode, how many to skip if true, how many if false, operand). The program has these steps:
+    #
+    #   3 instructions    load the architecture, refuse another one, and load the call's number
+    #   1                 refuse x32 calls, which are the same calls under numbers from 0x40000000 on
+    #   len(refused)      refuse each listed call
+    #   3                 refuse prlimit64, unless its second argument is 0 (RLIMIT_CPU)
+    #   2                 return "allow", and return "refuse"
+    #
+    # So each jump that refuses skips all the instructions between itself and the last one.
     instructions = [(load, 0, 0, 4), (jump_if_equal, 0, len(refused) + 6, architecture), (load, 0, 0, 0)]
-    # x32 system calls, which are the same calls under other numbers.
     instructions.append((jump_if_at_least, len(refused) + 4, 0, 0x40000000))
     instructions += [(jump_if_equal, len(refused) + 3 - index, 0, number) for index, number in enumerate(refused)]
-    # Allow changing only the processor time limit.
     instructions += [(jump_if_equal, 0, 2, prlimit), (load, 0, 0, 24), (jump_if_equal, 0, 1, 0)]
     instructions += [
-        (return_action, 0, 0, 0x7FFF0000),
-        (return_action, 0, 0, 0x00050000 | 1),
-    ]  # allowed; refused with EPERM
+        (return_action, 0, 0, 0x7FFF0000),  # allow
+        (return_action, 0, 0, 0x00050000 | 1),  # refuse with EPERM
+    ]
     import ctypes
 
     code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *instruction) for instruction in instructions))
     program = ctypes.create_string_buffer(struct.pack("@HP", len(instructions), ctypes.addressof(code)))
-    if control(38, 1, None, 0, 0) == 0:  # PR_SET_NO_NEW_PRIVS, without which only root may install a filter
-        control(22, 2, program, 0, 0)  # PR_SET_SECCOMP with SECCOMP_MODE_FILTER
+    if prctl(38, 1, None, 0, 0) == 0:  # PR_SET_NO_NEW_PRIVS, without which only root may install a filter
+        prctl(22, 2, program, 0, 0)  # PR_SET_SECCOMP with SECCOMP_MODE_FILTER
 
 
 def _can_fork() -> bool:
@@ -354,15 +365,18 @@ def main(arguments: list[str]) -> None:
     try:
         from lupa import lua51, lua54
 
+        # Lua 5.1 serves only the scripts of Redis clients, with a prelude and a library of its own.
         interpreters = Interpreter(lua54), Interpreter(lua51, ["lua51.lua"], ["redis"])
         for interpreter in interpreters:
             interpreter.run(b"N", 16 * _MIB)  # a dry run, which triggers the lazy imports
-        control = load_prctl()
+        # Loaded first, because the sandbox allows no opening of files.
+        prctl = load_prctl()
         enter_sandbox(int(memory_bytes_max))
-        is_confined = confine(control)
+        is_confined = confine(prctl)
     except Exception as error:
         write_frame(b"E", repr(error).encode(errors="replace"))
         return
+    # The first frame warns the parent if this process can still start others.
     warning = b"" if is_confined else b"processes"
     serve(read_frame, lambda order: run(order, *interpreters), warning)
 

@@ -90,7 +90,8 @@ def _made_by_migrations(records: Records, from_fixtures: Records, saved: Records
             # Keep a counter only if it was saved before, or if a migration has moved it.
             return key in saved or record != from_fixtures.get(key)
         if key.startswith(_INDEX_ENTRIES):
-            # An entry goes with its object, whose key values are the entry's payload.
+            # An index entry goes with its object, so build that object's key. A key is a letter for its kind, the
+            # model's prefix and a null byte, and the rest. The entry's payload is the rest of the object's key.
             model_prefix = key[1 : key.index(b"\0") + 1]
             key = _OBJECT + model_prefix + payload_of(record)
         return key not in fixture_keys
@@ -107,6 +108,7 @@ def _merge_dumps(saved: Dump, from_fixtures: Dump) -> Dump:
     Raises:
         ConfigurationError: two different objects have the same key or unique value.
     """
+    # Where both dumps have a key, the saved record wins here. The loop then compares it with the fixture's.
     merged = {alias: from_fixtures.get(alias, {}) | records for alias, records in saved.items()}
     for alias, records in merged.items():
         for key, record in from_fixtures.get(alias, {}).items():

@@ -69,8 +69,9 @@ class Waiter:
         If no key has one, return this waiter, or a null array once the timeout has passed.
         """
         session = self._session
-        # The pause is 0 until the connection has asked for one.
+        # The pause between attempts is 0 until the connection has asked for one, after the first attempt.
         is_first_attempt = not self._pause_s
+        # Later attempts first look for the keys in a way that does not count each poll as a cache miss.
         if is_first_attempt or (yield from self._any_key_exists()):
             records = yield from ops.get_many(session.database, self._stored_keys)
             for key, record in zip(self._keys, records, strict=True):

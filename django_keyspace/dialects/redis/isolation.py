@@ -75,7 +75,7 @@ class RedisDatabase(OriginalsDatabase):
         """
         context = self._command_context
         selected_database = context.database
-        # Sets a savepoint. The first finish() below ends it, and a second one has no effect.
+        # Set a savepoint. After an error, finish(commits=False) rolls back to it, and the second finish() does nothing.
         self.begin()
         try:
             reply = self._run(evaluate(context, None if source is None else source.decode(), arguments))
@@ -139,7 +139,8 @@ class RedisDatabase(OriginalsDatabase):
             case "script", *_ if self.run_script is not None:
                 # EVALSHA inside a transaction.
                 return self.run_script(call)
-            # The whole run is atomic, so the operations of a block simply run in order.
+            # The whole run is atomic, so the operations of a batch or an atomic block simply run in order. As in the
+            # store, a batch gives (status, result) for each, and a block gives (True, results) or (False, 0).
             case "batch", calls:
                 return [("ok", self._execute(inner_call)) for inner_call in calls]
             case "atomic", conditions, calls:
@@ -154,6 +155,8 @@ class RedisDatabase(OriginalsDatabase):
             return None
         if name not in WRITES:
             return database._read(name, *arguments)
+        # A blind write, such as a plain SET, does not depend on the stored value, so it cannot conflict with other
+        # writers.
         return database._write(name, *arguments, is_blind=_is_blind(call))
 
 

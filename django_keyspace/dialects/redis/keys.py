@@ -166,6 +166,7 @@ def _expire(command_name: str, context: Context, arguments: Sequence[bytes]) -> 
         new_deadline_ms = time_ms if is_absolute else context.now_ms() + time_ms
         if record is None or not _conditions_allow(conditions, deadline_of(record)[0], new_deadline_ms):
             return 0
+    # The store takes an expiry as milliseconds from now, or as ("at", milliseconds since the epoch).
     expire: Expire = time_ms
     if time_ms <= 0:  # deletes the key
         expire = 0
@@ -301,6 +302,7 @@ def scan(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
             raise syntax_error()
     if count < 1:
         raise syntax_error()
+    # Redis' cursors are numbers, so ``_cursors`` remembers which key each one stands for.
     start_key = _cursors.key(int(cursor)) if int(cursor) else b""
     skip = AFTER if start_key else False
     page: list[Any]

@@ -172,6 +172,7 @@ class RequestReader:
             self._arguments = []
             self._bytes = 0
         buffer = self._rest
+        # Read the strings that the array still lacks, each as its "$size" line and then its bytes.
         while self._wanted:
             if self._size < 0:
                 line = self._read_line(_LINE_BYTES_MAX, "too big bulk count string")
@@ -184,6 +185,7 @@ class RequestReader:
                 if self._bytes > self.request_bytes_max:
                     raise ProtocolError("the request is larger than the largest value")
             end = self._at + self._size
+            # The string is complete only with the two bytes of its line end.
             if len(buffer) < end + 2:
                 return None
             if buffer[end : end + 2] != b"\r\n":

@@ -130,6 +130,7 @@ class Session(Context):
         except NeedsIsolation:
             # The command must read before it writes, and has changed nothing yet. Run it as a transaction of its own.
             replies = yield from run_isolated(self, [request], ())
+            # The replies would be None only if a watched key had changed, and this transaction watches none.
             return replies and replies[0]
 
     def _resolve_command(self, request: RedisRequest) -> Command:

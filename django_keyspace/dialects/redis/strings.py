@@ -269,11 +269,14 @@ def incrbyfloat(context: Context, arguments: Sequence[bytes]) -> Steps[object]:
     record = yield from ops.get(database, key)
     old = context.data_of(record)
     total = add_floats(b"0" if old is None else old, delta)
+    # The new value keeps the key's expiry, and its protection from eviction.
     write = ("set", database, key, _with_inherited_flags(context, record, float_value(total)), KEEP, "always")
+    # The first item of the result says whether the record was unchanged, so that the write was applied.
     if (yield from ops.atomic(((database, unchanged(key, record)),), (write,)))[0]:
         return total
     try:
-        # Retries would starve on a busy counter. The store's own addition never conflicts, but has only double precision.
+        # Another client has changed the key, and retries could fail forever on a busy counter. So let the store add,
+        # starting from 0.0 for a missing key. That never conflicts, but has only double precision.
         return float_text(repr((yield from ops.incr_float(database, key, float(delta), 0.0, None, context.flags))))
     except VALUE_ERRORS:
         # The store cannot add to this value. In isolation, the conditional write above cannot conflict.

@@ -116,7 +116,8 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     if transaction.has_failed:
         raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
     for spec, request in transaction.queue:
-        if spec.name == "script" and request[1].upper() == b"LOAD":  # for an EVALSHA that follows
+        # Run SCRIPT LOAD in advance, so that an EVALSHA later in the transaction finds its script.
+        if spec.name == "script" and request[1].upper() == b"LOAD":
             _resume_command(spec.steps(session, request[1:]), None)
     # Commands of the kind "session", such as CLIENT SETNAME, need no store. They run here afterwards.
     data_commands = [(spec, request) for spec, request in transaction.queue if spec.kind != "session"]
@@ -129,6 +130,7 @@ def exec_(session: Session, arguments: Sequence[bytes]) -> Steps[object]:
     # The connection's state changes only now, when the transaction is known to have run.
     for index, (spec, request) in enumerate(transaction.queue):
         if spec.kind == "session":
+            # _resume_command() runs a command that needs no operation to its end, and returns its reply.
             replies.insert(index, _resume_command(spec.steps(session, request[1:]), None))
         elif spec.name == "select":
             # It has its reply already, but ran on a copy of the session's context.
@@ -150,8 +152,9 @@ def _run_transaction(session: Session, queue: list[Queued], conditions: Conditio
     except NeedsIsolation:
         return (yield from isolated_steps)
     except ValueTooLarge as error:
-        # Retry reads in isolation: STRLEN and EXISTS read whole values for a small reply. Writes must not run again,
-        # because a 0.2.0 leader has applied them.
+        # The values did not fit in one reply. Commands such as STRLEN and EXISTS fetch whole values for a small reply,
+        # so they may still succeed in isolation, which runs beside the store. Writes must not run again, because a
+        # leader of release 0.2.0 has applied them despite the error.
         if any(spec.kind != "read" for spec, _ in queue):
             raise
         try:
@@ -218,7 +221,8 @@ def _run_as_one_operation(session: Session, queue: list[Queued], conditions: Con
     try:
         for (index, steps), result in zip(steps_by_index.items(), results, strict=True):
             replies[index] = budget.spend(_resume_command(steps, result))
-    except ValueTooLarge:  # the values were stored compressed
+    except ValueTooLarge:
+        # Compressed values have outgrown the reply now that they are decompressed. The writes are already applied.
         raise dropped_reply() from None
     return replies
 

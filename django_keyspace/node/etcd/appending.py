@@ -128,6 +128,7 @@ class Appender:
         self._read_head_and_lead = [Read(keys.head), Read(keys.lead)]
         self.term = won.term
         self._lead_value = won.lead
+        # The last entry that is committed in etcd, and the index of the last one that is queued.
         self._head = won.head
         self._last_index = won.head.index
         self._limits = limits
@@ -138,7 +139,9 @@ class Appender:
         self._uncommitted: deque[Entry] = deque()
         # How many pieces, and how many bytes, of the first uncommitted entry are in etcd.
         self._pieces_written = self._piece_offset = 0
+        # The condition that the piece written last is still in etcd; empty unless the last request wrote one.
         self._last_piece_compares: list[Compare] = []
+        # When an attempt of the request in flight first went unanswered.
         self._unanswered_since_ms: int | None = None
         # Whether an earlier attempt of the request in flight may have been applied.
         self._may_be_applied = False
@@ -169,7 +172,8 @@ class Appender:
             is_time_due = self._clock.monotonic_ms() >= self._publish_at_ms
             if self._uncommitted or is_time_due:
                 request = self._build_request()
-                if is_time_due:  # every node watches this key, so it is not written with each entry
+                # Every node watches the key with the log time, so it is written only when due, and not with each entry.
+                if is_time_due:
                     time_put = Put(
                         self._keys.time, pack_published(Published(self._log_clock.now_ms(), request.head.index))
                     )
@@ -236,7 +240,7 @@ class Appender:
             if self._head.index
             else Compare(keys.head, create_revision=0),
             # The piece that was written last must still exist. A restore may have lost it, and kept both lead and head.
-            *self._last_piece_compares,  # a restore may have lost it, and kept both lead and head
+            *self._last_piece_compares,
         ]
         # Read a new piece back for its create revision, which the next request compares.
         reads = [Read(request.puts[0].key, is_keys_only=True)] if request.pieces else []
@@ -290,6 +294,7 @@ class Appender:
         if request.has_time:
             self._publish_at_ms = self._clock.monotonic_ms() + PUBLISH_MS
         self._in_flight = None
+        # Move on within a large entry. A request without a piece resets both counts to 0.
         self._pieces_written = request.pieces
         self._piece_offset = self._piece_offset + len(request.puts[0].value) if request.pieces else 0
         if request.entries:

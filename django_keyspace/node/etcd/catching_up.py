@@ -90,8 +90,10 @@ class CatchUp:
                 self._fetch_from_next_node(index, addresses)
 
         latest = snapshots.latest
-        if latest is not None and latest.last_index >= index:  # the node was stopped before it had installed this one
+        # Such a snapshot exists if the node was stopped after fetching it, but before installing it.
+        if latest is not None and latest.last_index >= index:
             driver.waits_for = f"The log in etcd lacks entry {index}: verifying a snapshot that was copied earlier."
+            # newest_sound() returns the newest snapshot that is intact, which may be an older one, or None.
             self._parts.scheduler.in_thread(THREAD, snapshots.newest_sound, on_verified)
         else:
             self._fetch_from_next_node(index, addresses)
@@ -142,6 +144,7 @@ class CatchUp:
         self._driver.waits_for = (
             f"The log in etcd lacks entry {index}: fetching a snapshot from the folder of --shared-snapshots."
         )
+        # fetch() considers only snapshots that end after the given index, hence the 1.
         self._parts.scheduler.in_thread(THREAD, lambda: shared.fetch(snapshots, index - 1), done)
 
     def _on_fetched(self, result: Snapshot | Exception, source: str, fallback: Callable[[], None]) -> None:
@@ -259,7 +262,8 @@ class StoreFetch:
         ``copy_info`` has the copy's id (``copy``), its last index (``revision``) and its log time.
         """
         last_index = int(copy_info["revision"])
-        if last_index <= self._driver.history.last.index:  # this includes entries that wait to be applied
+        # The history counts every entry that this node has received, including those that wait to be applied.
+        if last_index <= self._driver.history.last.index:
             self._fail(
                 NoConnection(f"The node at {self._address} is at entry {last_index}, which is not ahead of this node.")
             )

@@ -44,6 +44,7 @@ async def highest_version(keys: Keys, read: Callable[[Read], Awaitable[Sequence[
         # Release 0.1.0 wrote no keys for terms.
         if not term_keys:
             break
+        # Continue with the last entry of the previous term. The loop ends at an index that has no entry.
         index = keys.term_start(term_keys[0].key) - 1
     return version
 

@@ -132,6 +132,7 @@ class History:
             except Exception as error:
                 self._fail(error)
                 return
+        # Three cases get here: the history is verified, etcd has failed, or the epoch has ended.
         waiting_reads, self._waiting_reads = self._waiting_reads, []
         for reads, done in waiting_reads:
             if isinstance(response, EtcdError):
@@ -178,7 +179,8 @@ class History:
         if self.last == last:
             self.last = Head(index, entry.term)
         if log_time_of(entry) < log_ms and index > 1:
-            # A large entry is packed in a thread, and a small one with a later time can be logged just before it.
+            # ``log_ms`` is the highest time so far, and may be that of the previous entry: a large entry is packed in a
+            # thread, and meanwhile a small one with a later time can be logged before it.
             entry = yield from self._read_entry(index - 1)
         if entry is not None and log_time_of(entry) != log_ms:
             raise mismatch_error

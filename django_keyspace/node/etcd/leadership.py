@@ -96,7 +96,8 @@ class Leadership:
         self._lease = 0
         self._lease_ends_ms = self._renew_at_ms = self._next_attempt_ms = 0
         self._is_campaigning = False
-        # Written only by the standby thread: (lease, when that thread renews it next) and (lease, when it ends).
+        # Two pairs that only the standby thread writes: (lease id, when that thread renews it next) and
+        # (lease id, when it ends).
         self._standby_next_renewal = self._standby_lease_end = (0, 0)
         self.term = 0
 

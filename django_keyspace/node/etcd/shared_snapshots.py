@@ -74,7 +74,7 @@ class SharedSnapshots:
                         snapshots.cancelled,
                     )
                 except NoSpace:
-                    self._remove_old_files(1)  # that may make room for the next attempt
+                    self._remove_old_files(1)  # keep only the newest, which may make room for the next attempt
                     raise
             self._disk.rename(temporary_path, path)
             self._disk.sync_folder(self._folder)

@@ -52,7 +52,8 @@ class SnapshotMaker:
         self._space = StoreSpace(parts)
         self._is_making = self._is_measuring = False
         self.is_installing = False
-        # Take the first snapshot early, so that nodes started together spread their snapshots over the interval.
+        # These bytes count as applied already. So the first snapshot comes early, by a random amount, and nodes that
+        # start together spread their snapshots over the interval.
         self._head_start_bytes = int(parts.settings.snapshot_bytes * (1 - jitter))
         self._index_at_start = parts.machine.applied_index
         self.applied_bytes = 0

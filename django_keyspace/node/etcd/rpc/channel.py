@@ -131,6 +131,7 @@ class Channel:
         connection = None
         try:
             connection = await self._get_connection(None)
+            # is_last=False keeps this side of the stream open after the request.
             stream_id = connection.begin(_METHOD_PREFIX + method, metadata, request, receiver, is_last=False)
             while (response := await receiver.next()) is not None:
                 yield response

@@ -51,11 +51,13 @@ class FrameSplitter:
             if type_and_flags == _GOAWAY:
                 self.has_seen_goaway = True
             length = length_high << 16 | length_low
+            # The mask clears the id's reserved top bit. A DATA frame that is too long is left for h2 to reject.
             frame_stream = (
                 frame_stream & _STREAM_MASK
                 if type_and_flags == _PLAIN_DATA and length <= _FRAME_BYTES_MAX
                 else OTHER_FRAMES
             )
+            # This frame begins a new run, so the previous one is complete.
             if frame_stream != current_stream and pieces:
                 yield current_stream, pieces
                 pieces = []

@@ -71,6 +71,8 @@ async def ask(members: Members, request: Request[T], timeout_s: float) -> T:
                 last_error = str(failure.error)
                 # Raises after a refusal. Otherwise it logs in again, or moves on to the next member.
                 await _prepare_retry(members, member, token, failure)
+                # A batch of keys may be too large to arrive in time, so its caller asks for fewer instead of repeating
+                # it.
                 if failure.kind is Kind.UNKNOWN and request.is_batch:
                     raise EtcdUnknown(f"etcd's member {member.endpoint} did not deliver a batch: {failure.error}.")
                 if failure.kind is Kind.UNKNOWN and not request.is_repeatable:
