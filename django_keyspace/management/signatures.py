@@ -83,6 +83,7 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
     database = _database_of(alias)
     if database is None:
         return counts
+    # "Kept" records are the non-evictable ones.
     non_evictable_counts = database.execute("status")["kept_records_by_database"]
     if database.number >= len(non_evictable_counts) or not non_evictable_counts[database.number]:
         return counts
@@ -91,7 +92,8 @@ def count_signatures(alias: str, limit_s: float = math.inf) -> SignatureCounts:
             counts.is_complete = False
             break
         non_evictable_rows = [(key, record) for key, record in rows if not record[FLAGS_AT] & Flag.EVICTABLE]
-        counts.fallback += len(_filter_outdated(non_evictable_rows, counts))
+        counts.fallback += len(_select_outdated_and_count_unknown(non_evictable_rows, counts))
+        # The items of hashes and lists are counted separately. count() returns False if the deadline cuts it short.
         for key, record in non_evictable_rows:
             if record[TYPE_AT] in _TYPES_WITH_SIGNED_ITEMS and not _SignedItems(database, key, record).count(
                 counts, deadline_s
@@ -115,7 +117,7 @@ def resign_store(target: Target, counts: SignatureCounts, *, dry_run: bool = Fal
 def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run: bool) -> None:
     """Re-sign the records with a prefix, and the items in their hashes and lists. A dry run only counts them."""
     for page in database.pages(prefix):
-        outdated_rows = _filter_outdated(page, counts)
+        outdated_rows = _select_outdated_and_count_unknown(page, counts)
         if dry_run:
             counts.fallback += len(outdated_rows)
         else:
@@ -127,6 +129,7 @@ def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run:
             try:
                 if dry_run:
                     items.count(counts)
+                # resign() returns False if the collection changed too often to be finished.
                 elif not items.resign(counts):
                     counts.unfinished[key] = _BUSY
             except DamagedStore:
@@ -136,18 +139,19 @@ def _resign(database: Database, prefix: bytes, counts: SignatureCounts, dry_run:
 def _resign_records(database: Database, rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> None:
     """Re-sign plain records by compare-and-swap, and count them. Those that keep changing are noted as unfinished."""
 
-    def advance(records: int) -> None:
-        counts.fallback += records
+    def count_resigned(resigned_count: int) -> None:
+        counts.fallback += resigned_count
 
     for _ in range(_ATTEMPTS_MAX):
-        results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows], advance)
-        # A concurrent touch changes the revision and keeps the old signature.
+        results = write_all(database.execute, [_resign_call(database.number, *row) for row in rows], count_resigned)
+        # A failed swap returns the key's current record, or None if it is gone. That record may still be outdated,
+        # because a concurrent touch changes the revision and keeps the old signature.
         changed_rows = [
             (key, current_record)
             for (key, _), (is_swapped, current_record) in zip(rows, results, strict=True)
             if not is_swapped and current_record
         ]
-        if not (rows := _filter_outdated(changed_rows, counts)):
+        if not (rows := _select_outdated_and_count_unknown(changed_rows, counts)):
             return
     counts.unfinished |= {key: _BUSY for key, _ in rows}
 
@@ -199,21 +203,24 @@ class _SignedItems:
             counts.add_unknown(self._key)
 
     def _sweep(self) -> bool:
-        """Re-sign the outdated items in one pass over the collection. Returns True if certainly none is left."""
+        """Re-sign the outdated items in one pass over the collection.
+
+        Returns True if certainly none is left, and False if the caller has to make another pass.
+        """
         cursor = b"0"
-        revisions = set[int]()
+        revisions_seen = set[int]()
         found_no_outdated = True
         while True:
             revision, next_cursor, words = read_portion(self._database, self._key, self._type, cursor)
-            revisions.add(revision)
+            revisions_seen.add(revision)
             if replacements := self._resigned_items(words):
                 next_cursor = self._replace_in_portion(cursor, replacements)
                 found_no_outdated = False
             if (cursor := next_cursor) == b"0":
                 break
-        # A pass misses nothing in a hash, or in a list that has not changed. A hash that had outdated items is checked
-        # by the next pass.
-        if self._type == "hash" or (found_no_outdated and len(revisions) == 1):
+        # A pass sees every item of a hash, and of a list whose revision has stayed the same. For these, a pass without
+        # outdated items proves that the work is done.
+        if self._type == "hash" or (found_no_outdated and len(revisions_seen) == 1):
             return found_no_outdated
         try:  # a change to a list may move items past the cursor, so look at all of them at once
             items = self._database.execute(*collection_call(self._database.number, "lrange", [self._key, b"0", b"-1"]))
@@ -246,6 +253,8 @@ class _SignedItems:
                     collection_call(database, "lset", [key, b"%d" % position, replacements[item]])
                     for position, item in indexed_items
                 ]
+            # The first part of the result says whether the revision was unchanged, and so whether the writes
+            # were applied.
             if not writes or self._database.execute("atomic", [(database, ("revision", key, revision))], writes)[0]:
                 return next_cursor
         raise ConditionFailed(f"The key {key!r:.100} {_BUSY}.")
@@ -272,7 +281,9 @@ class _SignedItems:
         return outdated
 
 
-def _filter_outdated(rows: list[tuple[bytes, bytes]], counts: SignatureCounts) -> list[tuple[bytes, bytes]]:
+def _select_outdated_and_count_unknown(
+    rows: list[tuple[bytes, bytes]], counts: SignatureCounts
+) -> list[tuple[bytes, bytes]]:
     """Return the rows signed with a fallback key, and count those signed with an unknown one."""
     signed = [(key, record, signing_key_index(record)) for key, record in rows if is_signed(record)]
     for key, record, index in signed:

@@ -41,8 +41,8 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
     """
     configs = valid_configs()
     metas = [model._meta for model in get_models()]
-    # The database and the stored prefix of each model.
-    claimed = {
+    # Where models read: pairs of a database's address and a model's prefix, with the site's model_prefix before it.
+    claimed_places = {
         (_database_address(config), meta.under(config.model_prefix).prefix)
         for meta in metas
         for alias, config in configs.items()
@@ -54,21 +54,23 @@ def find_unclaimed(using: str | None) -> Iterator[Unclaimed]:
         if using not in (None, alias) or not has_store:
             continue
         site_prefix = f"{config.model_prefix}:" if config.model_prefix else ""
+        # Models are stored in a database of their own, beside the alias's cache keys.
         database = MODELS_BASE + config.database
         with contextlib.suppress(KeyspaceError):  # the outage of a cache must not stop a deploy
             execute = keyspace_cache(alias)._alias_state.safe_engine.execute
             for prefix in _stored_prefixes(execute, database, site_prefix):
                 # Sites that share a database put their model_prefix and a colon before the prefixes of their models.
                 is_of_other_site = ":" in prefix and prefix not in metas_by_prefix
-                stored_model = (_database_address(config), site_prefix + prefix)
-                if is_of_other_site or stored_model in claimed:
+                stored_place = (_database_address(config), site_prefix + prefix)
+                if is_of_other_site or stored_place in claimed_places:
                     continue
-                claimed.add(stored_model)  # another alias may name the same place
+                claimed_places.add(stored_place)  # another alias may name the same place
                 # The keys of objects begin with "r": see kv/persistence/key_layout.py.
-                total = RangeCount(database, f"r{site_prefix}{prefix}\0".encode())
-                for call in total:
-                    total.take(execute(*call))
-                yield Unclaimed(alias, prefix, total.number, _remedy(alias, prefix, metas_by_prefix.get(prefix)))
+                object_count = RangeCount(database, f"r{site_prefix}{prefix}\0".encode())
+                # The keys are counted slice by slice, and take() adds up the results.
+                for call in object_count:
+                    object_count.take(execute(*call))
+                yield Unclaimed(alias, prefix, object_count.number, _remedy(alias, prefix, metas_by_prefix.get(prefix)))
 
 
 def _database_address(config: Config) -> tuple[str, int]:

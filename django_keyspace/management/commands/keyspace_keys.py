@@ -64,6 +64,7 @@ class Command(KeyspaceCommand):
         if limit < 0:
             raise CommandError("--limit must be positive, or 0 for all keys.")
         keys = keys_from(options)
+        # There is a hint if the prefix was typed in its stored form, with the alias's own prefix and version.
         hint = keys.spelling_hint(options["prefix"])
         if hint and not keys.count(options["prefix"]):
             self.stderr.write(hint, str)
@@ -71,6 +72,7 @@ class Command(KeyspaceCommand):
         self._print_rows(islice(rows, limit or None), options)
         if options["json"] or options["csv"]:
             return
+        # write_hint() prints only on a terminal. If the list is empty, the hint about models is printed anywhere.
         if not options["prefix"] and (hint := keys.models_hint()):
             if options["verbosity"] and next(keys.rows(""), None) is None:  # the store would seem empty
                 self.stderr.write(hint, str)

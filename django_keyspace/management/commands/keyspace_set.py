@@ -54,6 +54,7 @@ class Command(KeyspaceCommand):
                 yes=options["yes"],
             )
         expire_ms = None if timeout is None else max(round(timeout * 1000), 1)
+        # "always" stores the value whether or not the key exists.
         keys.target.engine.execute("set", keys.database, stored_key, encoded_value, expire_ms, "always")
         if options["json"]:
             self.write_json({"key": key, "replaced": existing is not None})

@@ -64,13 +64,13 @@ class Command(KeyspaceCommand):
             self.stderr.write(f"! {plain(warning)}", self.style.WARNING)
 
 
-def lines_of(found: Top, limit: int) -> list[str]:
+def lines_of(top: Top, limit: int) -> list[str]:
     """Return the summary, and tables of the largest prefixes, the prefixes with most misses, and the most used keys.
 
     Each table has at most ``limit`` rows, and an empty one is left out. A *group* holds the statistics of one prefix.
     """
-    lines = [found.summary]
-    largest_groups = found.largest[:limit]
+    lines = [top.summary]
+    largest_groups = top.largest[:limit]
     if largest_groups:
         rows = [
             [
@@ -86,7 +86,7 @@ def lines_of(found: Top, limit: int) -> list[str]:
             for group in largest_groups
         ]
         lines += ["", *table(HEADS, rows)]
-    if groups_with_misses := found.missing[:limit]:
+    if groups_with_misses := top.missing[:limit]:
         rows = [
             [
                 str(group["database"]),
@@ -99,7 +99,7 @@ def lines_of(found: Top, limit: int) -> list[str]:
             for group in groups_with_misses
         ]
         lines += ["", *table(MISS_HEADS, rows)]
-    busiest_keys = found.keys[:limit]
+    busiest_keys = top.keys[:limit]
     if busiest_keys:
         rows = [_key_row(key) for key in busiest_keys]
         lines += ["", *table(KEY_HEADS, rows)]

@@ -101,6 +101,7 @@ def _entries_of_list(first_line: bytes, stream: BinaryIO, line_number: int) -> I
                     f"it is not UTF-8: line {line_number:,} has the byte {error.object[error.start]:#04x}. "
                     "Save it as UTF-8."
                 ) from error
+        # Skip the commas and whitespace between objects.
         position = _SEPARATORS.match(buffer, position).end()  # type: ignore[union-attr]
         if buffer.startswith("]", position):
             break
@@ -118,6 +119,7 @@ def _entries_of_list(first_line: bytes, stream: BinaryIO, line_number: int) -> I
             raise InvalidArgument(f"object {objects_read + 1:,} is not valid JSON: {reason}.") from error
         objects_read += 1
         yield Entry(objects_read, f"object {objects_read:,}", content)
+    # Only whitespace may follow the closing bracket, in the buffer and in the rest of the stream.
     if buffer[position + 1 :].strip() or any(map(bytes.strip, stream)):
         line_number += buffer.count("\n", 0, position)
         raise InvalidArgument(
@@ -206,6 +208,7 @@ class Loader:
         # Noted beforehand, because _store_block() may assign automatic ids even if it then fails.
         without_id = {entry.number for entry, item in queued if not item.obj._is_pk_set()}
         stored_count = self._store_block(unexpired) if unexpired else 0
+        # None means that the block failed, or that the model has save signals, which a bulk write would not send.
         if stored_count is None:
             for entry, item in queued:
                 self._store_one(entry, item, had_no_id=entry.number in without_id)

@@ -46,19 +46,19 @@ def restore_target(data: str) -> Iterator[HostDisk]:
             require_empty(data)  # the lock's last holder may have just finished
             try:
                 # Start without the files of an interrupted restore.
-                _remove_files(disk, _MEMBER_FILES)
+                _empty_staging_and_remove(disk, _MEMBER_FILES)
                 yield disk
             except BaseException:
                 with contextlib.suppress(KeyspaceError):
                     # If the block has completed the folder before it failed, only the staging files go.
-                    _remove_files(disk, _LEFTOVERS if has_unfinished_restore(data) else ())
+                    _empty_staging_and_remove(disk, _LEFTOVERS if has_unfinished_restore(data) else ())
                 raise
-            _remove_files(disk, ())
+            _empty_staging_and_remove(disk, ())
     finally:
         _remove_staging_folder(disk)
 
 
-def _remove_files(disk: HostDisk, names: tuple[str, ...]) -> None:
+def _empty_staging_and_remove(disk: HostDisk, names: tuple[str, ...]) -> None:
     """Empty the staging folder, except for its lock. Then delete these files beside it."""
     for name in disk.list(STAGING_FOLDER):
         if name != _RUN_LOCK:
@@ -90,6 +90,7 @@ def require_empty(data: str) -> None:
         return
     if has_unfinished_restore(data) and names <= {STAGING_FOLDER, *_LEFTOVERS}:
         return
+    # Unrelated files get a short refusal. For a store or a node's folder, the error also says how to replace it.
     if not names & {IDENTITY_FILE, DATA_FILE, STATE_FILE}:
         raise ConfigurationError(f"{data} is not empty. Nothing was restored. Name a new or empty folder.")
     content = "is the data folder of a node" if IDENTITY_FILE in names else "holds a store"
