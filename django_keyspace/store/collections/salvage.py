@@ -96,6 +96,7 @@ def _is_complete(context: WriteContext, address: bytes, record: bytes) -> bool:
         separators, children, counts = node
         if sum(counts) != count:
             raise LookupError
+        # Each separator after the first, which is unused, ends one child's range of keys and begins the next one's.
         bounds = separators[1:]
         for child_low, child_high, number, child_count in zip(
             [low, *bounds], [*bounds, high], children, counts, strict=True

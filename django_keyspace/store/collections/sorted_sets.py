@@ -213,6 +213,7 @@ def zrange(
     """
     with_scores = stores
     offset = 0
+    # A negative count means no limit. The options follow the key and the two bounds.
     count = -1
     index = 3
     while index < len(words):
@@ -385,6 +386,8 @@ def _aggregate_scores(
             rows = chain.from_iterable(zip(keys, values or keys, strict=True) for keys, values in chunks)
         for member, value in rows:
             score = weight if source.value_type == SET else weight * value
+            # An infinite score times a weight of 0 is NaN. A union replaces that before it aggregates, and an
+            # intersection only afterwards.
             if is_union and isnan(score):
                 score = 0.0
             score = aggregate(scores[member], score) if member in scores else score

@@ -94,11 +94,13 @@ class WriterSemaphore:
         cached = lru_cache(maxsize=None)(self._semaphore.when_free(begin))
 
         def guarded() -> Any:
+            # Between acquire() and release(), an outer call begins write transactions of its own.
             if self._is_acquired:
                 raise lmdb.Error("An outer call of this thread has a write transaction.")
             try:
                 return self._wait_for(cached)
             except BaseException:
+                # If the transaction has begun despite the exception, the guard stays locked until cache_clear.
                 if not cached.cache_info().currsize:
                     self._unlock()
                 raise

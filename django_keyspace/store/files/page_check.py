@@ -153,6 +153,7 @@ class LmdbFile:
         self._layout = _LAYOUTS[version]
         first_roots = self._read(self._layout.header.size, _META.size)
         _, _, free_list_record, *_ = _META.unpack(first_roots)
+        # LMDB keeps the page size in the first field of the free list's record.
         self.page_bytes: int = _DATABASE.unpack(free_list_record)[0]
         by_transaction: dict[int, bytes] = {}
         for roots in (first_roots, self.read_roots(1)):

@@ -57,6 +57,7 @@ def delete_slice(context: WriteContext, records_max: int) -> bytes | None:
         cursor = txn.cursor(context.databases[database])
         start_key = progress[_PROGRESS.size :] if database == first_database else b""
         has_record = cursor.set_range(start_key) if start_key else cursor.first()
+        # Deleting moves the cursor to the next record. After the last one, its key is empty.
         while has_record and (key := cursor.key()):
             if visits_left <= 0:
                 progress = _PROGRESS.pack(cutoff, database) + key

@@ -92,6 +92,7 @@ def match_regex(
                 continue
             keys.append(key)
             value_bytes += len(record)
+            # Looking up a deadline copies the whole record, so large values end the slice early.
             if len(keys) >= rows or value_bytes >= SLICE_VALUE_BYTES:
                 return keys, key
     return keys, walk.last
@@ -121,6 +122,7 @@ def match_similar(
     find_similar = _extractor()
     word = _text(origin)
     pairs: list[tuple[bytes, int]] = []
+    # The work for each byte of a key grows with the number of machine words that have a bit for each byte of origin.
     walk = _Walk(txn, store.databases[database], prefix, b"", start_key, len(origin) // _WORD_BITS + 1)
     value_bytes = 0
     for chunk in walk.chunks(with_reserved):
@@ -130,6 +132,7 @@ def match_similar(
                 continue
             pairs.append((chunk[index], key_distance))
             value_bytes += len(record)
+            # Looking up a deadline copies the whole record, so large values end the slice early.
             if value_bytes >= SLICE_VALUE_BYTES:
                 return pairs, chunk[index]
     return pairs, walk.last

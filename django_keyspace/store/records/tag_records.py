@@ -191,6 +191,7 @@ def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], star
     """
     if not start:
         return False
+    # A position is the log's first entry, which identifies it, its last entry, and its revision in eight bytes.
     log_identity = start[:ENTRY_BYTES]
     last_entry_at_start = start[ENTRY_BYTES:-8]
     start_revision = int.from_bytes(start[-8:])
@@ -206,9 +207,8 @@ def may_be_invalidated(keys: Sequence[bytes], tag_records: Sequence[bytes], star
     if position < 0:  # the log no longer reaches back to the start
         return True
     later_entries = range(position + ENTRY_BYTES, len(log), ENTRY_BYTES)
-    invalidated_hashes = {
-        log[offset + 4 : offset + ENTRY_BYTES] for offset in later_entries
-    }  # the hashes, after four random bytes each
+    # An entry is four random bytes, followed by the hash of a tag's key.
+    invalidated_hashes = {log[offset + 4 : offset + ENTRY_BYTES] for offset in later_entries}
     return bool(invalidated_hashes) and not invalidated_hashes.isdisjoint(map(logged_hash, keys_written_since))
 
 

@@ -117,6 +117,7 @@ def _rows_within_key_limit(folder: str, name: bytes, rows: Iterable[Row]) -> Ite
     holds_records = name[-1:].isdigit()
     for key, value in rows:
         if holds_records and len(key) > STORED_KEY_BYTES_MAX:
+            # The second byte of a record has its flags.
             if value[1] & Flag.EVICTABLE:
                 continue
             raise _long_key_error(folder, MODELS_BASE if name.startswith(b"models") else 0, key)

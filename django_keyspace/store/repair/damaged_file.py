@@ -139,6 +139,7 @@ class DamagedFile(LmdbFile):
         if kind == _LEAF:
             yield self._rows(page, nodes)
         else:
+            # A child's range begins at its own key, and ends at the next child's, or where this page's range ends.
             for child, low, high in zip(self._children(page), page_keys, bounds[2:], strict=False):
                 yield from self._walk(child, depth - 1, (low, high), gaps, visited)
 
@@ -184,9 +185,8 @@ class DamagedFile(LmdbFile):
         trusted_bytes = 0 if self.may_be_torn else len(page)
         for previous_key, (key, flags, position, size), next_key in zip(keys, nodes, keys[2:], strict=False):
             if not flags and position + size <= trusted_bytes and previous_key < key < next_key:
-                rows.append(
-                    (key, page[position : position + size])
-                )  # Fast path: saves a backup three calls for each small value.
+                # Fast path: a small value whose key is in order needs no other check, unless the page may be torn.
+                rows.append((key, page[position : position + size]))
                 continue
             try:
                 value: bytes | None = self._value(page, flags, position, size)
@@ -243,7 +243,7 @@ class DamagedFile(LmdbFile):
             *_, depth, root = _DATABASE.unpack(database)
             tree_pages: set[int] = set()
             rows = chain.from_iterable(self._walk(root, min(depth, _DEPTH_MAX), ALL_KEYS, gaps, tree_pages))
-            readable_rows = sum(value is not None for _, value in rows)  # the walk also fills ``pages``
+            readable_rows = sum(value is not None for _, value in rows)  # this also fills tree_pages and gaps
             if readable_rows != entries_of(database) or not claimed_pages.isdisjoint(tree_pages):
                 return False
             claimed_pages |= tree_pages

@@ -114,6 +114,7 @@ class _Attempt:
         ``evict`` evicts a few records, and returns whether there were any.
         """
         page_bytes = self._environment.page_bytes
+        # A margin of a 32nd of the file, within fixed bounds.
         spare_bytes = min(max(self._file_pages * page_bytes // 32, _SPARE_BYTES_MIN), 4 * _AHEAD_BYTES_MAX)
         while self._free_bytes() < 2 * size_bytes + spare_bytes:  # the rows that move need free pages, too
             if not self._transact(evict):
@@ -132,6 +133,7 @@ class _Attempt:
             rows = self._rows_that_moved_to(pages_to_vacate)
             if not rows:
                 break
+        # LMDB can reuse the vacated pages only after further commits.
         self._release_pages()
         # Help LMDB find the vacated pages in its free list, with a value of a quarter of the longest range.
         self._merge_free_list(max(map(len, ranges), default=0) // 4 * page_bytes)

@@ -70,6 +70,7 @@ class PageMap(LmdbFile):
                     *_, root = _DATABASE.unpack_from(page, position)
                     self._walk(root, key.rstrip(b"\0"), on_pages, after)
                 elif table and not has_small_row:
+                    # A row that fits into the leaf is the easiest kind, and the first such row will do.
                     easiest = (0, table, key)
                     has_small_row = True
         on_pages(number, 1, easiest)

@@ -191,7 +191,8 @@ class _Salvage:
         if self._report.database_assumed:
             # The list of databases is lost. Search the whole file, and assume that it had only database 0 and its models.
             self._gaps = {0: [ALL_KEYS], MODELS_BASE: [ALL_KEYS]}
-        # Which databases can have non-evictable records? In an unsynced file, any version of the catalogue may tell.
+        # Find the databases that can have non-evictable records. In an unsynced file, any version of the catalogue may
+        # name them. If none does, all databases can.
         catalogues = [catalogue] if self._is_synced else [catalogue, *file.catalogues()]
         self._non_evictable_databases = {number for version in catalogues for number in kept_counts(version)} or set(
             self._gaps
@@ -202,6 +203,7 @@ class _Salvage:
     def copy_into(self, folder: Folder, map_bytes: int) -> Report:
         """Create the new store in ``folder``, with a map of at least ``map_bytes``, and return the report."""
         report = self._report
+        # Enough databases for every tree. The models of database n are in database MODELS_BASE + n.
         databases = max([DATABASES_DEFAULT, *(number % MODELS_BASE + 1 for number in self._trees)])
         folder.create()
         options = StoreOptions("commit", databases)
@@ -224,6 +226,7 @@ class _Salvage:
                     if _is_key(key)
                 )
         saved_count = reachable_count + report.unlinked - incomplete_collections
+        # Some unlinked records may have been incomplete collections, which were deleted again.
         report.unlinked = min(report.unlinked, saved_count)
         if saved_count:
             folder.mark_keeps_records()

@@ -42,6 +42,7 @@ def repack_pages(context: WriteContext, database: int, evicted_keys: Sequence[by
                 break
             if len(row[1]) < large_bytes:  # larger records have pages of their own
                 rows_in_gap.append(row)
+    # Delete them all first, so that they are then inserted in order.
     delete = txn.delete
     for key, _ in rows_to_rewrite:
         delete(key, b"", handle)

@@ -83,7 +83,7 @@ def _pieces_bytes_by_owners(txn: Any, environment: Environment, database: int) -
     prefix = pages.OWNERS + pages.address_of(database, pieces.ID_START)
     cursor = txn.cursor(environment.pages)
     # Seek past the last such owner row. This is called only while there are leftovers, so at least their notes follow.
-    cursor.set_range(prefix + b"\xff" * pages.ID_BYTES)  # at least the notes follow
+    cursor.set_range(prefix + b"\xff" * pages.ID_BYTES)
     if not cursor.prev():
         return 0  # no row comes before, and iterprev() would start again at the end of the table
     # Ids follow the revision, so the values that were written after a clear come before those that it has deleted.

@@ -100,7 +100,8 @@ class Estimate:
         reply_bytes: the size of the reply.
         copied_bytes: the size of the stored data that is written again. LMDB holds it in memory until the commit.
         added_bytes: the part of that by which the store grows.
-        work_us: the processor time that depends on stored data, not on the size of the request.
+        work_us: the processor time that depends on stored data, not on the size of the request. The first
+            ``_OPERATION_US`` of each operation do not count.
         has_decompressed: whether any of these sizes is that of a decompressed value.
         written: the size of each record after the call.
         now_ms: the log time by which keys expire, if it is later than that of the last write. The caller may set it.
@@ -123,11 +124,13 @@ class Estimate:
         self._rehearsal_us_left = rehearsal_us
         self._makes_spot_checks = rehearsal_us > 0 and limit_bytes != NO_LIMIT
         self._stored_sizes: dict[Address, _Size] = {}
-        # What the present transaction has written: LMDB reuses those pages, but not the pages of an outer transaction.
+        # The bytes that the present transaction has written, of records and of the pages of collections. LMDB reuses
+        # those pages, but not the pages of an outer transaction.
         self._dirty_record_bytes: dict[Address, int] = {}
         self._dirty_page_bytes: dict[Address, int] = {}
-        self._result_bytes: dict[Address, int] = {}  # the space for the results of combining commands
+        self._combination_bytes: dict[Address, int] = {}  # the space for the results of combining commands
         self._rehearsals_by_name: defaultdict[str, _Rehearsals] = defaultdict(_Rehearsals)
+        # The most that one command has written, and the longest time of one operation. Neither counts against a limit.
         self._largest_command_bytes = self._longest_us = 0
 
     @property
@@ -211,6 +214,7 @@ class Estimate:
         rehearsals = self._rehearsals_by_name[name]
         if self._rehearsal_us_left <= 0:
             rehearsals.calls_until_spot_check -= 1
+            # Make no spot check unless one is due, the operation may take long enough to count, and they are enabled.
             if rehearsals.calls_until_spot_check > 0 or bound_us <= _OPERATION_US or not self._makes_spot_checks:
                 self._work(min(bound_us, rehearsals.latest_us))
                 return None
@@ -252,7 +256,8 @@ class Estimate:
             for database, condition in self._until_refused(call[1]):
                 self._add_condition(database, condition, txn, store)
         elif is_culling_write(calls):
-            calls = calls[1:]  # the eviction policy takes samples
+            # The cull of a cache with MAX_ENTRIES is not counted. It reads the records only if there are too many.
+            calls = calls[1:]
         for inner in self._until_refused(calls):
             if inner[0] in commands.OPERATIONS:  # Fast path: saves four calls for each command of a pipeline
                 self.reply_bytes += _RESULT_BYTES
@@ -289,6 +294,7 @@ class Estimate:
         """Count an operation on named keys: first the records that it reads, then their new sizes."""
         operation = OPERATIONS[call[0]]
         database = call[1]
+        # An unconditional set only replaces its record, so reading that does not count.
         if operation.bounds.reads == "records" and presence_of(call) != "always":
             for key in self._until_refused(named_keys(call) or ()):
                 record_bytes, _, _ = self._current_size(
@@ -318,7 +324,7 @@ class Estimate:
             case "rename", _, key, new_key:
                 if (moved := self._current_size((database, key), txn, store)) != _MISSING:
                     self._note_deletion((database, key))
-                    self._result_bytes.pop((database, key), None)
+                    self._combination_bytes.pop((database, key), None)
                     self._add_copy((database, new_key), moved)
             case "append", _, key, (_, _, payload), _:
                 old_bytes, _, _ = self._current_size((database, key), txn, store)
@@ -391,11 +397,11 @@ class Estimate:
             added_members = (len(words) - 1) // command.words_per_member
         # A command such as HSET or SISMEMBER touches only the members that it names, so it needs no rehearsal.
         if command.reads == "members" and command.returns == "summary":
-            # keys[1] is the position of the last key.
+            # Its keys come first. keys[1] is the position of the last one, counted from 1.
             for key in words[: command.keys[1]]:
                 address = call[1], key
                 record_bytes, member_bytes, members = self._current_size(address, txn, store)
-                if member_bytes > _OPERATION_US * _BYTES_PER_US:  # Fast path: saves three calls for small collections
+                if member_bytes > _OPERATION_US * _BYTES_PER_US:  # Fast path: anything less would not count
                     average_bytes = member_bytes // max(members, 1)
                     self._work(max(record_bytes, average_bytes) // _BYTES_PER_US)
                 if command.writes:
@@ -438,7 +444,8 @@ class Estimate:
         _, part_bytes, _ = read_size
         removes = command.writes and command.span != "all"  # members are removed only once, so that time does not count
         bound_us = 0 if removes else _time_us(read_size, compares=len(sizes) > 1)
-        if bound_us > _OPERATION_US:  # a rehearsal does not see what earlier writes have added
+        if bound_us > _OPERATION_US:
+            # A rehearsal sees only what is stored, so add the time for the members that earlier writes have added.
             stored_size = _sum_sizes([self._stored_size(address, txn, store) for address in addresses])
             self._work(bound_us - _time_us(stored_size, compares=len(sizes) > 1))
         # Noted beforehand, because the rehearsal itself uses up time.
@@ -499,6 +506,7 @@ class Estimate:
         else:
             copies = 1
             written_bytes = member_bytes
+        # At most, each member of the result is compared once for each source.
         compared_members = min(total_members, result_members * len(sizes))
         bound_us = _time_us((0, total_bytes, compared_members), compares=True)
         rehearsal = None
@@ -517,9 +525,9 @@ class Estimate:
         self._dirty_page_bytes.pop(target, None)  # an earlier result frees its space, but not its memory
         self._note_dirty_pages(target, written_bytes)
         # Results under the same key replace each other, so the store grows only by the largest.
-        earlier_bytes = self._result_bytes.get(target, 0)
-        self._result_bytes[target] = max(written_bytes, earlier_bytes)
-        self.added_bytes += self._result_bytes[target] - earlier_bytes
+        earlier_bytes = self._combination_bytes.get(target, 0)
+        self._combination_bytes[target] = max(written_bytes, earlier_bytes)
+        self.added_bytes += self._combination_bytes[target] - earlier_bytes
 
     def _rehearse_command(
         self, call: Call, bound_us: int, txn: Any, store: Environment

@@ -80,7 +80,8 @@ class Session:
     Attributes:
         used_ms: log time of the last recorded write, or of the session's birth if that is later.
         lowest: lower sequences are acknowledged.
-        small: the packed entry (sequence, length, result) of each small result, by sequence.
+        small: the packed entry (sequence, length, result) of each small result, by sequence. A large result has an
+            entry too, with the length ``_APART``, and its size in place of the result.
         apart: bytes of each result that has a record of its own, by sequence.
     """
 
@@ -307,6 +308,7 @@ def _save_result(
     if len(content) <= SMALL_BYTES_MAX:
         session.small[sequence] = _SMALL.pack(sequence, len(content)) + content
     else:
+        # The session's record gets only a mark with the size, and the result goes into a row of its own.
         session.apart[sequence] = len(content)
         session.small[sequence] = _SMALL.pack(sequence, _APART) + _SEQUENCE.pack(len(content))
         row = session_id + _SEQUENCE.pack(sequence)
