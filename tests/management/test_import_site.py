@@ -206,6 +206,21 @@ def test_a_key_prefix_for_the_sessions_alias_admits_no_other_session(site: Site,
     assert [cookie for cookie in cookies.values() if SessionStore(cookie).get("user")] == []
 
 
+def test_a_key_prefix_admits_no_session_of_a_longer_prefix(site: Site) -> None:
+    def piped_key(key: str, prefix: str, version: int) -> str:
+        return f"{prefix}|{version}|{key}"
+
+    site.start(default={"KEY_PREFIX": "shop-blog"})
+    site.switch()
+    give_sessions_an_alias(site, KEY_PREFIX="shop", KEY_FUNCTION=piped_key)
+    own_cookie = "a" * 32
+    site.client.set(caches["sessions"].make_key(SessionStore.cache_key_prefix + own_cookie), pickle.dumps({"user": 1}))
+
+    site.run("--alias", "sessions", "--key-prefix", "shop")
+    assert SessionStore(own_cookie).get("user") == 1
+    assert SessionStore(site.session.session_key).get("user") is None
+
+
 def test_the_keys_of_another_alias_do_not_excuse_a_wrong_key_prefix(site: Site) -> None:
     site.start(default={"KEY_PREFIX": "shop"}, pages={"KEY_PREFIX": "pages"})
     caches["pages"].set("home", "<p>")
