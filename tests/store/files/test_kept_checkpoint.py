@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -37,6 +38,7 @@ class TimedDisk:
         self.bytes_per_s = bytes_per_s
         self.backlog_bytes = 0
         self.now_s = 0.0
+        self.page_numbers = itertools.count()
         monkeypatch.setattr(Environment, "sync", self.sync)
         monkeypatch.setattr(checkpoints, "steady_s", lambda: self.now_s)
 
@@ -47,20 +49,32 @@ class TimedDisk:
     def cache_pages(self, number: int) -> int:
         """Write to the cache, and return the largest backlog in bytes."""
         largest_bytes = 0
-        for page in range(number):
-            put(self.store, b"page:%d" % page, PAGE)
+        for _ in range(number):
+            put(self.store, b"page:%d" % next(self.page_numbers), PAGE)
             self.backlog_bytes += len(PAGE)
             largest_bytes = max(largest_bytes, self.backlog_bytes)
         return largest_bytes
 
 
-def test_a_slow_disk_limits_the_backlog_once_replies_wait(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_disk_limits_the_backlog_before_any_reply_waits(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = TimedDisk(store, monkeypatch, 4 * MIB)
     disk.cache_pages(10)
     store.sync()
-    assert disk.cache_pages(60) == 60 * len(PAGE)
-    store.protect_commits()
     assert MIB < disk.cache_pages(60) < 2.2 * MIB
+
+
+def test_a_disk_counts_as_slow_until_it_is_measured(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = TimedDisk(store, monkeypatch, 4 * MIB)
+    assert disk.cache_pages(60) < 4.4 * MIB
+
+
+def test_a_pure_cache_does_not_wait_for_a_slow_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = make(tmp_path / "store", max_bytes=512 * MIB, keeps_checkpoint=True)
+    disk = TimedDisk(store, monkeypatch, MIB // 100)
+    disk.cache_pages(10)
+    store.sync()
+    assert disk.cache_pages(60) == 60 * len(PAGE)
+    store._close()
 
 
 def test_the_backlog_grows_again_when_the_disk_recovers(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,6 +135,16 @@ def test_refused_writes_are_reported_and_cancel_no_backup(store: Store, break_di
                 store._maintenance.tick()
             assert sum(map(len, pieces)) > 20 * len(PAGE)
         assert store.are_syncs_failing()
+    store._maintenance.tick()
+    assert not store.are_syncs_failing()
+
+
+def test_a_disk_that_refuses_commits_is_reported_until_it_works(store: Store) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Store, "_commit", fail_in_lmdb)
+        with pytest.raises(StorageError):
+            put(store, b"page", PAGE)
+    assert store.are_syncs_failing()
     store._maintenance.tick()
     assert not store.are_syncs_failing()
 
