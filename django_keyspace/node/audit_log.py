@@ -195,6 +195,7 @@ def _clears_in(calls: Iterable[Call]) -> Iterator[tuple[str, int]]:
     The calls inside a ``batch`` or ``atomic`` block are searched too.
     """
     for call in calls:
+        # A call is a tuple of an operation's name and its arguments. The last argument of a block is its calls.
         name = call[0]
         if name not in AUDITED:
             continue

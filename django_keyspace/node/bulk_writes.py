@@ -83,12 +83,14 @@ class BulkWindow:
         pending_bytes = self._pending_bytes_by_writer[writer] = (
             self._pending_bytes_by_writer.get(writer, 0) + size_bytes
         )
+        # A write is bulk if its connection has much pending, so a long pipeline of small writes counts too.
         weight_bytes = size_bytes if pending_bytes >= BULK_BYTES else 0  # small writes take no room in the window
-        # Many keys or members take long to write, even if they have few bytes.
+        # Many keys or members take long to write, even if they have few bytes. Below SMALL_BYTES, they are not counted.
         if SMALL_BYTES <= size_bytes < BULK_BYTES and sum(map(_count_items, calls)) >= BULK_ITEMS:
             weight_bytes = BULK_BYTES
         # While writes are deferred, even a small one may depend on them.
         may_have_to_wait = self._deferred or (weight_bytes and not self._has_room(weight_bytes))
+        # The proposal enters the queue now, unless _defer() has taken it.
         if not may_have_to_wait or not self._defer(proposal, weight_bytes):
             if weight_bytes:
                 self._add_to_window(proposal, weight_bytes)

@@ -142,6 +142,7 @@ class NodeConfig:
                 "TLS needs both --tls-cert and --tls-key; --tls-ca is for clients' certificates, --tls-peer-ca for those of "
                 "nodes."
             )
+        # The ports for Kyoto Tycoon and Tokyo Tyrant have a rule of their own, since no secret can protect them.
         self._check_ports_without_secret()
         _check_number("The port", self.port, 0, 65_535)
         _check_number("The number of connections", self.connections_max, 1, 1_000_000)
@@ -226,6 +227,7 @@ class NodeConfig:
         for name, address in self.peers:
             if not _ID.fullmatch(name):
                 raise ConfigurationError(f"{name!r:.80} in --peer is not a valid node name.")
+            # Port 0 asks for any free port, so the peer could not be found there.
             if parse_listen(address)[1] == 0:
                 raise ConfigurationError(f"The address of node {name} needs a port: {address!r:.80}.")
         _require_distinct("names", [self.node_id, *names])

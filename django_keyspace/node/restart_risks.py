@@ -72,6 +72,7 @@ class RestartRisks:
 
     def _script_warnings(self) -> list[str]:
         """Return a warning if the script files can no longer be read, or one for each loaded script that was deleted."""
+        # Nothing can be said of a pipe, which is read only once, or of a relative path whose working directory is gone.
         if not self._can_reread or not self._can_resolve_scripts():
             return []
         try:
