@@ -203,6 +203,8 @@ class KeyListingSource:
             keys = [key for key in keys if key > last_key]
         for begin in range(0, len(keys), self.request_keys):
             requested_keys = keys[begin : begin + self.request_keys]
+            # A Page has rows, a mark, the number of keys examined, and the skipped keys by reason. This one only
+            # collects the rows and the skipped keys. The request's keys all count as examined with its last page.
             page = Page([], mark, 0)
             page_bytes = 0
             # This also counts the keys that it leaves out, in page.skipped.
