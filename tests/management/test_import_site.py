@@ -189,7 +189,7 @@ def test_sessions_that_the_site_did_not_read_log_nobody_in(site: Site, head: str
     assert SessionStore(cookie).get("user") is None
 
 
-@pytest.mark.parametrize("sessions", [{}, {"KEY_PREFIX": "blog"}, {"KEY_FUNCTION": slashed_key}], ids=str)
+@pytest.mark.parametrize("sessions", [{}, {"KEY_PREFIX": "blog"}, {"KEY_FUNCTION": slashed_key}])
 def test_a_key_prefix_for_the_sessions_alias_admits_no_other_session(site: Site, sessions: dict[str, Any]) -> None:
     site.start(default={"KEY_PREFIX": "shop"})
     cookies = {"blog:1:": "a" * 32, ":1:": "b" * 32, "": "c" * 32, "site/1/": "d" * 32}
