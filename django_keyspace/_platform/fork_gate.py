@@ -40,7 +40,10 @@ def delaying_forks(limit_s: float = 1.0) -> Iterator[None]:
 
 
 def _register_block(limit_s: float) -> threading.Event:
-    """Wait until no fork is running, and register a block that forks wait for. Returns the event for its end."""
+    """Wait until no fork is running, and register a block that forks wait for. Returns the event for its end.
+
+    A fork that has not ended after ``_FORK_S_MAX`` is no longer waited for.
+    """
     while True:
         # Each side registers before it looks for the other, so at least one of them waits.
         _blocks[ended := threading.Event()] = steady_s() + limit_s
